@@ -12,25 +12,26 @@ from importlib import import_module
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any
 
-from lightning_sgd._commands import asks_for_text
+from lightning_sgd._commands import asks_for_text, fast_imports
 
 __version__ = version("lightning-sgd")
 
 __all__ = ["NoEffectWarning", "OutsideIntendedUseWarning"]
 
 if TYPE_CHECKING or not asks_for_text(sys.argv):
-    from lightning_sgd import (
-        aggregation,
-        callbacks,
-        data,
-        functional,
-        lr_schedulers,
-        metrics,
-        models,
-        optimizers,
-        sampling,
-        strategies,
-    )
+    with fast_imports(sys.argv):
+        from lightning_sgd import (
+            aggregation,
+            callbacks,
+            data,
+            functional,
+            lr_schedulers,
+            metrics,
+            models,
+            optimizers,
+            sampling,
+            strategies,
+        )
     from lightning_sgd._validation import NoEffectWarning, OutsideIntendedUseWarning
     from lightning_sgd.aggregation import *
     from lightning_sgd.callbacks import *

@@ -18,9 +18,9 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.utilities import rank_zero_info
 
+from lightning_sgd._commands import FINDINGS
 from lightning_sgd._validation import warn_at_user_line
 
-FILE = "findings.json"
 PACKAGES = "lightning-sgd", "lightning", "torch", "torchmetrics", "numpy"
 
 # Weak, so that a record does not keep a trainer alive; and not an attribute of the trainer, which is pickled for
@@ -196,5 +196,5 @@ def _write(trainer: Trainer, record: dict[str, Any]) -> None:
     if is_remote(folder):  # the report reads local files
         return
     text = json.dumps(record, indent=1, ensure_ascii=False) + "\n"
-    with reporting(trainer, f"{FILE} cannot be written to {folder}"):
-        save_file(folder, FILE, text.encode())
+    with reporting(trainer, f"{FINDINGS} cannot be written to {folder}"):
+        save_file(folder, FINDINGS, text.encode())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import doctest
+import gc
 import importlib
 import pkgutil
 import subprocess
@@ -13,6 +14,7 @@ import zipfile
 import pytest
 
 import lightning_sgd
+from lightning_sgd._commands import fast_imports
 
 MODULES = sorted(
     module.name
@@ -62,20 +64,43 @@ def test_the_command_prints_its_version():
     assert lightning_sgd.__version__ in result.stdout, result.stderr
 
 
-@pytest.mark.parametrize(
-    "words", [["list"], ["explain", "mass"], ["explain", "GrowNetClassifier"], ["--help"], ["fti"]]
-)
-def test_text_is_printed_without_torch(words):
+def after_command(words, question):
+    """Run the command in a new process, and print the value of an expression at its end."""
     code = (
-        f"import sys; sys.argv = ['bin/lightning-sgd', *{words}]; from lightning_sgd.cli import main\n"
+        f"import gc, sys; sys.argv = ['bin/lightning-sgd', *{words}]; from lightning_sgd.cli import main\n"
         "try: main()\n"
-        "finally: print('torch' in sys.modules)"
+        f"finally: print({question})"
     )
     result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=100
     )
-    assert result.stdout.endswith("False\n"), result.stderr
     assert "Traceback" not in result.stderr
+    return result.stdout.splitlines()[-1]
+
+
+@pytest.mark.parametrize(
+    "words", [["list"], ["explain", "mass"], ["explain", "GrowNetClassifier"], ["--help"], ["fti"]]
+)
+def test_text_is_printed_without_torch(words):
+    assert after_command(words, "'torch' in sys.modules") == "False"
+
+
+def test_the_page_of_a_run_is_made_without_torch(tmp_path):
+    (tmp_path / "metrics.csv").write_text("step,train/loss\n0,2\n1,1\n")
+    (tmp_path / "config.yaml").write_text("optimizer: {class_path: torch.optim.Adam}")
+    (tmp_path / "findings.json").write_text('{"plugins": {"RankMonitor": {"end": "low ranks"}}}')
+    assert after_command(["report", str(tmp_path)], "'torch' in sys.modules") == "False"
+    assert lightning_sgd.RankMonitor.__doc__[:30] in (tmp_path / "report.html").read_text()
+
+
+def test_garbage_is_collected_after_the_imports_of_the_command():
+    state = "gc.isenabled(), gc.get_freeze_count() > 0"
+    assert after_command(["inspect", "--help"], state) == "True True"
+
+
+def test_the_collector_of_other_programs_is_left_alone():
+    with fast_imports(["train.py", "fit"]):
+        assert gc.isenabled()
 
 
 @pytest.fixture(scope="module")
@@ -93,6 +118,7 @@ def test_the_wheel_holds_real_files_and_nothing_generic(distributions):
     assert {name.split("/")[0].split("-")[0] for name in names} == {"lightning_sgd"}
     for expected in (
         "lightning_sgd/py.typed",
+        "lightning_sgd/report/classes.json",
         "lightning_sgd/callbacks/__init__.py",
         "lightning_sgd/strategies/__init__.py",
         "lightning_sgd/cards/mass.md",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import json
 
+import torch
 from support.compatibility import COMPLETE, FILE, PAIRS
 
 import lightning_sgd
@@ -39,6 +40,31 @@ def test_the_public_surface_is_as_reviewed(root, request):
         file.write_text(json.dumps(surface(), indent=2, ensure_ascii=False) + "\n")
     reviewed = json.loads(file.read_text())
     assert surface() == reviewed, "run pytest --write-surface and review the difference"
+
+
+def class_facts():
+    found = {}
+    for module in (lightning_sgd, torch.optim, torch.optim.lr_scheduler):
+        for name in module.__all__:
+            cls = getattr(module, name)
+            if inspect.isclass(cls) and not issubclass(cls, Warning):
+                parameters = inspect.signature(cls).parameters.values()
+                given = [p for p in parameters if p.default is not p.empty and p.default]
+                if defaults := {p.name: str(p.default) for p in given}:
+                    found[f"{module.__name__}.{name}"] = {"defaults": defaults}
+    for plugin in plugins():
+        first = inspect.getdoc(getattr(lightning_sgd, plugin.name)).partition("\n\n")[0]
+        found.setdefault(plugin.class_path, {}).update(
+            purpose=first.replace("\n", " ").replace("``", ""), metric_keys=list(plugin.metric_keys)
+        )
+    return dict(sorted(found.items()))
+
+
+def test_reports_know_the_classes_as_they_are(root, request):
+    file = root / "lightning_sgd/report/classes.json"
+    if request.config.getoption("--write-surface"):
+        file.write_text(json.dumps(class_facts(), indent=1) + "\n")
+    assert class_facts() == json.loads(file.read_text()), "run pytest --write-surface"
 
 
 def test_the_compatibility_table_is_what_the_suites_test(root, request):

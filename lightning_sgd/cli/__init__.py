@@ -1,7 +1,7 @@
 """The console command ``lightning-sgd``: LightningCLI's four commands and our own.
 
-Lightning's parsers are built only by the four commands that need them, and ``list``, ``explain`` and ``--help`` answer
-without torch and Lightning.
+Lightning's parsers are built only by the four commands that need them, and ``list``, ``explain``, ``report`` and
+``--help`` answer without torch and Lightning.
 """
 
 from importlib import import_module

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from lightning_sgd._run_log import FILE
+from lightning_sgd._commands import FINDINGS
 from lightning_sgd._terminal import printable
 from lightning_sgd.report.files import ReportError, read_text, write_file
 
@@ -42,7 +42,7 @@ def read_findings(folder: Path) -> Findings:
         ReportError: If the file is refused; the text says why.
     """
     try:
-        found = json.loads(read_text(folder / FILE, folder=folder))
+        found = json.loads(read_text(folder / FINDINGS, folder=folder))
     except ReportError:  # it is a ValueError too
         raise
     # A number of more than 4,300 digits is a plain ValueError, no JSONDecodeError.
@@ -72,7 +72,7 @@ def add_finding(folder: Path, name: str, sentence: str, figures: Mapping[str, st
     plugins = {**known.plugins, name: {"end": sentence}}
     findings = replace(known, plugins=plugins, figures={**known.figures, **figures})
     text = json.dumps(asdict(findings), indent=1, ensure_ascii=False) + "\n"
-    write_file(folder / FILE, text.encode())
+    write_file(folder / FINDINGS, text.encode())
     return findings
 
 

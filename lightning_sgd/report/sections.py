@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -12,6 +11,7 @@ from fnmatch import fnmatchcase
 import numpy as np
 
 from lightning_sgd.catalogue import CATALOGUE, Plugin
+from lightning_sgd.report.classes import facts_of
 from lightning_sgd.report.findings import Findings
 from lightning_sgd.report.series import Series
 
@@ -59,7 +59,7 @@ class Section:
     @property
     def purpose(self) -> str:
         """The first sentence of its documentation; empty for classes of others."""
-        return purpose_of(self.plugin)
+        return facts_of(f"lightning_sgd.{self.plugin}").purpose
 
 
 def in_words(name: str) -> str:
@@ -77,18 +77,6 @@ def in_words(name: str) -> str:
     return _capitalised(" ".join(lower))
 
 
-def purpose_of(plugin: str) -> str:
-    """Take the first sentence of the documentation of a class of this package.
-
-    Args:
-        plugin: Name of the class.
-    """
-    import lightning_sgd
-
-    doc = inspect.getdoc(getattr(lightning_sgd, plugin, None)) if plugin in _plugins() else None
-    return doc.partition("\n\n")[0].replace("\n", " ").replace("``", "") if doc else ""
-
-
 def sections(metrics: Mapping[str, Series], findings: Findings) -> list[Section]:
     """Make one section for each plug-in with a message, or, without messages, for each monitor with metrics.
 
@@ -102,7 +90,7 @@ def sections(metrics: Mapping[str, Series], findings: Findings) -> list[Section]
     found = []
     for name in names:
         # What this package does not know owns the metrics and figures that begin with its name.
-        patterns = known[name].metric_keys if name in known else (f"{name}/*",)
+        patterns = facts_of(known[name].class_path).metric_keys if name in known else (f"{name}/*",)
         section = Section(
             name,
             _capitalised(said.get(name, {}).get("start", "")),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import math
 import re
 from collections.abc import Mapping
@@ -10,10 +9,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import numpy as np
-import torch
 
-import lightning_sgd
 from lightning_sgd._terminal import printable
+from lightning_sgd.report.classes import facts_of
 from lightning_sgd.report.series import Series
 
 if TYPE_CHECKING:
@@ -23,9 +21,6 @@ LOSS = re.compile(
     r"loss(?:es)?(?![a-z]|_scale)|(?<![a-z])(?:nll|perplexity|ppl|mse|rmse|mae)(?![a-z])"
 )
 ACCURACY = re.compile(r"acc(?:uracy)?(?![a-z])|(?<![a-z])(?:f1|auroc|auc)(?![a-z])")
-KNOWN_MODULES = {
-    module.__name__: module for module in (lightning_sgd, torch.optim, torch.optim.lr_scheduler)
-}
 MAX_DESCRIPTION = 400
 """Signs of one setting; of a longer one the beginning is shown."""
 
@@ -151,23 +146,13 @@ def describe(spec: object, *, is_brief: bool = False) -> str:
     name = str(spec.get("class_path", "")).rpartition(".")[2]
     settings = spec.get("init_args")
     settings = settings if isinstance(settings, Mapping) else {}
-    usual = _defaults(str(spec.get("class_path", ""))) if is_brief else {}
+    usual = facts_of(str(spec.get("class_path", ""))).defaults if is_brief else {}
     given = [
         f"{printable(key)}={describe(value, is_brief=is_brief)}"
         for key, value in settings.items()
         if value and (key == "lr" or usual.get(key) != str(value))
     ]
     return printable(name) if is_brief and not given else f"{printable(name)}({', '.join(given)})"
-
-
-def _defaults(class_path: str) -> dict[str, str]:
-    """List the defaults of a class as text, of known modules only, because a config may name any code."""
-    path, _, name = class_path.rpartition(".")
-    module = KNOWN_MODULES.get(path)
-    if name not in getattr(module, "__all__", ()):
-        return {}
-    parameters = inspect.signature(getattr(module, name)).parameters
-    return {key: str(parameter.default) for key, parameter in parameters.items()}
 
 
 def describe_groups(config: Mapping[str, object]) -> str:
