@@ -10,7 +10,7 @@ import pytest
 import torch
 from sklearn.base import clone
 from sklearn.datasets import load_iris, make_classification, make_friedman1
-from sklearn.metrics import mean_squared_error
+from sklearn.metrics import log_loss, mean_squared_error
 from sklearn.model_selection import GridSearchCV
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
@@ -72,6 +72,22 @@ def test_another_fit_adds_learners():
     assert mean_squared_error(y, model.predict(X)) < first
     with pytest.raises(ValueError, match="Expected `num_learners` to be more than 6, got 6"):
         model.fit(X, y)
+
+
+@pytest.mark.parametrize("early_stopping", [False, True])
+def test_a_warm_start_on_other_rows_is_not_held_to_the_old_loss(early_stopping):
+    X, y = make_friedman1(200, random_state=0)
+    model = GrowNetRegressor(warm_start=True, **SMALL).fit(X, y)
+    model.set_params(num_learners=4, early_stopping=early_stopping).fit(X, y + 100)
+    assert model.num_learners_ == 4
+
+
+def test_classes_have_their_weights_in_the_validation_set_too():
+    X, y = make_classification(300, weights=[0.9], random_state=0)
+    model = GrowNetClassifier(class_weight={0: 1, 1: 9}, **{**SMALL, "num_learners": 1})
+    model.fit(X[:200], y[:200], eval_set=(X[200:], y[200:]))
+    expected = log_loss(y[200:], model.predict_proba(X[200:]), sample_weight=1 + 8 * y[200:])
+    assert model.history_["val/loss"][-1] == pytest.approx(expected, rel=1e-5)
 
 
 def test_stages_end_with_the_prediction():
@@ -140,6 +156,7 @@ def test_groups_are_ranked_by_relevance():
     # Queries differ by a constant, which a regression would have to learn.
     model = GrowNetRanker(**SMALL).fit(X, relevance, group=query)
     assert model.score(X, relevance, group=query) > 0.95
+    np.testing.assert_array_equal(list(model.staged_predict(X))[-1], model.predict(X))
     assert GrowNetRanker(**{**SMALL, "lr": 1e-7}).fit(X, relevance).score(X, relevance, query) < 0.9
     with pytest.raises(ValueError, match=r"`group` to be of 300 rows, got 30\. Give the group of"):
         model.fit(X, relevance, group=np.full(30, 10))

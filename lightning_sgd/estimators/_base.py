@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 import torch
@@ -25,6 +25,7 @@ from lightning_sgd.data.tables.splitting import split_rows
 from lightning_sgd.estimators._training import train
 from lightning_sgd.functional.boosting import BoostingLoss
 from lightning_sgd.models.grownet import GrowNet
+from lightning_sgd.models.grownet.batches import read_rows
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -35,10 +36,20 @@ LEAST_FOR_A_SPLIT = 10
 """With fewer rows, or groups, all are for training."""
 OF_GROWNET = (
     *("num_learners", "hidden_size", "num_hidden_layers", "lr", "weight_decay"),
-    *("boost_rate", "order", "stack", "norm", "patience"),
+    *("boost_rate", "boost_rate_init", "order", "stack", "norm", "patience"),
 )
 """Settings that are those of the module."""
-PREDICTED_AT_ONCE = 65_536
+PREDICTED_AT_ONCE = 2048
+"""Rows; their features stay in the cache of the processor from one learner to the next."""
+
+
+class LabelledTable(NamedTuple):
+    """Rows with what a loss needs, by the keys of a batch."""
+
+    table: Table
+    target: NDArray[Any]
+    weight: NDArray[np.float64] | None = None
+    group: NDArray[np.int64] | None = None
 
 
 class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has no types
@@ -55,6 +66,7 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
         lr: float = 5e-3,
         weight_decay: float = 1e-4,
         boost_rate: float | Literal["shared", "per_learner"] = "shared",
+        boost_rate_init: float = 0.1,
         order: Literal[1, 2] = 2,
         stack: bool = True,
         norm: Literal["batch", "layer", "none"] = "batch",
@@ -77,6 +89,7 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
         self.lr = lr
         self.weight_decay = weight_decay
         self.boost_rate = boost_rate
+        self.boost_rate_init = boost_rate_init
         self.order = order
         self.stack = stack
         self.norm = norm
@@ -121,12 +134,19 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
     def _read_pair(self, eval_set: tuple[Any, Any]) -> tuple[Table, Any]:
         """Check inputs and targets for early stopping."""
         expect_parts(eval_set, "(X, y)")
-        return self._read(eval_set[0], reset=False), eval_set[1]
+        check_consistent_length(*eval_set)
+        y = _check_y(eval_set[1], y_numeric=not is_classifier(self), estimator=self)
+        return self._read(eval_set[0], reset=False), y
 
     def _encode(self, table: Table) -> Tensor:
         features = self._coding.encode(table)
         # Constant columns have no feature; the model needs one.
         return features if features.shape[1] else features.new_zeros(len(features), 1)
+
+    def _tensors(self, rows: LabelledTable) -> dict[str, Tensor]:
+        labels = {"target": rows.target, "weight": rows.weight, "group": rows.group}
+        given = {key: torch.from_numpy(x.copy()) for key, x in labels.items() if x is not None}
+        return {"features": self._encode(rows.table), **given}
 
     # Training
 
@@ -142,13 +162,16 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
         *,
         weights: NDArray[np.float64] | None = None,
         groups: NDArray[np.int64] | None = None,
-        held_out: tuple[Any, ...] | None = None,
+        held_out: LabelledTable | None = None,
     ) -> None:
         """Train on all rows, or on all but a part for early stopping.
 
-        With ``held_out``, a table with its targets and groups, that is used in place of a part.
+        With ``held_out``, that table is used in place of a part.
         """
-        seed = int(check_random_state(self.random_state).randint(2**31 - 1))
+        # Kept for a warm start, which must not validate on rows that the model was trained on.
+        if not self._is_warm():
+            self._seed = int(check_random_state(self.random_state).randint(2**31 - 1))
+        seed = self._seed
         rows = np.arange(len(table))
         num_items = len(table) if groups is None else int(groups.max()) + 1
         if held_out is None and self.early_stopping and num_items >= LEAST_FOR_A_SPLIT:
@@ -162,21 +185,18 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
             known = None if weights is None else weights[rows]
             names = list(table.columns)
             self._coding = FeatureCoding.fit(table, names, rows, (), 32, known)
-        tensors = {"features": self._encode(table), "target": torch.from_numpy(target)}
-        if weights is not None:
-            tensors["weight"] = torch.from_numpy(weights)
-        if groups is not None:
-            tensors["group"] = torch.from_numpy(groups)
+        tensors = self._tensors(LabelledTable(table, target, weights, groups))
         evaluated = None
         if held_out is not None:
-            evaluated = {"features": self._encode(held_out[0])}
-            keys = ("target", "group")
-            evaluated |= {
-                key: torch.from_numpy(x) for key, x in zip(keys, held_out[1:], strict=False)
-            }
+            evaluated = self._tensors(held_out)
         elif len(rows) < len(table):
             evaluated = {key: tensor[split.val] for key, tensor in tensors.items()}
         module = self._module(tensors["features"].shape[1], len(rows), loss, num_outputs, seed)
+        if self._is_warm() and evaluated is not None:
+            # The loss that new stages must beat was one of other rows, perhaps.
+            x, labels = read_rows(_cast(evaluated, torch.float64))
+            with torch.no_grad():
+                module.keep_as_best(float(module.loss.task_loss(module(x), *labels)))
         settings = {"accelerator": self.accelerator, "devices": 1, **(self.trainer_settings or {})}
         is_double = str(settings.get("precision", "")).startswith("64")
         dtype = torch.float64 if is_double else torch.float32

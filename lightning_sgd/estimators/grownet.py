@@ -17,7 +17,7 @@ from sklearn.utils.validation import _check_sample_weight
 from lightning_sgd._validation import Words, expect
 from lightning_sgd.data.tables.coding import mean_and_deviation
 from lightning_sgd.data.tables.columns import Table
-from lightning_sgd.estimators._base import GrowNetEstimator, expect_parts
+from lightning_sgd.estimators._base import GrowNetEstimator, LabelledTable, expect_parts
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -38,6 +38,7 @@ class GrowNetRegressor(RegressorMixin, GrowNetEstimator):  # type: ignore[misc] 
         lr: Step size.
         weight_decay: L2 penalty of the weight matrices.
         boost_rate: ``shared`` for one learned factor, ``per_learner`` for one each, or a constant.
+        boost_rate_init: Where learned factors begin; the paper has 1.
         order: 2 for Newton steps, 1 for gradient steps.
         stack: Let networks see the features of the previous one.
         norm: Normalisation; ``none`` is often better below a few thousand rows.
@@ -87,8 +88,8 @@ class GrowNetRegressor(RegressorMixin, GrowNetEstimator):  # type: ignore[misc] 
             self._scale = (mean, std if np.ptp(y) > 0 else 1.0)
         held_out = None
         if eval_set is not None:
-            held_out = self._read_pair(eval_set)
-            held_out = (held_out[0], self._standardize(_numbers(held_out[1])))
+            others, values = self._read_pair(eval_set)
+            held_out = LabelledTable(others, self._standardize(_numbers(values)))
         target = self._standardize(y)
         self._train(table, target, "squared_error", weights=weights, held_out=held_out)
         return self
@@ -146,6 +147,7 @@ class GrowNetClassifier(ClassifierMixin, GrowNetEstimator):  # type: ignore[misc
         lr: float = 5e-3,
         weight_decay: float = 1e-4,
         boost_rate: float | Literal["shared", "per_learner"] = "shared",
+        boost_rate_init: float = 0.1,
         order: Literal[1, 2] = 2,
         stack: bool = True,
         norm: Literal["batch", "layer", "none"] = "batch",
@@ -170,6 +172,7 @@ class GrowNetClassifier(ClassifierMixin, GrowNetEstimator):  # type: ignore[misc
             lr=lr,
             weight_decay=weight_decay,
             boost_rate=boost_rate,
+            boost_rate_init=boost_rate_init,
             order=order,
             stack=stack,
             norm=norm,
@@ -211,8 +214,10 @@ class GrowNetClassifier(ClassifierMixin, GrowNetEstimator):  # type: ignore[misc
             expect(num_classes > 1, "y", "of two classes or more", Words("1 class"), remedy)
         held_out = None
         if eval_set is not None:
-            held_out = self._read_pair(eval_set)
-            held_out = (held_out[0], self._numbers_of(held_out[1]))
+            others, names = self._read_pair(eval_set)
+            # Stages are judged by the loss that they minimise.
+            by_class = compute_sample_weight(self.class_weight, names)
+            held_out = LabelledTable(others, self._numbers_of(names), by_class)
         loss, num_outputs = "softmax_cross_entropy", len(self.classes_)
         if num_outputs == 2:
             loss, num_outputs = "binary_logistic", 1
@@ -292,7 +297,12 @@ class GrowNetRanker(GrowNetEstimator):
     """
 
     def fit(
-        self, X: Any, y: Any, group: Any = None, eval_set: tuple[Any, Any, Any] | None = None
+        self,
+        X: Any,
+        y: Any,
+        group: Any = None,
+        eval_set: tuple[Any, Any, Any] | None = None,
+        sample_weight: Any = None,
     ) -> GrowNetRanker:
         """Train.
 
@@ -301,15 +311,22 @@ class GrowNetRanker(GrowNetEstimator):
             y: Relevance of each row, at least 0, shape (n,).
             group: Number or name of the group of each row, shape (n,); all are one group by default.
             eval_set: ``(X, y, group)`` for early stopping, in place of a part of the groups.
+            sample_weight: Weight of each row; a pair weighs the product of two of them.
         """
         table, y = self._read_both(X, y)
         held_out = None
         if eval_set is not None:
             expect_parts(eval_set, "(X, y, group)")
-            held_out = (*self._read_pair(eval_set[:2]), _groups(eval_set[2], len(eval_set[1])))
-            held_out = (held_out[0], _numbers(held_out[1]), held_out[2])
+            others, grades = self._read_pair(eval_set[:2])
+            held_out = LabelledTable(
+                others, _numbers(grades), group=_groups(eval_set[2], len(others))
+            )
         groups = _groups(group, len(table))
-        self._train(table, _numbers(y), "pairwise_logistic", groups=groups, held_out=held_out)
+        table, kept, weights = _weighted(table, np.arange(len(table)), sample_weight)
+        y, groups = _numbers(y)[kept], _groups(groups[kept], len(kept))
+        self._train(
+            table, y, "pairwise_logistic", weights=weights, groups=groups, held_out=held_out
+        )
         return self
 
     def predict(self, X: Any) -> NDArray[np.float64]:
@@ -319,6 +336,15 @@ class GrowNetRanker(GrowNetEstimator):
             X: Inputs, shape (n, d).
         """
         return self._scores(X)[:, 0]
+
+    def staged_predict(self, X: Any) -> Iterator[NDArray[np.float64]]:
+        """Compute scores with the first network, with the first two, and so on.
+
+        Args:
+            X: Inputs, shape (n, d).
+        """
+        for scores in self._staged_scores(X):
+            yield scores[:, 0]
 
     def score(self, X: Any, y: Any, group: Any = None) -> float:
         """Compute the mean NDCG over all groups with rows of different relevance.

@@ -18,6 +18,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_sgd import GrowNet, LocalSGDStrategy, NoEffectWarning, ResumableDataLoader
+from lightning_sgd.data.tables.batches import TableGroups, as_it_is
 from lightning_sgd.models.grownet.batches import read_rows
 from lightning_sgd.models.grownet.frozen_scores import FrozenScores
 from lightning_sgd.models.grownet.learner import GrowNetLearner
@@ -360,6 +361,11 @@ def test_targets_without_an_output_are_refused():
         small().fit_initial_score(X)
 
 
+def test_inputs_of_another_width_are_refused(tmp_path):
+    with pytest.raises(ValueError, match=r"`x` to be of shape \(rows, 5\), got \(32, 4\)"):
+        fit(tmp_path, small(in_features=5))
+
+
 def test_more_learners_can_be_added_later(tmp_path):
     model = small()
     fit(tmp_path, model)
@@ -444,6 +450,19 @@ class WriteWeights(Callback):
     def on_train_epoch_end(self, trainer, module):
         name = f"{trainer.current_epoch}.{trainer.global_rank}"
         torch.save(module.ensemble.state_dict(), self.folder / name)
+
+
+@pytest.mark.parametrize("loss", ["squared_error", "pairwise_logistic"])
+def test_ranks_with_unequal_weights_and_groups_train_as_one(tmp_path, loss):
+    group = torch.arange(96).sqrt().long()  # ten sizes; the first has no pair
+    rows = {"features": X, "target": Y, "group": group}
+    rows |= {"weight": X[:, 3].exp()} if loss == "squared_error" else {}
+    groups = partial(DataLoader, TableGroups(rows), collate_fn=as_it_is)
+    alone, together = (small(loss=loss, lr=0.01, **PLAIN) for _ in range(2))
+    fit(tmp_path, alone, groups(10))
+    strategy = DDPStrategy(start_method="fork", timeout=timedelta(seconds=60))
+    fit(tmp_path, together, groups(5), devices=2, strategy=strategy)
+    torch.testing.assert_close(weights(together), weights(alone), rtol=1e-5, atol=1e-6)
 
 
 @pytest.mark.parametrize("num_ranks", [2, 4])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TypeAlias
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.utils.data import Dataset
@@ -25,7 +26,9 @@ class TableRows(Dataset[Batch]):
         return len(self.tensors[0])
 
     def __getitem__(self, index: int | list[int]) -> Batch:
-        batch = tuple(tensor[index] for tensor in self.tensors)
+        # Once for all tensors, and by NumPy, which reads a list several times as fast as torch.
+        rows = torch.from_numpy(np.array(index, dtype=np.int64))
+        batch = tuple(tensor[rows] for tensor in self.tensors)
         return batch if len(batch) > 1 else batch[0]
 
     __getitems__ = __getitem__  # torch's name for the way to a whole batch

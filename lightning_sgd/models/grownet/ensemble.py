@@ -8,6 +8,7 @@ from typing import Any, Literal, TypeAlias
 import torch
 from torch import Tensor, nn
 
+from lightning_sgd._validation import expect
 from lightning_sgd.models.grownet.learner import LearnerFactory
 
 BoostRate: TypeAlias = Literal["shared", "per_learner"]
@@ -65,7 +66,8 @@ class Ensemble(nn.Module):
         """Build a learner as it is before its training."""
         # Seeded, so that a resumed run and every rank add the same learner; forked, so that it changes no other draw.
         with torch.random.fork_rng(devices=[]):
-            torch.manual_seed((self.seed * 1_000_003 + number) % 2**63)
+            # Not `torch.manual_seed`, which would seed the generators of all GPUs, too.
+            torch.default_generator.manual_seed((self.seed * 1_000_003 + number) % 2**63)
             return self.build(number).to(self.initial_score)
 
     def rate(self, number: int) -> Tensor:
@@ -106,6 +108,10 @@ class Ensemble(nn.Module):
             x: Inputs, shape (b, d).
             previous: Features of the learner before it, shape (b, m).
         """
+        if number == 0 and self.build.weak_learner is None:
+            columns, shape = self.build.in_features, tuple(x.shape)
+            remedy = "Set `in_features` to the number of columns."
+            expect(shape[1:] == (columns,), "x", f"of shape (rows, {columns})", shape, remedy)
         inputs = torch.cat([x, previous], dim=1) if self.build.stack and previous is not None else x
         features, output = self.learners[number](inputs)
         return features, output

@@ -43,13 +43,13 @@ class FrozenScores:
         self, ensemble: Ensemble, num_learners: int, x: Tensor
     ) -> tuple[Tensor, Tensor] | None:
         """Return scores and features of the rows of a batch, or ``None`` if one of them is not known."""
-        places = [self.places.get(key, -1) for key in _keys(x)]
-        if min(places) < 0:
+        places = list(map(self.places.get, _keys(x)))
+        if None in places:
             return None
         if self.num_learners != num_learners:
             self._compute(ensemble, num_learners)
-        rows = torch.tensor(places)
-        return self.scores[rows], self.features[rows]
+        rows = torch.from_numpy(np.array(places))
+        return self.scores.index_select(0, rows), self.features.index_select(0, rows)
 
     def _compute(self, ensemble: Ensemble, num_learners: int) -> None:
         """Add the learners that are missing, all of them after a corrective step."""
@@ -89,4 +89,5 @@ def read_inputs(loader: Any) -> Tensor | None:
 def _keys(x: Tensor) -> list[bytes]:
     """Return the bytes of each row."""
     rows = x.detach().flatten(1).contiguous().view(torch.uint8).numpy()
-    return [row.tobytes() for row in rows.view(np.dtype((np.void, rows.shape[1]))).ravel()]
+    keys: list[bytes] = rows.view(np.dtype((np.void, rows.shape[1]))).ravel().tolist()
+    return keys

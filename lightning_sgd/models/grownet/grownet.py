@@ -10,7 +10,7 @@ import torch
 from lightning.pytorch.cli import OptimizerCallable
 from torch import Tensor
 
-from lightning_sgd._distributed import reduce_sum
+from lightning_sgd._distributed import reduce_mean, reduce_sum
 from lightning_sgd._validation import Words, expect, read_numbers, warn_no_effect
 from lightning_sgd.functional.boosting import (
     BinaryLogistic,
@@ -20,6 +20,7 @@ from lightning_sgd.functional.boosting import (
     newton_objective,
 )
 from lightning_sgd.functional.boosting.names import read_loss, spell_loss
+from lightning_sgd.functional.boosting.newton import total_weight
 from lightning_sgd.models.grownet.batches import Batch, Labels, read_batch, read_rows, read_targets
 from lightning_sgd.models.grownet.ensemble import BoostRate, Ensemble
 from lightning_sgd.models.grownet.frozen_scores import FrozenScores, read_inputs
@@ -175,6 +176,7 @@ class GrowNet(PhasedModule):
     @num_learners.setter
     def num_learners(self, num_learners: int) -> None:
         self.plan = replace(self.plan, num_learners=num_learners)
+        self.hparams["num_learners"] = num_learners  # for checkpoints
 
     @property
     def total_epochs(self) -> int:
@@ -261,7 +263,19 @@ class GrowNet(PhasedModule):
         if len(x) == 1:
             self.train()
         self.log("train/loss", loss, prog_bar=True, batch_size=len(x))
-        return objective
+        return self._weigh_rank(objective, labels)
+
+    def _weigh_rank(self, objective: Tensor, labels: Labels) -> Tensor:
+        """Scale the mean of one rank, so that DDP's mean over ranks is the mean over the rows of all of them."""
+        target, weight, group = labels
+        if self.trainer.world_size == 1 or (weight is None and group is None):
+            return objective
+        if self.phase == "corrective":
+            size = self.loss.size(*labels)
+        else:
+            size = torch.tensor(len(target)) if weight is None else weight.sum()
+        size = size.to(objective.device, torch.promote_types(objective.dtype, torch.float32))
+        return objective * size / total_weight(reduce_mean(size.clone(), self.trainer.world_size))
 
     def _fit_learner(self, x: Tensor, labels: Labels) -> tuple[Tensor, Tensor, Tensor]:
         """Compute the steps of the new learner, the scores that they start from, and what it minimises."""

@@ -72,11 +72,15 @@ class PhasedModule(LightningModule):
         self._is_judged = True
         # False for NaN, as of a stage that diverged.
         if loss < (math.inf if self._best is None else self._best["loss"]):
-            # A copy, because later corrective steps change all learners.
-            state = self.ensemble.state_dict().items()
-            weights = {name: value.detach().clone() for name, value in state}
-            num_learners = len(self.ensemble.learners)
-            self._best = {"loss": loss, "num_learners": num_learners, "weights": weights}
+            self.keep_as_best(loss)
+
+    def keep_as_best(self, loss: float) -> None:
+        """Keep the weights as those of the best stage, which later stages must beat with a smaller ``loss``."""
+        # A copy, because later corrective steps change all learners.
+        state = self.ensemble.state_dict().items()
+        weights = {name: value.detach().clone() for name, value in state}
+        num_learners = len(self.ensemble.learners)
+        self._best = {"loss": loss, "num_learners": num_learners, "weights": weights}
 
     def restore_best_stage(self) -> None:
         """Return to the weights after the stage with the smallest ``val/loss``, if there was validation data."""
@@ -102,6 +106,8 @@ class PhasedModule(LightningModule):
         """Find the initial score, and say what will happen."""
         if not self.ensemble.has_initial_score:
             self.find_initial_score()
+        if not self.trainer.enable_validation:
+            self._best = None  # of an earlier training: no new stage could beat it
         # Lightning does not say that an epoch begins where a run resumes within it, or after the last step before it.
         self.on_train_epoch_start()
         self._warn_of_half_a_stage()
