@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 from functools import partial
 from itertools import pairwise
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -359,6 +360,15 @@ def test_a_training_that_diverges_says_so(tmp_path, caplog):
 def test_targets_without_an_output_are_refused():
     with pytest.raises(ValueError, match="`out_features` to be 4, got 1"):
         small().fit_initial_score(X)
+
+
+def test_loggers_get_the_loss_of_the_step_that_they_write(tmp_path):
+    def logged(every):
+        logger = CSVLogger(tmp_path, version=every)
+        fit(tmp_path, small(), loader(X, Y, batch_size=12), logger=logger, log_every_n_steps=every)
+        return Path(logger.log_dir, "metrics.csv").read_text().splitlines()[1:]
+
+    assert logged(3) == logged(1)[2::3]
 
 
 def test_inputs_of_another_width_are_refused(tmp_path):

@@ -26,9 +26,12 @@ class TableRows(Dataset[Batch]):
         return len(self.tensors[0])
 
     def __getitem__(self, index: int | list[int]) -> Batch:
-        # Once for all tensors, and by NumPy, which reads a list several times as fast as torch.
-        rows = torch.from_numpy(np.array(index, dtype=np.int64))
-        batch = tuple(tensor[rows] for tensor in self.tensors)
+        if isinstance(index, list):
+            # NumPy reads a list, and `index_select` copies rows, several times as fast as `tensor[index]`.
+            rows = torch.from_numpy(np.array(index, dtype=np.int64))
+            batch = tuple(tensor.index_select(0, rows) for tensor in self.tensors)
+        else:
+            batch = tuple(tensor[index] for tensor in self.tensors)
         return batch if len(batch) > 1 else batch[0]
 
     __getitems__ = __getitem__  # torch's name for the way to a whole batch

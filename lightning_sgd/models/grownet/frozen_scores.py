@@ -12,10 +12,13 @@ from torch.utils.data import DataLoader
 from lightning_sgd._random_states import random_states, set_random_states
 from lightning_sgd.models.grownet.batches import read_batch
 from lightning_sgd.models.grownet.ensemble import Ensemble
+from lightning_sgd.models.grownet.plan import StagePlan
 
 MAX_VALUES = 2**25
 """Numbers in the inputs that are kept, 128 MiB in float32; larger data are computed batch by batch."""
 CHUNK = 4096
+LARGE_BATCH = 512
+"""From so many rows on, a batch costs hardly more per row than a chunk."""
 
 
 class FrozenScores:
@@ -68,14 +71,20 @@ class FrozenScores:
         self.num_learners = num_learners
 
 
+def is_worth_keeping(plan: StagePlan, loader: Any) -> bool:
+    """Tell whether a loader has fixed rows, whose scores are used again or are faster to compute in chunks."""
+    batch_size = getattr(loader, "batch_size", None)
+    is_always_corrected = plan.correct_every_n_learners == 1 and plan.num_corrective_epochs > 0
+    is_used_again = plan.num_learner_epochs > 1 or not is_always_corrected
+    return batch_size is not None and (is_used_again or batch_size < LARGE_BATCH)
+
+
 def read_inputs(loader: Any) -> Tensor | None:
-    """Read the inputs of all training data, or return ``None`` if they are too large, or have no fixed rows.
+    """Read the inputs of all training data, or return ``None`` if they are too large.
 
     Args:
         loader: The loader of the training; it is not touched.
     """
-    if getattr(loader, "batch_size", None) is None:
-        return None
     states, parts, num_values = random_states(), [], 0
     for batch in DataLoader(loader.dataset, batch_size=CHUNK, collate_fn=loader.collate_fn):
         parts.append(read_batch(batch).features)

@@ -23,7 +23,7 @@ from lightning_sgd.functional.boosting.names import read_loss, spell_loss
 from lightning_sgd.functional.boosting.newton import total_weight
 from lightning_sgd.models.grownet.batches import Batch, Labels, read_batch, read_rows, read_targets
 from lightning_sgd.models.grownet.ensemble import BoostRate, Ensemble
-from lightning_sgd.models.grownet.frozen_scores import FrozenScores, read_inputs
+from lightning_sgd.models.grownet.frozen_scores import FrozenScores, is_worth_keeping, read_inputs
 from lightning_sgd.models.grownet.learner import LearnerFactory, Norm, Penultimate, WeakLearner
 from lightning_sgd.models.grownet.phases import PhasedModule
 from lightning_sgd.models.grownet.plan import Part, StagePlan
@@ -44,8 +44,8 @@ class GrowNet(PhasedModule):
 
     Batches are ``(x, y)``, ``(x, y, weight)`` or ``(x, y, weight, group)``, or dictionaries with the keys ``features``,
     ``target``, ``weight`` and ``group``. The model stops the training by itself. With validation data it ends with
-    the weights of the best stage. It logs ``train/loss`` and ``val/loss``, for
-    classes ``val/accuracy``, too, and ``predict_step`` returns scores.
+    the weights of the best stage. It logs ``train/loss`` at the Trainer's ``log_every_n_steps`` and at both ends of an
+    epoch, ``val/loss``, and for classes ``val/accuracy``. ``predict_step`` returns scores.
 
     The time of a training grows with the square of ``num_learners``; memory and the time of a prediction are linear in
     it.
@@ -79,7 +79,8 @@ class GrowNet(PhasedModule):
             and scores.
         optimizer: Builds the optimizer of a phase from parameter groups; Adam by default.
         cache_features: Compute scores and features of earlier learners once for each stage, not for each batch.
-            On one CPU process, and for up to 2²⁵ numbers in the inputs; results differ by rounding errors.
+            Done on one CPU process, for up to 2²⁵ numbers in the inputs, where it saves time; results differ by
+            rounding errors.
         seed: Decides on the initial weights of all learners.
 
     Raises:
@@ -237,8 +238,9 @@ class GrowNet(PhasedModule):
         super().on_train_start()
         # Several ranks would each compute all rows; on a GPU, looking them up takes longer than computing them.
         is_alone = self.trainer.world_size == 1 and self.device.type == "cpu"
-        if self.cache_features and is_alone:
-            inputs = read_inputs(self.trainer.train_dataloader)
+        loader = self.trainer.train_dataloader
+        if self.cache_features and is_alone and is_worth_keeping(self.plan, loader):
+            inputs = read_inputs(loader)
             self._frozen_scores = None if inputs is None else FrozenScores(inputs)
 
     def on_train_end(self) -> None:
@@ -248,7 +250,7 @@ class GrowNet(PhasedModule):
 
     # Steps
 
-    def training_step(self, batch: Batch) -> Tensor:
+    def training_step(self, batch: Batch, batch_idx: int) -> Tensor:
         """Compute what the phase minimises, and log the loss."""
         x, labels = read_rows(batch)
         if len(x) == 1:  # too few to normalise over: the last batch of an epoch may be so short
@@ -256,13 +258,17 @@ class GrowNet(PhasedModule):
         if self.phase == "corrective":
             if self._frozen_scores is not None:
                 self._frozen_scores.forget()
-            objective = loss = self.loss.task_loss(self(x), *labels)
+            scores = self(x)
+            objective = self.loss.task_loss(scores, *labels)
         else:
-            steps, scores, objective = self._fit_learner(x, labels)
-            loss = self.loss.task_loss(scores + steps.detach(), *labels)
+            scores, objective = self._fit_learner(x, labels)
         if len(x) == 1:
             self.train()
-        self.log("train/loss", loss, prog_bar=True, batch_size=len(x))
+        # Not in every step: `log` takes as long as the step of a small learner.
+        is_first_or_last = batch_idx == 0 or self.trainer.is_last_batch
+        if is_first_or_last or self.trainer._logger_connector.should_update_logs:
+            loss = self.loss.task_loss(scores.detach(), *labels)
+            self.log("train/loss", loss, prog_bar=True, batch_size=len(x))
         return self._weigh_rank(objective, labels)
 
     def _weigh_rank(self, objective: Tensor, labels: Labels) -> Tensor:
@@ -277,8 +283,8 @@ class GrowNet(PhasedModule):
         size = size.to(objective.device, torch.promote_types(objective.dtype, torch.float32))
         return objective * size / total_weight(reduce_mean(size.clone(), self.trainer.world_size))
 
-    def _fit_learner(self, x: Tensor, labels: Labels) -> tuple[Tensor, Tensor, Tensor]:
-        """Compute the steps of the new learner, the scores that they start from, and what it minimises."""
+    def _fit_learner(self, x: Tensor, labels: Labels) -> tuple[Tensor, Tensor]:
+        """Compute the scores with the new learner, and what it minimises."""
         number = self._phase.stage
         with torch.no_grad():
             known = None
@@ -292,7 +298,8 @@ class GrowNet(PhasedModule):
             second = second if weight is None else second * weight.to(first)[:, None]
         _, output = self.ensemble.learn(number, x, features)
         steps = self.ensemble.rate(number) * output
-        return steps, scores, newton_objective(steps, first, second, weight, self.hessian_floor)
+        objective = newton_objective(steps, first, second, weight, self.hessian_floor)
+        return scores + steps.detach(), objective
 
     def validation_step(self, batch: Batch) -> None:
         """Add up the loss."""
