@@ -13,7 +13,7 @@ import pytest
 from support.settings import SETTINGS
 
 import lightning_sgd
-from lightning_sgd.catalogue import CATALOGUE, FOLDERS, GROUPS, find, plugins
+from lightning_sgd.catalogue import CATALOGUE, FOLDERS, GROUPS, TOPICS, find, plugins
 
 METHODS = pytest.mark.parametrize("method", CATALOGUE, ids=lambda method: method.key)
 PLUGINS = pytest.mark.parametrize("plugin", list(plugins()), ids=lambda plugin: plugin.name)
@@ -138,3 +138,11 @@ def test_every_class_of_a_method_shows_an_example(method):
 
 def test_the_suites_have_settings_for_every_plugin():
     assert set(SETTINGS) == {plugin.name for plugin in plugins()}
+
+
+def test_a_symptom_leads_to_every_method(root):
+    sections = (root / "docs/how_to_choose.md").read_text().split("\n## ")[1:]
+    texts = dict(section.split("\n", 1) for section in sections)
+    assert list(texts) == list(TOPICS.values())
+    for method in CATALOGUE:
+        assert f"(methods/{method.key}.md)" in texts[TOPICS[method.topic]]

@@ -14,13 +14,14 @@ from docutils import nodes
 from docutils.core import publish_doctree
 
 import lightning_sgd
-from lightning_sgd.catalogue import CATALOGUE, GROUPS, TOPICS, Topic, find, plugins
+from lightning_sgd.catalogue import CATALOGUE, GROUPS, find, plugins
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 SHARDING = "sharded parameters: "
 PAIRS = "strategy: "
+COMBINATIONS = "all monitors and settings: "
 """Beginnings of the features that have tables of their own."""
 DEPRECATED = "communication/"
 """Beginning of the metric keys that loggers no longer get."""
@@ -59,24 +60,13 @@ def gallery() -> str:
     return "\n".join(["```{raw} html", '<div class="gallery">', *parts, "</div>", "```", ""])
 
 
-def choosing() -> str:
-    """Make one section per topic, and in it one row per method: from the symptom to the card."""
-    return "\n".join(f"## {TOPICS[topic]}\n\n{_symptoms(topic)}" for topic in TOPICS)
-
-
-def _symptoms(topic: Topic) -> str:
-    methods = [method for method in CATALOGUE if method.topic == topic]
-    rows = ([m.use_when, f"[{m.title}](methods/{m.key}.md)"] for m in methods)
-    return table(["What you see", "Look at"], rows)
-
-
 def compatibility(pairs: Mapping[str, Mapping[str, str]]) -> str:
     """Make the table of what works together: one row per feature, one column per plug-in."""
     names = sorted({name for statuses in pairs.values() for name in statuses}, key=str.casefold)
     rows = (
         [feature, *(SIGNS[statuses.get(name, "")] for name in names)]
         for feature, statuses in pairs.items()
-        if not feature.startswith((SHARDING, PAIRS))
+        if not feature.startswith((SHARDING, PAIRS, COMBINATIONS))
     )
     return table(["Feature", *(f"`{name}`" for name in names)], rows)
 
@@ -199,7 +189,7 @@ def write(folder: Path, compatibility_file: Path, results: Path) -> None:
         "gallery.md": gallery(),
         "metric_keys.md": metric_keys(),
         "overview.md": overview(),
-        "choosing.md": choosing(),
+        "combinations.md": by_plugin(json.loads(compatibility_file.read_text()), COMBINATIONS),
         "claims.md": claims(results),
         "compatibility.md": compatibility(json.loads(compatibility_file.read_text())),
         "reference.md": reference(),

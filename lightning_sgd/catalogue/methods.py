@@ -556,7 +556,7 @@ CATALOGUE: tuple[Method, ...] = (
     Method(
         key="adversarial_training",
         core="adversarial.pgd",
-        topic="robustness",
+        topic="data",
         title="Adversarial training",
         summary="Trains on the worst small changes of the inputs, and measures how robust the model is.",
         use_when="Noise or an attacker that changes inputs a little makes the model answer wrongly.",
@@ -575,7 +575,7 @@ CATALOGUE: tuple[Method, ...] = (
     Method(
         key="grownet",
         core="boosting.newton",
-        topic="tables",
+        topic="data",
         title="GrowNet",
         summary="Boosts shallow networks, and trains all of them together after each one that is added.",
         use_when="A table needs a model that is differentiable, or that grows, and trees are not possible.",
@@ -589,6 +589,7 @@ CATALOGUE: tuple[Method, ...] = (
             url="https://arxiv.org/abs/2002.07971",
         ),
         plugins=(Plugin(name="GrowNet", kind="model"),),
+        helpers=("TableDataModule",),
     ),
 )
 
@@ -646,7 +647,6 @@ GROUPS: tuple[Group, ...] = (
         symbols=(
             "DigitsDataModule",
             "DigitsClassifier",
-            "TableDataModule",
             "ResumableDataLoader",
             "RandomStates",
             "partition_by_label",

@@ -22,7 +22,7 @@ FOLDERS: Mapping[Kind, str] = MappingProxyType(
 )
 """The folder of each kind's adapters, relative to the root of the repository."""
 
-Topic: TypeAlias = Literal["steps", "network", "workers", "insight", "data", "robustness", "tables"]
+Topic: TypeAlias = Literal["steps", "network", "workers", "insight", "data"]
 
 TOPICS: Mapping[Topic, str] = MappingProxyType(
     {
@@ -30,9 +30,7 @@ TOPICS: Mapping[Topic, str] = MappingProxyType(
         "network": "The network is slow",
         "workers": "Some workers are wrong",
         "insight": "What is going on in my training?",
-        "data": "The data holds more than training needs",
-        "robustness": "Small changes of the inputs change the answers",
-        "tables": "The data is a table",
+        "data": "The data is easy, hostile, or a table",
     }
 )
 """The heading of each topic on the page that leads from a symptom to a method."""

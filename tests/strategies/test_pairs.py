@@ -1,7 +1,8 @@
-"""Each strategy with each optimizer and with each monitor."""
+"""Each strategy with each optimizer, with each monitor, and with all of them at once."""
 
 from __future__ import annotations
 
+import warnings
 from fnmatch import fnmatchcase
 from functools import partial
 
@@ -11,7 +12,7 @@ from support.callback_training import Classifier, digits
 from support.once import once
 from support.settings import SETTINGS
 from support.strategy_training import FORK, Run
-from support.training import Regression, batches, by_hand
+from support.training import Regression, batches, by_hand, trainer
 
 import lightning_sgd
 from lightning_sgd.catalogue import plugins
@@ -26,7 +27,7 @@ MONITORS = [plugin for plugin in plugins("callback") if plugin.name.endswith("Mo
 REFUSED = {("ShardedStepStrategy", "GradientErrorMonitor")}  # by `test_sharded_step.py`
 
 
-def pairs(others):
+def pairs(others, table="strategy"):
     """Each strategy with each of some plug-ins, as arguments of a test."""
     others = list(others)
     return pytest.mark.parametrize(
@@ -36,7 +37,7 @@ def pairs(others):
                 strategy,
                 other,
                 id=f"{strategy.name}-{other.name}",
-                marks=pytest.mark.compatible(f"strategy: `{strategy.name}`"),
+                marks=pytest.mark.compatible(f"{table}: `{strategy.name}`"),
             )
             for strategy in plugins("strategy")
             for other in others
@@ -100,38 +101,66 @@ def test_ranks_with_equal_batches_train_as_one_process(strategy, plugin, setting
         torch.testing.assert_close(record["final"], expected, rtol=1e-4, atol=1e-6)
 
 
-@pytest.fixture
-def watched(strategy, tmp_path_factory):
+class Compiled(Classifier):
+    """Has a compiled layer, and any optimizer."""
+
+    def __init__(self, make):
+        super().__init__(compiled=True)
+        self.make = make
+
+    def configure_optimizers(self):
+        return self.make(self.parameters())
+
+
+def watch(folder, strategy, make_module, **settings):
     """The weights of a training with and without all monitors, and what they logged."""
+    found = {}
+    allowed = [monitor for monitor in MONITORS if (strategy.name, monitor.name) not in REFUSED]
+    for name, monitors in {"plain": [], "watched": allowed}.items():
+        run = Run(
+            folder / name,
+            build(strategy, **FORK)(),
+            make_module(),
+            data=digits(2),
+            callbacks=[build(monitor)() for monitor in monitors],
+            limit_val_batches=1,
+            **TOGETHER,
+            **settings,
+        )
+        found[name] = [record["trace"] for record in run.ranks]
+        found["keys"] = sorted({key for values in run.ranks[0]["metrics"] for key in values})
+    return found
 
-    def compute():
-        found = {}
-        for name, monitors in {"plain": [], "watched": MONITORS}.items():
-            run = Run(
-                tmp_path_factory.mktemp(f"{strategy.name}-{name}"),
-                build(strategy, **FORK)(),
-                Classifier(),
-                data=digits(2),
-                callbacks=[
-                    build(monitor)()
-                    for monitor in monitors
-                    if (strategy.name, monitor.name) not in REFUSED
-                ],
-                limit_val_batches=1,
-                **TOGETHER,
-            )
-            found[name] = [record["trace"] for record in run.ranks]
-            found["keys"] = sorted({key for values in run.ranks[0]["metrics"] for key in values})
-        return found
 
-    return once(tmp_path_factory, f"monitors-{strategy.name}", compute)
+def has_logged(monitor, found):
+    patterns = monitor.metric_keys
+    return not patterns or any(fnmatchcase(key, one) for key in found["keys"] for one in patterns)
 
 
 @pairs(MONITORS)
-def test_monitors_log_and_leave_training_as_it_is(strategy, plugin, watched):
-    for ours, expected in zip(watched["watched"], watched["plain"], strict=True):
-        assert all(map(torch.equal, ours, expected))
-    logged = [
-        key for key in watched["keys"] if any(fnmatchcase(key, k) for k in plugin.metric_keys)
-    ]
-    assert logged or not plugin.metric_keys
+def test_monitors_log_and_leave_training_as_it_is(strategy, plugin, tmp_path, tmp_path_factory):
+    compute = partial(watch, tmp_path, strategy, Classifier)
+    found = once(tmp_path_factory, f"monitors-{strategy.name}", compute)
+    torch.testing.assert_close(found["watched"], found["plain"], rtol=0, atol=0)
+    assert has_logged(plugin, found)
+
+
+@pytest.fixture(scope="module")
+def _imported(tmp_path_factory):
+    """Train once in this process, or every forked rank would import the compiler and what monitors need."""
+    monitors = [build(monitor)() for monitor in MONITORS]
+    alone = trainer(tmp_path_factory.mktemp("imported"), callbacks=monitors, max_steps=2)
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", lightning_sgd.NoEffectWarning)
+        alone.fit(Classifier(compiled=True), digits())
+    torch.compiler.reset()
+
+
+@pytest.mark.usefixtures("_imported")
+@pairs(plugins("optimizer"), "all monitors and settings")
+def test_all_monitors_leave_every_pair_as_it_is(strategy, plugin, tmp_path):
+    found = watch(tmp_path, strategy, partial(Compiled, build(plugin)), max_epochs=1)
+    torch.testing.assert_close(found["watched"], found["plain"], rtol=0, atol=0)
+    assert not torch.equal(found["plain"][0][0], found["plain"][0][-1])
+    silent = {(strategy.name, one.name) for one in MONITORS if not has_logged(one, found)}
+    assert silent <= REFUSED
