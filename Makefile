@@ -6,11 +6,13 @@ PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check --con
 OLDEST   := $(shell sed -n 's/^  "\(lightning\|torch\)>=\([0-9.]*\).*/\1==\2/p' pyproject.toml)
 
 export OMP_NUM_THREADS ?= 1
+# Containers often set this; every process of the tests would then compile the package again.
+unexport PYTHONDONTWRITEBYTECODE
 # One process for tests more than there are cores: many tests wait for ranks.
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr `getconf _NPROCESSORS_ONLN` + 1)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check test lint docs oldest bench netlab examples reproduce build clean
+.PHONY: help demo check test lint docs oldest bench netlab examples reproduce build installs clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-9s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -67,6 +69,10 @@ netlab: $(VENV)/.dev ## Compare strategies on hosts with slow links, in network 
 
 build: $(VENV)/.dev ## Build sdist and wheel into dist/
 	$(BIN)/python -m build
+
+installs: build ## Train with wheel and sdist in empty environments, with the oldest and the newest lightning and torch
+	PYTHON=$(PYTHON) bash .ci/try_distributions $(OLDEST)
+	PYTHON=$(PYTHON) bash .ci/try_distributions --constraint constraints.txt torch lightning
 
 clean: ## Remove everything that can be made again
 	rm -rf $(VENV) .venv-oldest build dist docs/_build docs/_generated *.egg-info runs lightning_logs

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import importlib.util
 import json
 import os
@@ -72,6 +73,11 @@ def pytest_collection_modifyitems(config, items):
         (ROOT / FILE).write_text(
             json.dumps(config.stash[PAIRS], indent=2, ensure_ascii=False) + "\n"
         )
+
+
+def pytest_collection_finish():
+    """Keep the collector away from modules and tests: a search is slow, and copies the memory of a forked rank."""
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True)
