@@ -113,7 +113,7 @@ class LossListener:
         if recorder is None or not isinstance(output, Tensor):
             return None
         marked = output.as_subclass(TrackedTensor)
-        if isinstance(part, nn.Linear):
+        if recorder.score == "last_layer" and isinstance(part, nn.Linear):
             recorder.note_linear(inputs[0], marked, part.bias is not None)
         return marked
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
+from torch import Tensor
 
 from lightning_sgd._distributed import gather_numbers
 from lightning_sgd._preflight import preflight
@@ -294,7 +295,8 @@ class PrioritySampling(Callback):
             rank_zero_info("PrioritySampling: see the earlier one.")
         else:
             if self._told_at != trainer.global_step:
-                log_metrics(trainer, self._shares())  # the training ended within an epoch
+                # The training ended within an epoch.
+                log_metrics(trainer, self._shares(self._running.spread()))
             figure = self._save_figure(trainer)
             announce(trainer, "PrioritySampling", "end", f"{self._running.conclusion()}{figure}")
 
@@ -418,16 +420,15 @@ class PrioritySampling(Callback):
             self._running.refresh(refreshed_scores(trainer, pl_module, self._running))
 
     def _values_of_epoch(self, trainer: Trainer) -> dict[str, float]:
-        self._running.history.append(trainer.global_step, self._running.spread())
+        spread = self._running.spread()
+        self._running.history.append(trainer.global_step, spread)
         self._told_at = trainer.global_step
-        return self._shares()
+        return self._shares(spread)
 
-    def _shares(self) -> dict[str, float]:
-        run = self._running
-        spread = run.spread()
+    def _shares(self, spread: Tensor) -> dict[str, float]:
         return {
             "priority/effective_share": effective_sample_size(spread) / len(spread),
-            "priority/never_drawn": 1 - float(run.sampler.table.is_drawn.float().mean()),
+            "priority/never_drawn": self._running.sampler.table.never_drawn,
         }
 
     def _announcement(self, trainer: Trainer, pl_module: LightningModule) -> str:

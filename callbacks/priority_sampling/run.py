@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
 import torch
 from lightning.pytorch import LightningModule
 from torch import Tensor
@@ -64,7 +65,7 @@ class PriorityRun:
             selection.prepare(sampler.batch_size)
         self.listener = LossListener(module)
         self.history = PriorityHistory()
-        self.classes = torch.full((sampler.num_in_dataset,), -1, dtype=torch.int32)
+        self.classes = np.full(sampler.num_in_dataset, -1, dtype=np.int32)
         self.num_batches = self.num_by_priority = self.num_rows = self.num_trained = 0
         self._generator = torch.Generator().manual_seed(seed)
         self._draw: Draw | None = None
@@ -90,7 +91,7 @@ class PriorityRun:
         """
         draw, sampler = self.sampler.take(), self.sampler
         self._draw, self._scores = draw, None
-        num_drawn = len(draw.indices) // sampler.num_replicas
+        num_drawn = draw.indices.numel() // sampler.num_replicas
         # `__getitems__` of a data set may make the batch itself, in order by contract; then the number is not known.
         is_counted = rows is not None and rows.num_items == num_drawn
         self._rows = rows if rows is not None and is_counted else BatchRows(num_drawn)
@@ -137,9 +138,10 @@ class PriorityRun:
                 "PrioritySampling out."
             )
         # One for each sample that was drawn, so that all ranks send as many, whatever rows a `collate_fn` dropped.
-        own_scores = self._rows.of_samples(self._scores, UNKNOWN)
-        gathered = gather(own_scores, sampler.num_replicas).flatten().cpu()
-        scores = self._reduced(gathered, draw.indices)
+        scores = self._rows.of_samples(self._scores, UNKNOWN)
+        if sampler.num_replicas > 1:
+            scores = gather(scores, sampler.num_replicas)
+        scores = self._reduced(scores.flatten().cpu(), draw.indices)
         values = self._values(draw, scores) if wants_values else {}
         sampler.update(draw, scores)
         if self.selection is not None:
@@ -198,14 +200,14 @@ class PriorityRun:
         """Name the share of draws by priority, the effective sample size, and what is hardest."""
         table, spread = self.sampler.table, self.spread()
         share = effective_sample_size(spread) / len(spread)
-        never = 1 - float(table.is_drawn.float().mean())
+        never = table.never_drawn
         if self.selection is None:
             none = ", so it had no effect" if self.num_by_priority == 0 else ""
             drawn = f"{self.num_by_priority} of {self.num_batches} batches drawn by priority{none}"
         else:
             rows = f"{self.num_trained} of {self.num_rows} rows"
             drawn = f"{rows} trained on in {self.num_batches} batches"
-        named = hardest(table.scores, table.measured_at, self.classes)
+        named = hardest(table.scores, table.measured_at, torch.from_numpy(self.classes))
         return f"{drawn}; effective sample size {share:.0%} of {len(spread)}, {never:.1%} never drawn; {named}."
 
     def state_dict(self) -> dict[str, Any]:
@@ -279,9 +281,10 @@ class PriorityRun:
         )
 
     def _found(self, recorder: LossRecorder, output: Any) -> Tensor:
-        if recorder.scores is not None:
+        scores = recorder.scores
+        if scores is not None:
             self._note_classes(recorder)
-            return recorder.scores
+            return scores
         # A module skips a step by None, for which ByzantineStrategy puts a constant without a graph.
         is_constant = isinstance(output, Tensor) and output.grad_fn is None
         skips = output is None or (is_constant and torch.is_grad_enabled())
@@ -304,9 +307,9 @@ class PriorityRun:
     def _note_classes(self, recorder: LossRecorder) -> None:
         if self._draw is None or recorder.classes is None:
             return
-        own = self._of_rows(self._draw.indices)
+        own = self._of_rows(self._draw.indices).numpy()
         if len(own) == recorder.num_samples:
-            self.classes[own] = recorder.classes.to("cpu", torch.int32)
+            self.classes[own] = recorder.classes.cpu().numpy()
 
     # Small things.
 

@@ -64,6 +64,8 @@ class Draw:
             rank: Number of the rank.
             num_ranks: Number of ranks.
         """
+        if num_ranks == 1:
+            return values
         size = len(self.indices) // num_ranks
         return values[rank * size : (rank + 1) * size]
 

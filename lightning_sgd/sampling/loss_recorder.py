@@ -23,6 +23,7 @@ from lightning_sgd.functional.sampling.sample_losses import (
     bound,
     classes_of,
     fold_positions,
+    plain_cross_entropy,
     sample_losses,
     sample_scores,
 )
@@ -93,6 +94,8 @@ class LossRecorder:
         loss = output.get("loss") if isinstance(output, Mapping) else output
         if not isinstance(loss, Tensor) or loss.grad_fn is None:
             return  # in manual optimization a step may return nothing
+        if self._results == [loss.grad_fn] and not self.logged:
+            return  # the usual step returns its only loss
         targets = {node for node in self._results if node is not None}
         ends = {tensor.grad_fn for tensor in self.inputs if tensor.grad_fn is not None}
         reached = _reached(loss.grad_fn, targets, ends)
@@ -113,6 +116,15 @@ class LossRecorder:
         kwargs: Mapping[str, Any],
     ) -> Tensor:
         """Compute ``function(*args, **kwargs)`` with weights, and the scores of the samples."""
+        number = len(self._results)
+        is_usual = function is functional.cross_entropy and self.score == "grad_norm_bound"
+        if is_usual and number not in self.logged:
+            found = plain_cross_entropy(args, kwargs, self.num_samples, self.weights)
+            if found is not None:
+                loss, self._found[number] = found
+                logits, self.classes = args
+                self.inputs.append(logits)
+                return self._returned(loss)
         arguments = bound(rule, args, kwargs)
         original = arguments["input"]
         reduction = arguments.get("reduction", "mean")
@@ -126,7 +138,7 @@ class LossRecorder:
             self._unreduced[id(losses)] = (losses, function, rule, arguments)
             return losses
         self.inputs.append(original)
-        if len(self._results) in self.logged:
+        if number in self.logged:
             return self._returned(function(*args, **kwargs))
         apart = self._apart(function, rule, arguments)
         self._note(function, rule, arguments, apart)

@@ -126,9 +126,11 @@ def check_rows(rows: BatchRows) -> None:
     Raises:
         ValueError: Names what the ``collate_fn`` did.
     """
+    if not rows.problem:
+        return
     remedy = "Mix samples in `training_step` or `on_after_batch_transfer`, or leave PrioritySampling out."
     expected = "one that makes every row of one sample"
-    expect(not rows.problem, "collate_fn", expected, Words(rows.problem), remedy)
+    expect(False, "collate_fn", expected, Words(rows.problem), remedy)
 
 
 def with_priorities(

@@ -14,6 +14,7 @@ from torch.utils.data import Dataset, DistributedSampler, IterableDataset
 
 from lightning_sgd._validation import expect, plain_number, read_numbers
 from lightning_sgd.sampling.draw import Draw
+from lightning_sgd.sampling.draw_numbers import DrawNumbers
 from lightning_sgd.sampling.priority_table import (
     Order,
     PriorityTable,
@@ -130,7 +131,7 @@ class PrioritySampler(DistributedSampler[int]):
         """Number of scores that were NaN or infinite."""
         self.before_epoch: Callable[[int], None] | None = None
         """Called with the number of an epoch before its first draw, but not when an epoch is resumed."""
-        self._generator = torch.Generator().manual_seed(seed)
+        self._numbers = DrawNumbers(self.num_in_dataset, seed)
         self._drawn_epoch, self._num_drawn = -1, 0
         self._resumes = False
         self._permutation: Tensor | None = None
@@ -165,13 +166,11 @@ class PrioritySampler(DistributedSampler[int]):
 
     def draw(self) -> Draw:
         """Draw the next batch of all ranks."""
-        num, table = self.num_candidates * self.num_replicas, self.table
-        draw = self._next_of_permutation() if self.is_warming_up else None
-        if draw is None:
-            indices, probabilities = table.draw(num, self._generator, self.stratified)
-            smallest, updates = table.smallest_probability, table.num_updates
-            uniform = table.is_uniform
-            draw = Draw(indices, probabilities, smallest, updates, is_uniform=uniform)
+        if self.is_warming_up:
+            draw = self._next_of_permutation()
+        else:
+            num = self.num_candidates * self.num_replicas
+            draw = self.table.draw(num, self._numbers, self.stratified)
         self._num_drawn += 1
         self.pending.append(draw)
         return draw
@@ -193,10 +192,7 @@ class PrioritySampler(DistributedSampler[int]):
             scores: One for each of its samples; ``-inf`` keeps the old one, and what else is not finite counts as the
                 largest known one.
         """
-        num = len(draw.indices) - draw.num_padded
-        indices = draw.indices[:num]
-        self.table.is_drawn.numpy()[indices.numpy()] = True
-        self.num_not_finite += self.table.update(indices, scores[:num])
+        self.num_not_finite += self.table.update_drawn(draw, scores)
 
     def probabilities(self, indices: Tensor | None = None) -> Tensor:
         """Return the probabilities with which these samples, or all, would be drawn now, float64."""
@@ -209,7 +205,7 @@ class PrioritySampler(DistributedSampler[int]):
             "epoch": self._drawn_epoch,
             "num_drawn": self._num_drawn,
             "pending": [draw.state_dict() for draw in self.pending],
-            "generator": self._generator.get_state(),
+            "generator": self._numbers.get_state(),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -217,7 +213,7 @@ class PrioritySampler(DistributedSampler[int]):
         self.table.load_state_dict(state)
         self._drawn_epoch, self._num_drawn = state["epoch"], state["num_drawn"]
         self.pending = deque(Draw(**draw) for draw in state["pending"])
-        self._generator.set_state(state["generator"])
+        self._numbers.set_state(state["generator"])
         self._resumes = True
 
     def _begin_epoch(self) -> list[Draw]:

@@ -16,7 +16,9 @@ from lightning_sgd.functional.sampling.priority_sampling import (
     rank_values,
     top_fraction,
 )
-from lightning_sgd.sampling.sum_tree import SumTree, uniform_numbers
+from lightning_sgd.sampling.draw import Draw
+from lightning_sgd.sampling.draw_numbers import DrawNumbers
+from lightning_sgd.sampling.sum_tree import Floats, Indices, SumTree
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -61,14 +63,30 @@ class PriorityTable:
         check_table_settings(order, uniform_mix, alpha, offset, half_life, unseen, pressure, top)
         self.num_samples = num_samples
         self.tree = SumTree(num_samples)
-        self.scores = torch.ones(num_samples)
-        self.measured_at = torch.full((num_samples,), -1, dtype=torch.int32)
-        self.is_drawn = torch.zeros(num_samples, dtype=torch.bool)
+        # In NumPy, whose operations on short arrays take a fraction of the time of torch's.
+        self._scores = torch.ones(num_samples).numpy()
+        self._measured_at = np.full(num_samples, -1, dtype=np.int32)
+        self._is_drawn = np.zeros(num_samples, dtype=np.bool_)
         self.num_updates = 0
         self._ordered = self.scores  # as of the last `rebuild`, where the order is by rank
         self._decayed_at = 0
         self._floor = self._fill = self._smallest = 0.0
         self.rebuild(1)
+
+    @property
+    def scores(self) -> Tensor:
+        """The score of each sample; a view."""
+        return torch.from_numpy(self._scores)
+
+    @property
+    def measured_at(self) -> Tensor:
+        """The number of the update that entered each score, −1 for none; a view."""
+        return torch.from_numpy(self._measured_at)
+
+    @property
+    def never_drawn(self) -> float:
+        """The share of the samples that were never drawn."""
+        return 1 - float(np.float32(np.count_nonzero(self._is_drawn) / self.num_samples))
 
     def rebuild(self, num_updates_per_epoch: int) -> None:
         """Let old scores decay, and enter them into the tree; once per epoch.
@@ -76,14 +94,14 @@ class PriorityTable:
         Args:
             num_updates_per_epoch: The unit of the half-life.
         """
-        seen = self.measured_at >= 0
-        known = self.scores[seen]
+        seen = self._measured_at >= 0
+        known = torch.from_numpy(self._scores[seen])
         if len(known):
             if self.half_life is not None:
-                since = self.measured_at[seen].clamp(min=self._decayed_at)
-                ages = (self.num_updates - since) / num_updates_per_epoch
+                since = np.maximum(self._measured_at[seen], self._decayed_at)
+                ages = torch.from_numpy(self.num_updates - since) / num_updates_per_epoch
                 known = decayed_scores(known, ages, self.half_life)
-                self.scores[seen] = known
+                self._scores[seen] = known.numpy()
             self._decayed_at = self.num_updates
         else:
             known = torch.ones(1)
@@ -92,56 +110,32 @@ class PriorityTable:
         self._floor = self.offset * mean
         # With the fill entered, because samples that are measured before the next call keep their place until then.
         is_proportional = self.order == "proportional"
-        self._ordered = self.scores if is_proportional else self.scores.where(seen, self._fill)
+        self._ordered = self.scores if is_proportional else self._filled(self.scores)
         self._enter()
 
-    def draw(self, num: int, generator: torch.Generator, stratified: bool) -> tuple[Tensor, Tensor]:
-        """Draw indices, in random order, with their probabilities.
+    def draw(self, num: int, numbers: DrawNumbers, stratified: bool) -> Draw:
+        """Draw a batch, in random order.
 
         Args:
             num: Number of draws.
-            generator: Source of randomness.
+            numbers: Source of randomness.
             stratified: Draw one sample from each of equal parts of the probability.
         """
-        numbers = uniform_numbers(num, generator, stratified)
-        mix, total, last = self._uniform_share, self.tree.total, self.num_samples - 1
-        if mix == 1.0:
-            indices = (numbers * self.num_samples).astype(np.int64)
-        else:
-            indices = self.tree.find_array((numbers - mix) * (total / (1 - mix)))
-            if mix > 0:
-                uniform = (numbers * (self.num_samples / mix)).astype(np.int64)
-                indices = np.where(numbers < mix, uniform, indices)
-        indices = np.minimum(indices, last)  # rounding may come to one more
-        if stratified:
-            indices = indices[torch.randperm(num, generator=generator).numpy()]
-        if mix == 1.0:
-            probabilities = np.full(num, 1 / self.num_samples)
-        else:
-            values = self.tree.weights.numpy()[indices]
-            probabilities = values * ((1 - mix) / total) + mix / self.num_samples
-        return torch.from_numpy(indices), torch.from_numpy(probabilities)
+        mix, total = self._mix_and_total()
+        indices, positions, shares = numbers.take(num, stratified, mix)
+        smallest = mix / self.num_samples
+        if mix < 1.0:
+            indices[positions] = self.tree.find_array(shares * (total / (1 - mix)))
+            smallest += self._smallest * (1 - mix) / total
+        probabilities = self._probabilities(self.tree.get_array(indices), mix, total)
+        is_uniform = mix == 1.0 or (self.order == "proportional" and self.alpha == 0.0)
+        drawn = torch.from_numpy(indices)
+        return Draw(drawn, probabilities, smallest, self.num_updates, is_uniform=is_uniform)
 
     def probabilities(self, indices: Tensor | None = None) -> Tensor:
         """Return the probabilities with which these samples, or all, would be drawn now, float64."""
         values = self.tree.weights if indices is None else self.tree.get(indices)
-        mix = self._uniform_share
-        if mix == 1.0:
-            return torch.full((len(values),), 1 / self.num_samples, dtype=torch.float64)
-        return values * ((1 - mix) / self.tree.total) + mix / self.num_samples
-
-    @property
-    def smallest_probability(self) -> float:
-        """A lower bound of all probabilities, from the smallest value since the last rebuild."""
-        mix = self._uniform_share
-        if mix == 1.0:
-            return 1 / self.num_samples
-        return self._smallest * (1 - mix) / self.tree.total + mix / self.num_samples
-
-    @property
-    def is_uniform(self) -> bool:
-        """True if all samples have the same probability whatever their scores."""
-        return self._uniform_share == 1.0 or (self.order == "proportional" and self.alpha == 0.0)
+        return self._probabilities(values.numpy(), *self._mix_and_total())
 
     def update(self, indices: Tensor, scores: Tensor) -> int:
         """Enter scores; of a sample that comes twice the last one counts.
@@ -153,24 +147,15 @@ class PriorityTable:
         Returns:
             The number of scores that were neither finite nor ``-inf``.
         """
-        self.num_updates += 1
-        at, new, num_bad = indices.numpy(), scores.float().numpy(), 0
-        if not np.isfinite(new).all():
-            is_known = new != UNKNOWN
-            at, new = at[is_known], new[is_known]
-            good = np.isfinite(new)
-            num_bad = int(len(new) - good.sum())
-            new = np.where(good, new, self._largest(new[good]))
-        if len(new):
-            new = np.maximum(new, np.float32(0))
-            self.scores.numpy()[at] = new
-            self.measured_at.numpy()[at] = self.num_updates
-            if self.order == "proportional":
-                values = new.astype(np.float64) + self._floor
-                values = values if self.alpha == 1.0 else values**self.alpha
-                self._smallest = min(self._smallest, float(values.min()))
-                self.tree.set_array(at, values)
-        return num_bad
+        return self._update(indices.numpy(), scores.float().numpy())
+
+    def update_drawn(self, draw: Draw, scores: Tensor) -> int:
+        """Enter the scores of a batch as :meth:`update` does, and note that its samples were drawn."""
+        at, new = draw.indices.numpy(), scores.float().numpy()
+        if draw.num_padded:
+            at = at[: -draw.num_padded]
+        self._is_drawn[at] = True
+        return self._update(at, new[: len(at)])
 
     def ages(self, indices: Tensor) -> Tensor:
         """Return the updates since the scores were measured; all updates where that never happened."""
@@ -181,7 +166,7 @@ class PriorityTable:
         state: dict[str, Any] = {
             "scores": self.scores.clone(),
             "measured_at": self.measured_at.clone(),
-            "is_drawn": self.is_drawn.clone(),
+            "is_drawn": torch.from_numpy(self._is_drawn).clone(),
             "num_updates": self.num_updates,
             "decayed_at": self._decayed_at,
             "floor": self._floor,
@@ -201,9 +186,9 @@ class PriorityTable:
             self.num_samples,
             "Use the same data, or start without `ckpt_path`.",
         )
-        self.scores = state["scores"].clone()
-        self.measured_at = state["measured_at"].clone()
-        self.is_drawn = state["is_drawn"].clone()
+        self._scores = state["scores"].numpy().copy()
+        self._measured_at = state["measured_at"].numpy().copy()
+        self._is_drawn = state["is_drawn"].numpy().copy()
         self.num_updates, self._decayed_at = state["num_updates"], state["decayed_at"]
         self._floor, self._fill = state["floor"], state["fill"]
         self._ordered = state.get("ordered", self.scores)
@@ -211,23 +196,52 @@ class PriorityTable:
         self._enter()
         self._smallest = state["smallest"]
 
-    @property
-    def _uniform_share(self) -> float:
-        return self.uniform_mix if self.tree.total > 0 else 1.0
+    def _update(self, at: Indices, new: NDArray[np.float32]) -> int:
+        self.num_updates += 1
+        num_bad = 0
+        # `argmin` finds a NaN too, and takes a fraction of the time of `min` on a short array.
+        if len(new) and not 0 < new.item(new.argmin()) <= new.item(new.argmax()) < math.inf:
+            if not np.isfinite(new).all():
+                is_known = new != UNKNOWN
+                at, new = at[is_known], new[is_known]
+                good = np.isfinite(new)
+                num_bad = int(len(new) - good.sum())
+                new = np.where(good, new, self._largest(new[good]))
+            new = np.maximum(new, np.float32(0))
+        self._scores[at] = new
+        self._measured_at[at] = self.num_updates
+        if len(new) and self.order == "proportional":
+            values = new.astype(np.float64) + self._floor
+            values = values if self.alpha == 1.0 else values**self.alpha
+            self._smallest = min(self._smallest, values.item(values.argmin()))
+            self.tree.set_array(at, values)
+        return num_bad
+
+    def _mix_and_total(self) -> tuple[float, float]:
+        total = self.tree.total
+        return self.uniform_mix if total > 0 else 1.0, total
+
+    def _probabilities(self, values: Floats, mix: float, total: float) -> Tensor:
+        if mix == 1.0:
+            return torch.from_numpy(np.full(len(values), 1 / self.num_samples))
+        return torch.from_numpy(values * ((1 - mix) / total) + mix / self.num_samples)
+
+    def _filled(self, scores: Tensor) -> Tensor:
+        return torch.from_numpy(np.where(self._measured_at >= 0, scores.numpy(), self._fill))
 
     def _enter(self) -> None:
-        scores = self._ordered.where(self.measured_at >= 0, self._fill)
+        scores = self._filled(self._ordered)
         if self.order == "proportional":
             values = priority_values(scores, self._floor, self.alpha)
         elif self.order == "rank":
             values = rank_values(scores, self.pressure)
         else:
             values = top_fraction(scores, self.top)
-        self._smallest = float(values.min())
+        self._smallest = float(values.numpy().min())
         self.tree.rebuild(values)
 
     def _largest(self, scores: NDArray[np.float32]) -> np.float32:
-        known = self.scores.numpy()[self.measured_at.numpy() >= 0]
+        known = self._scores[self._measured_at >= 0]
         return np.concatenate([known, scores]).max(initial=0.0) or np.float32(1.0)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -56,15 +57,18 @@ class SumTree:
         self._capacity = 1 << (num_leaves - 1).bit_length()
         self._num_top = 1 << (min(num_top, self._capacity).bit_length() - 1)
         self._nodes: Floats = np.zeros(2 * self._capacity)
-        self._left, self._right = self._nodes[0::2], self._nodes[1::2]
-        self._leaves = self._nodes[self._capacity : self._capacity + num_leaves]
+        self._make_views()
         self._num_levels = (self._capacity // self._num_top).bit_length() - 1
-        self._running: Floats | None = None
+        self._running: Floats = np.zeros(self._num_top + 1)
+        self._total: float | None = None  # None while the running sums are out of date
 
     @property
     def total(self) -> float:
         """The sum of all weights [V]."""
-        return float(self._running_sums()[-1])
+        if self._total is None:
+            np.add.accumulate(self._tops, out=self._running[1:])
+            self._total = self._running.item(-1)
+        return self._total
 
     @property
     def weights(self) -> Tensor:
@@ -73,7 +77,11 @@ class SumTree:
 
     def get(self, indices: Tensor) -> Tensor:
         """Return the weights of these leaves, float64."""
-        return torch.from_numpy(self._leaves[_indices(indices)])
+        return torch.from_numpy(self.get_array(_indices(indices)))
+
+    def get_array(self, indices: Indices) -> Floats:
+        """Return weights as :meth:`get` does, for a NumPy array."""
+        return self._leaves[indices]
 
     def set(self, indices: Tensor, weights: Tensor) -> None:
         """Give leaves new weights; of an index that comes twice the last weight counts.
@@ -99,12 +107,12 @@ class SumTree:
             indices: Numbers of leaves.
             weights: Their weights.
         """
-        nodes = indices + self._capacity
-        self._nodes[nodes] = weights
+        self._leaves[indices] = weights
+        nodes = indices + self._capacity if self._num_levels else indices
         for _ in range(self._num_levels):
             nodes >>= 1
             self._nodes[nodes] = self._left[nodes] + self._right[nodes]
-        self._running = None
+        self._total = None
 
     def rebuild(self, weights: Tensor) -> None:
         """Give all leaves new weights.
@@ -126,11 +134,11 @@ class SumTree:
         for _ in range(self._num_levels):
             self._nodes[end // 2 : end] = self._left[end // 2 : end] + self._right[end // 2 : end]
             end //= 2
-        self._running = None
+        self._total = None
 
     def find(self, masses: Tensor) -> Tensor:
         """Find the leaf of each mass in [0, V); masses beyond the ends belong to the leaves there."""
-        return torch.from_numpy(self.find_array(_floats(masses)))
+        return torch.from_numpy(self.find_array(np.maximum(_floats(masses), 0.0)))
 
     def sample(
         self, num: int, generator: torch.Generator, stratified: bool = False
@@ -147,19 +155,21 @@ class SumTree:
             Indices, int64, and the probability of each in a single draw, float64.
         """
         expect(self.total > 0, "weights", "positive somewhere", self.total, "Set some first.")
-        indices = self.find_array(uniform_numbers(num, generator, stratified) * self.total)
+        numbers = torch.rand(num, generator=generator, dtype=torch.float64).numpy()
+        indices = self.find_array((stratify(numbers) if stratified else numbers) * self.total)
         return torch.from_numpy(indices), torch.from_numpy(self._leaves[indices] / self.total)
 
     def find_array(self, masses: Floats) -> Indices:
         """Find leaves as :meth:`find` does, for a NumPy array.
 
         Args:
-            masses: In [0, V).
+            masses: Not negative.
         """
-        running = self._running_sums()
-        left_over = np.minimum(np.maximum(masses, 0.0), np.nextafter(running[-1], 0.0))
-        tops = np.searchsorted(running[1:], left_over, side="right").astype(np.int64, copy=False)
-        left_over -= running[tops]
+        left_over = np.minimum(masses, math.nextafter(self.total, 0.0))
+        tops: Indices = self._running[1:].searchsorted(left_over, "right")
+        if not self._num_levels:
+            return tops
+        left_over -= self._running[tops]
         tops += self._num_top
         leaves = self._descend(tops, left_over.copy(), is_careful=False)
         if not self._nodes[leaves].all():
@@ -177,20 +187,23 @@ class SumTree:
                 goes_right &= self._right[nodes] > 0
             left_over -= left * goes_right
             nodes = 2 * nodes + goes_right
-        return nodes.copy() if self._num_levels == 0 else nodes
+        return nodes
 
-    def _running_sums(self) -> Floats:
-        if self._running is None:
-            running = np.zeros(self._num_top + 1)
-            np.cumsum(self._nodes[self._num_top : 2 * self._num_top], out=running[1:])
-            self._running = running
-        return self._running
+    def _make_views(self) -> None:
+        self._left, self._right = self._nodes[0::2], self._nodes[1::2]
+        self._leaves = self._nodes[self._capacity : self._capacity + self.num_leaves]
+        self._tops = self._nodes[self._num_top : 2 * self._num_top]
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Restore a copy, in which views have become arrays of their own."""
+        vars(self).update(state)
+        self._make_views()
 
 
-def uniform_numbers(num: int, generator: torch.Generator, stratified: bool) -> Floats:
-    """Draw numbers in [0, 1), float64; if ``stratified`` one from each of ``num`` equal parts, in order."""
-    numbers: Floats = torch.rand(num, generator=generator, dtype=torch.float64).numpy()
-    return (numbers + np.arange(num)) / num if stratified else numbers
+def stratify(numbers: Floats) -> Floats:
+    """Move the k-th of the n numbers of each row from [0, 1) to [k/n, (k + 1)/n)."""
+    num: int = numbers.shape[-1]
+    return (numbers + np.arange(num)) / num
 
 
 def _indices(indices: Tensor) -> Indices:

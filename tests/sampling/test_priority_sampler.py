@@ -289,7 +289,8 @@ def test_a_restored_tree_is_the_same_to_the_last_bit():
         other = PrioritySampler(61, 8, seed=5, order=order)
         other.load_state_dict(sampler.state_dict())
         assert torch.equal(other.probabilities(), sampler.probabilities())
-        assert other.table.smallest_probability == sampler.table.smallest_probability
+        other.set_epoch(sampler.epoch)
+        assert other.draw().smallest_probability == sampler.draw().smallest_probability
 
 
 def test_a_checkpoint_of_other_data_is_refused():

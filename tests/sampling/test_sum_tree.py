@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import pickle
 
 import numpy as np
 import pytest
@@ -131,3 +132,11 @@ def test_more_than_2_to_the_24_samples():
 def test_what_cannot_work_is_refused(act, message):
     with pytest.raises(ValueError, match=message):
         act()
+
+
+def test_a_tree_that_was_pickled_follows_new_weights():
+    tree = pickle.loads(pickle.dumps(SumTree(4, num_top=1)))
+    tree.rebuild(torch.tensor([1.0, 0.0, 3.0, 0.0]))
+    tree.set(torch.tensor([3]), torch.tensor([2.0]))
+    assert tree.total == 6.0
+    assert tree.find(torch.tensor([0.5, 1.5, 4.5])).tolist() == [0, 2, 3]

@@ -50,7 +50,7 @@ def importance_weights(probabilities: Tensor, num_samples: int, beta: float) -> 
         >>> importance_weights(torch.tensor([0.25, 0.125]), 4, 1.0)
         tensor([1., 2.])
     """
-    return (num_samples * probabilities) ** -beta
+    return probabilities.mul(float(num_samples)).pow_(-beta)
 
 
 def normalized_weights(weights: Tensor, norm: WeightNorm, largest: float) -> Tensor:
@@ -84,8 +84,9 @@ def effective_sample_size(weights: Tensor) -> float:
         >>> round(effective_sample_size(torch.tensor([1.0, 1.0, 1.0, 5.0])), 6)
         2.285714
     """
-    total, squares = weights.double().sum(), weights.double().square().sum()
-    return float(total**2 / squares) if squares > 0 else float(len(weights))
+    doubles = weights.double()
+    total, squares = doubles.sum().item(), (doubles * doubles).sum().item()
+    return total * total / squares if squares > 0 else float(len(weights))
 
 
 def batch_size_gain(scores: Tensor) -> float:

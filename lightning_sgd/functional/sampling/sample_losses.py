@@ -135,6 +135,44 @@ def sample_scores(function: LossFunction, rule: LossRule, arguments: Arguments) 
     return score if rule.mass is None else score / max(1, outputs[0].numel())
 
 
+def plain_cross_entropy(
+    args: tuple[Any, ...], kwargs: Mapping[str, Any], num_samples: int, weights: Tensor | None
+) -> tuple[Tensor, Tensor] | None:
+    """Compute the weighted mean and the scores of the most common loss in one go.
+
+    They equal those of :func:`sample_losses` and :func:`sample_scores` to the last bit, in about half of the time.
+
+    Args:
+        args: Of a call of ``cross_entropy``, as torch hands them to ``__torch_function__``.
+        kwargs: Of the same call.
+        num_samples: Rows of the batch [b].
+        weights: Of shape (b,), or ``None`` for ones.
+
+    Returns:
+        ``None`` unless the call has default settings, float32 logits of shape (b, C) with a graph on the CPU, and a
+        class for every sample.
+    """
+    if kwargs.get("weight") is not None or kwargs != _DEFAULTS:
+        return None
+    logits, target = args
+    is_plain = (
+        logits.shape[:-1] == (num_samples,)
+        and logits.dtype == torch.float32
+        and logits.requires_grad
+        and (weights is None or weights.dtype == torch.float32)
+        and scores.has_no_holes(target, kwargs["ignore_index"])
+    )
+    if not is_plain:
+        return None
+    if weights is None:
+        loss = functional.cross_entropy(logits, target)
+    else:
+        losses = functional.cross_entropy(logits, target, reduction="none")
+        loss = weights.div(float(num_samples)).dot(losses)
+    pulls = logits.detach().softmax(1).scatter_(1, target.unsqueeze(1), -1.0, reduce="add")
+    return loss, torch.linalg.vector_norm(pulls, dim=1)
+
+
 def all_alike(arguments: Arguments) -> bool:
     """Return whether every sample is known to have mass one, without a wait for a GPU.
 
@@ -144,10 +182,8 @@ def all_alike(arguments: Arguments) -> bool:
     target = arguments["target"]
     return (
         arguments.get("weight") is None
-        and arguments.get("ignore_index", -100) < 0
-        and target.device.type == "cpu"
         and not target.is_floating_point()
-        and int(target.numpy().min()) >= 0
+        and scores.has_no_holes(target, arguments.get("ignore_index", -100))
     )
 
 
@@ -198,6 +234,14 @@ def _mse_score(arguments: Arguments) -> Tensor:
 
 
 _PLAIN = ("input", "target")
+_DEFAULTS = {
+    "weight": None,
+    "size_average": None,
+    "ignore_index": -100,
+    "reduce": None,
+    "reduction": "mean",
+    "label_smoothing": 0.0,
+}
 
 RULES: dict[LossFunction, LossRule] = {
     functional.cross_entropy: LossRule(

@@ -127,9 +127,8 @@ def _pull(
         masses = masses if weight is None else masses * _of_classes(weight, masses)
         return probabilities * masses.sum(dim=1, keepdim=True) - masses
     index = target.unsqueeze(1)
-    if weight is None and not label_smoothing and _has_no_holes(target, ignore_index):
-        minus = torch.full((1, 1), -1.0, dtype=probabilities.dtype)
-        return probabilities.scatter_add_(1, index, minus.expand(index.shape))
+    if weight is None and not label_smoothing and has_no_holes(target, ignore_index):
+        return probabilities.scatter_(1, index, -1.0, reduce="add")
     counts = (target != ignore_index).unsqueeze(1)
     index = index.where(counts, 0)
     if weight is None and not label_smoothing:
@@ -141,10 +140,9 @@ def _pull(
     return (probabilities * masses.sum(dim=1, keepdim=True) - masses) * counts
 
 
-def _has_no_holes(target: Tensor, ignore_index: int) -> bool:
-    """Return whether that is known at once, without a wait for a GPU."""
-    is_simple = target.ndim == 1 and ignore_index < 0 and target.device.type == "cpu"
-    return is_simple and int(target.numpy().min()) >= 0
+def has_no_holes(target: Tensor, ignore_index: int) -> bool:
+    """Return whether every sample is known to have one class that counts, without a wait for a GPU."""
+    return target.ndim == 1 and ignore_index < 0 and target.is_cpu and min(target.tolist()) >= 0
 
 
 def _of_classes(weight: Tensor, like: Tensor) -> Tensor:
