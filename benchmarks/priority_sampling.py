@@ -11,22 +11,27 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import gc
 import io
 import json
 import logging
+import os
+import sys
 import tempfile
 import time
 import warnings
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
-from statistics import median
+from statistics import median, quantiles
+from threading import Semaphore
 
 import numpy as np
 import torch
 import torch.distributed as dist
-from lightning.pytorch import Trainer, seed_everything
+from lightning.pytorch import Callback, Trainer, seed_everything
 from rich.box import MARKDOWN
 from rich.console import Console
 from rich.table import Table
@@ -43,6 +48,7 @@ from lightning_sgd import (
 )
 
 BATCH = 256
+STEPS_PER_TURN = 4
 LATENCY, BANDWIDTH = 25e-6, 10e9
 """Of the network to which the collective is extrapolated: seconds per message, bytes per second."""
 
@@ -96,7 +102,7 @@ def draws(num: int) -> list[Result]:
         return list(WeightedRandomSampler(weights, BATCH))  # type: ignore[arg-type]  # takes tensors
 
     def draw_tree() -> object:
-        tree._running = None  # as after an update
+        tree._total = None  # as after an update
         return tree.sample(BATCH, generator)
 
     peers: dict[str, Callable[[], object]] = {
@@ -121,17 +127,26 @@ def draws(num: int) -> list[Result]:
 
 
 class DemoCNN(DigitsClassifier):
-    """The network of the demo."""
+    """The network of the demo; it pauses every few steps while other trainings have their turn."""
+
+    pause: Callable[[], None]
 
     def __init__(self) -> None:
         super().__init__(architecture="cnn", batch_norm=True)
+
+    def on_train_batch_start(self, batch: object, batch_idx: int) -> None:
+        """End the turn."""
+        if batch_idx % STEPS_PER_TURN == 0:
+            self.pause()
 
     def configure_optimizers(self) -> MaSS:
         """As in the demo."""
         return MaSS(self.parameters(), lr=0.1)
 
 
-def step_time(callbacks: list[PrioritySampling], batch_size: int, epochs: int) -> float:
+def step_time(
+    callbacks: list[Callback], batch_size: int, epochs: int, pause: Callable[[], None]
+) -> float:
     """CPU milliseconds per step of a training, start and end included."""
     seed_everything(0, verbose=False)
     trainer = Trainer(
@@ -145,32 +160,58 @@ def step_time(callbacks: list[PrioritySampling], batch_size: int, epochs: int) -
         callbacks=list(callbacks),
     )
     data = DigitsDataModule(batch_size=batch_size)
-    start = time.process_time()
-    trainer.fit(DemoCNN(), data)
-    return 1e3 * (time.process_time() - start) / trainer.global_step
+    start = time.thread_time()
+    module = DemoCNN()
+    module.pause = pause
+    trainer.fit(module, data)
+    return 1e3 * (time.thread_time() - start) / trainer.global_step
+
+
+def in_turns(variants: list[list[Callback]], batch_size: int, epochs: int) -> list[float]:
+    """The step time with each list of callbacks.
+
+    The speed of a shared machine changes within a second by more than what is measured. So every training has a thread,
+    and only one of them runs at a time, for a few steps.
+    """
+    gc.collect()  # or a full collection falls on one of the trainings by chance
+    turns = [Semaphore(number == 0) for number in range(len(variants))]
+
+    def train(number: int) -> float:
+        own, following = turns[number], turns[(number + 1) % len(turns)]
+
+        def pause() -> None:
+            following.release()
+            own.acquire()
+
+        if sys.platform == "linux":  # cores differ in speed, so all threads take the same one
+            os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
+        own.acquire()
+        try:
+            return step_time(variants[number], batch_size, epochs, pause)
+        finally:
+            following.release(10**6)  # nobody waits for a training that is over, or has failed
+
+    with ThreadPoolExecutor(len(variants)) as pool:
+        return list(pool.map(train, range(len(variants))))
 
 
 def overheads(quick: bool) -> Table:
-    """What the callback adds to a training step, by batch size."""
-    table = Table("batch", "ms/step without", "with", "overhead", "quartiles")
+    """What the callback adds to a training step, by batch size, beside a callback that does nothing."""
+    table = Table("batch", "ms/step without", "with", "overhead", "quartiles", "empty callback")
     for batch_size in (64, 256):
-        rounds = 2 if quick else 7
         epochs = 2 if quick else 10 * batch_size // 64
-        pairs = []
-        for _ in range(rounds):
-            plain = step_time([], batch_size, epochs)
-            pairs.append(
-                (plain, step_time([PrioritySampling(save_figure=False)], batch_size, epochs))
-            )
-        ratios = sorted(ours / plain - 1 for plain, ours in pairs[1:])
-        middle = median(ratios)
-        low, high = ratios[len(ratios) // 4], ratios[(3 * len(ratios)) // 4]
+        _, *rounds = (
+            in_turns([[], [PrioritySampling(save_figure=False)], [Callback()]], batch_size, num)
+            for num in [2] + [epochs] * (2 if quick else 7)  # the first round warms up
+        )
+        low, middle, high = quantiles(ours / plain - 1 for plain, ours, _ in rounds)
         table.add_row(
             str(batch_size),
-            f"{median(plain for plain, _ in pairs):.2f}",
-            f"{median(ours for _, ours in pairs):.2f}",
+            f"{median(plain for plain, _, _ in rounds):.2f}",
+            f"{median(ours for _, ours, _ in rounds):.2f}",
             f"{middle:.1%}",
             f"{low:.1%} – {high:.1%}",
+            f"{median(empty / plain - 1 for plain, _, empty in rounds):.1%}",
         )
     return table
 
