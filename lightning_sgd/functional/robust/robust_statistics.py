@@ -9,6 +9,8 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
+from lightning_sgd.functional.robust.stacked_rows import all_finite
+
 BLOCK = 2**18
 """Columns at a time."""
 
@@ -96,9 +98,8 @@ def worker_momentum(momentum: Tensor, gradient: Tensor, beta: float) -> Tensor:
         tensor([[1.1000],
                 [1.0000]])
     """
-    # Row by row, so that no mask of the size of all gradients is made.
-    finite = torch.stack([row.isfinite().all() for row in gradient])[:, None]
-    if bool(finite.all()):
+    if all_finite(gradient):
         return momentum.lerp_(gradient, 1 - beta)
+    finite = gradient.isfinite().all(dim=1, keepdim=True)
     momentum.copy_(torch.where(finite, momentum.lerp(gradient, 1 - beta), momentum))
     return torch.where(finite, momentum, gradient)

@@ -6,6 +6,7 @@ is that of the rows, the result and one block. Norms and Gram matrices of column
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from typing import TypeAlias
 
@@ -46,6 +47,20 @@ def _stack(rows: Sequence[Tensor], columns: slice) -> Tensor:
     return torch.stack([row[columns] for row in rows])
 
 
+def all_finite(tensor: Tensor) -> bool:
+    """Tell whether all numbers are finite, mostly from their sum, which takes one pass and no mask.
+
+    Args:
+        tensor: Real numbers, of any shape.
+
+    Example:
+        >>> all_finite(torch.tensor([3e38, 3e38])), all_finite(torch.tensor([1.0, torch.nan]))
+        (True, False)
+    """
+    # The sum of finite numbers may overflow.
+    return math.isfinite(tensor.sum().item()) or bool(tensor.isfinite().all())
+
+
 def squared_row_norms(rows: Rows) -> Tensor:
     """Compute the squared norm of each row in double precision, of shape (n,); not finite where the row is not.
 
@@ -57,6 +72,12 @@ def squared_row_norms(rows: Rows) -> Tensor:
         tensor([5.0000e+00, 1.0000e+30,        nan], dtype=torch.float64)
     """
     device = _where_double_is(rows)
+    if device.type == "cpu" and rows[0].numel() > BLOCK:
+        # The same sums in the same order, in a fraction of the calls; these cost more than the arithmetic.
+        norms = [torch.linalg.vector_norm(block.cpu(), dim=1) for _, block in column_blocks(rows)]
+        total = torch.stack(norms).double().square().cumsum(dim=0)[-1]
+        if all_finite(total):
+            return total
     total = torch.zeros(len(rows), dtype=torch.float64, device=device)
     for _, block in column_blocks(rows):
         total += _norms(block.to(device)).double().square()
@@ -66,7 +87,7 @@ def squared_row_norms(rows: Rows) -> Tensor:
 def _norms(block: Tensor) -> Tensor:
     if block.device.type == "cpu":  # four times as fast, but overflows at 1.8e19
         norms: Tensor = torch.linalg.vector_norm(block, dim=1)
-        if bool(norms.isfinite().all()):
+        if all_finite(norms):
             return norms
     wide: Tensor = torch.linalg.vector_norm(block, dim=1, dtype=torch.float64)
     return wide
@@ -164,7 +185,7 @@ def combine(matrix: Tensor, block: Tensor, out: Tensor | None = None) -> Tensor:
     # Multiplying by zeros is faster than copying the used rows, as long as most are used.
     if 2 * num_used > len(used):
         result = _product(matrix, block, out)
-        if num_used == len(used) or bool(result.isfinite().all()):
+        if num_used == len(used) or all_finite(result):
             return result
     # Zero times NaN is NaN: rows without weight have to be left out of the product.
     chosen = used.nonzero().flatten()
