@@ -15,6 +15,7 @@ from lightning_sgd.strategies._base.common_model import BufferRule
 from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
 from lightning_sgd.strategies._base.replica import GradientReplica, Replica
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod
+from lightning_sgd.strategies._comm.all_to_all import AllToAll
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -88,8 +89,18 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         """
 
     def prepare(self, replica: GradientReplica, rows: Tensor) -> Tensor:
-        """Return what this rank sends instead of its gradients, of shape (k, n⌈d/n⌉) for k workers on this rank."""
+        """Return what this rank sends instead of its gradients, of shape (k, ns) for k workers on this rank."""
         return rows
+
+    def count_buckets(self, shard_size: int) -> int:
+        """Return into how many buckets a row with shards of this length is cut."""
+        return 1
+
+    def scatter(
+        self, replica: GradientReplica, exchange: AllToAll, rows: Tensor
+    ) -> tuple[Tensor, list[list[int]]]:
+        """Send to each rank its shard of the prepared rows; return this rank's columns and the metadata of all."""
+        return replica.scatter(exchange, rows)
 
     def inspect(self, replica: GradientReplica, rows: Tensor, result: Tensor) -> Tensor:
         """Check, and return, the combination of all shards.
@@ -97,7 +108,7 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         Args:
             replica: Parameters of one optimizer.
             rows: What this rank sent.
-            result: Tensor of shape (n⌈d/n⌉,).
+            result: Tensor of shape (ns,).
         """
         return result
 
@@ -135,7 +146,7 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         expect(not manual, "workers", "'rank'", self.workers, remedy)
         names = {id(param): name for name, param in self._module.named_parameters()}
         self._replicas = [
-            GradientReplica(index, optimizer, self.num_shards, names)
+            GradientReplica(index, optimizer, self.num_shards, names, self.count_buckets)
             for index, optimizer in enumerate(self.optimizers)
         ]
         self._num_skipped, self._num_backwards = 0, 0
@@ -198,7 +209,7 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
             return self.aggregate(replica, rows, [replica.num_absent]), replica.gradients.used
         # Order of collectives on all ranks: shards, those of `aggregate`, masks of used parameters if they differ,
         # results, those of `inspect`.
-        columns, metadata = replica.scatter(self.exchange, rows)
+        columns, metadata = self.scatter(replica, self.exchange, rows)
         shard = self.aggregate(replica, columns, [num_absent for _, num_absent in metadata])
         used = replica.used_by(self.exchange, metadata, lambda count: count >= self.min_users)
         if shard is None:

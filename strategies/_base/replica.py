@@ -106,21 +106,28 @@ class GradientReplica(Replica):
         index: Position of the optimizer.
         optimizer: Its parameters make the replica.
         num_shards: Number of shards of a row.
-        names: Names of the parameters by ``id``.
+        names: Names of the parameters by ``id``, in the order of the module.
+        count_buckets: As of ``FlatGradients``.
 
     Attributes:
         num_absent: Number of this rank's rows in this step that are no gradients.
+        layout: Hash of names, shapes and types of the parameters.
     """
 
     def __init__(
-        self, index: int, optimizer: Optimizer, num_shards: int, names: Mapping[int, str]
+        self,
+        index: int,
+        optimizer: Optimizer,
+        num_shards: int,
+        names: Mapping[int, str],
+        count_buckets: Callable[[int], int] | None = None,
     ) -> None:
         super().__init__(index, optimizer)
-        self.num_shards, self.names = num_shards, names
+        self.num_shards, self.names, self.count_buckets = num_shards, names, count_buckets
         self.num_absent = 0
         self._gradients: FlatGradients | None = None
         self._resolved: list[Tensor] = []
-        self._layout = 0
+        self.layout = 0
         self._columns: Tensor | None = None
         self._result: Tensor | None = None
 
@@ -129,13 +136,19 @@ class GradientReplica(Replica):
         """This rank's rows, of the parameters that the optimizer had when the step began."""
         return self.resolve() if self._gradients is None else self._gradients
 
+    def current(self) -> FlatGradients:
+        """Return the rows of this step; until one is packed, they follow the parameters of the optimizer."""
+        is_first = self._gradients is None or self._gradients.num_packed == 0
+        return self.resolve() if is_first else self.gradients
+
     def resolve(self) -> FlatGradients:
-        """Look up the parameters, once per step, and make new rows if they have changed."""
+        """Look up the parameters, and make new rows if they have changed."""
         tensors = self.tensors
         if self._gradients is None or tensors is not self._resolved:
-            self._gradients, self._resolved = FlatGradients(tensors, self.num_shards), tensors
+            self._gradients = FlatGradients(tensors, self.num_shards, 1, self.count_buckets)
+            self._resolved = tensors
             self._columns = self._result = None
-            self._layout = layout((self.names.get(id(tensor), "?"), tensor) for tensor in tensors)
+            self.layout = layout((self.names.get(id(tensor), "?"), tensor) for tensor in tensors)
         return self._gradients
 
     @property
@@ -145,10 +158,8 @@ class GradientReplica(Replica):
 
     def pack(self, factor: float, *, absent: bool) -> None:
         """Copy the gradients, times ``factor``, into the next row; NaN if there is no gradient at all."""
-        is_first = self._gradients is None or self._gradients.num_packed == 0
-        gradients = self.resolve() if is_first else self.gradients
         self.num_absent += absent
-        gradients.pack(factor, absent=absent)
+        self.current().pack(factor, absent=absent)
 
     def clear(self) -> None:
         """Start the next step without rows."""
@@ -165,14 +176,18 @@ class GradientReplica(Replica):
 
         Args:
             exchange: Connects all ranks, which must call this together.
-            rows: Tensor of shape (k, n⌈d/n⌉) for k workers on this rank, n ranks and d parameters.
+            rows: Tensor of shape (k, ns) for k workers on this rank, and n shards of length s.
 
         Returns:
-            This rank's shard of the rows of all workers, of shape (nk, ⌈d/n⌉), rank by rank; and for each rank a hash
+            This rank's shard of the rows of all workers, of shape (nk, s), rank by rank; and for each rank a hash
             of which parameters have a gradient, and the number of its rows that are no gradients.
         """
-        n, shard_size = exchange.num_ranks, self.gradients.shard_size
-        parts = rows.view(len(rows), n, shard_size).transpose(0, 1).contiguous()
+        parts = self.gradients.pieces(rows).movedim(2, 0)
+        if len(rows) == 1 and not parts.is_contiguous():
+            # The memory of the result is free until `gather`.
+            self._result = _like(rows[0], self._result)
+            parts = self._result.view(parts.shape).copy_(parts)
+        parts = parts.contiguous().flatten(2)
         columns, metadata = self.exchange_parts(exchange, parts, len(rows), self.num_absent)
         return columns.flatten(0, 1), metadata
 
@@ -199,7 +214,7 @@ class GradientReplica(Replica):
             [short_hash(bytes(self.gradients.used)), note],
             Purpose.GRADIENTS,
             self.num_steps,
-            layout=short_hash(f"{self._layout} {num_rows}".encode()),
+            layout=short_hash(f"{self.layout} {num_rows}".encode()),
         )
         return columns, metadata
 
@@ -220,7 +235,7 @@ class GradientReplica(Replica):
         padding = content.new_zeros(-len(content) % 8)
         content = torch.cat([content, padding])
         gathered, missing = exchange.agreed_rows(
-            content, Purpose.GRADIENTS, self.num_steps, self._layout
+            content, Purpose.GRADIENTS, self.num_steps, self.layout
         )
         rows = gathered[:, : row.nbytes].view(row.dtype)
         flags = gathered[:, row.nbytes : row.nbytes + len(notes)] != 0
@@ -228,9 +243,21 @@ class GradientReplica(Replica):
         return rows.to(row.device), flags[:, :-1], flags[:, -1].int().tolist()
 
     def gather(self, exchange: AllToAll, shard: Tensor) -> Tensor:
-        """Concatenate the shards of all ranks, each of shape (⌈d/n⌉,)."""
+        """Put the shards of all ranks, each of shape (s,), together to a row."""
         whole = self._result = _like(self.gradients.rows[0], self._result)
-        return exchange.all_gather(shard, Purpose.GRADIENTS, self.num_steps, whole).flatten()
+        if self.gradients.num_buckets == 1:
+            return exchange.all_gather(shard, Purpose.GRADIENTS, self.num_steps, whole).flatten()
+        # One message per rank and a copy cost less than one message per piece. The columns have been combined by now.
+        shards = exchange.all_gather(shard, Purpose.GRADIENTS, self.num_steps, self.columns)
+        by_shard = self.gradients.pieces(whole).transpose(0, 1)
+        by_shard.copy_(shards.view(by_shard.shape))
+        return whole
+
+    @property
+    def columns(self) -> Tensor:
+        """Memory for this rank's shard of one row per rank, of shape (n, 1, s)."""
+        self._columns = _like(self.gradients.rows[0].view(self.num_shards, 1, -1), self._columns)
+        return self._columns
 
     def used_by(
         self, exchange: AllToAll, metadata: list[list[int]], is_enough: Callable[[int], bool]

@@ -63,9 +63,8 @@ class AllToAll(Collectives):
         with self._timed(purpose, step):
             others = dict(enumerate(metadata))
             pending_metadata = self._start(self._to_others(mine), others, self.control_group, step)
-            # The payload starts before the metadata are known, which saves a round trip. Its tag is of this exchange:
-            # a payload of another one could be longer than the buffer that receives it.
-            tag = 1 + short_hash(f"{purpose} {step} {layout}".encode()) % 2**30
+            # The payload starts before the metadata are known, which saves a round trip.
+            tag = _payload_tag(purpose, step, layout)
             pending_payload = self._start(send, receive, self.group, step, tag)
             # Before the payload is waited for: that of a rank in another exchange would never come.
             self._finish(pending_metadata)
@@ -75,6 +74,29 @@ class AllToAll(Collectives):
             receive[self.rank].copy_(send[self.rank])
         rows: list[list[int]] = metadata[:, METADATA_LENGTH - 2 :].tolist()
         return rows
+
+    def start_part(
+        self,
+        send: Mapping[int, Tensor],
+        receive: Mapping[int, Tensor],
+        purpose: Purpose,
+        step: int,
+        layout: int,
+        number: int,
+    ) -> InFlight:
+        """Start sends or receives of a numbered part of a payload, with gloo; this rank's own entries are passed over.
+
+        The tensors must not be changed before :meth:`wait_parts`.
+        """
+        tag = _payload_tag(purpose, step, layout) + number
+        with self._timed(purpose, step):
+            return self._start(send, receive, self.group, step, tag)
+
+    def wait_parts(self, parts: Sequence[InFlight], purpose: Purpose, step: int) -> None:
+        """Wait for parts, after :meth:`all_to_all` has found that all ranks are in this exchange."""
+        with self._timed(purpose, step):
+            for pending in parts:
+                self._finish(pending)
 
     def all_gather(
         self, tensor: Tensor, purpose: Purpose, step: int, out: Tensor | None = None
@@ -156,3 +178,8 @@ class AllToAll(Collectives):
             f"than ranks {others}, in {places[self.rank]}. Build the same model on all ranks, unfreeze layers on all "
             "alike, and give all the same number of batches."
         )
+
+
+def _payload_tag(purpose: Purpose, step: int, layout: int) -> int:
+    # Of this exchange alone: a payload of another one could be longer than the buffer that receives it.
+    return 1 + short_hash(f"{purpose} {step} {layout}".encode()) % 2**30

@@ -25,12 +25,14 @@ from lightning_sgd._validation import (
 )
 from lightning_sgd.aggregation import Aggregator, Attack, get_aggregator
 from lightning_sgd.strategies._base.common_model import BufferRule
-from lightning_sgd.strategies._base.gradient_aggregation import GradientAggregationStrategy, Workers
+from lightning_sgd.strategies._base.gradient_aggregation import Workers
 from lightning_sgd.strategies._base.replica import GradientReplica
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod
 from lightning_sgd.strategies._comm.agreed_rows import AgreedRows
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
+from lightning_sgd.strategies.byzantine.bucket_scatter import Prepare
+from lightning_sgd.strategies.byzantine.overlap import OverlappedAggregation
 from lightning_sgd.strategies.byzantine.robust_reduce import RobustReduce
 from lightning_sgd.strategies.byzantine.shard_audit import ShardAudit
 from lightning_sgd.strategies.byzantine.sharded_rule import (
@@ -52,7 +54,7 @@ MIN_IDLE = 10
 
 
 @read_numbers
-class ByzantineStrategy(RobustReduce, GradientAggregationStrategy):
+class ByzantineStrategy(RobustReduce, OverlappedAggregation):
     r"""Replaces the mean of gradients by a rule that a few wrong workers cannot move far.
 
     A wrong worker may send anything: gradients of poisoned or mislabelled data, of a host that computes wrongly, NaN,
@@ -107,6 +109,9 @@ class ByzantineStrategy(RobustReduce, GradientAggregationStrategy):
         start_method: How processes are started on one machine; ``popen`` for scripts, ``fork`` for notebooks.
         exchange: How gradients are exchanged: ``sharded`` for workers that follow the protocol but may compute wrongly,
             ``gathered`` for ranks that may send anything to anybody, over connections of their own.
+        overlap: Whether shards of large models leave bucket by bucket during the backward pass, for one more copy of
+            the gradient and the same results; null for on several hosts only. It needs ``sharded``, CPUs with gloo,
+            ranks as workers and automatic optimization.
 
     Raises:
         ValueError: If an argument is out of range, or arguments contradict each other.
@@ -148,6 +153,7 @@ class ByzantineStrategy(RobustReduce, GradientAggregationStrategy):
         timeout: timedelta = timedelta(minutes=30),
         start_method: StartMethod = "popen",
         exchange: Exchange = "sharded",
+        overlap: bool | None = None,
     ) -> None:
         super().__init__(
             workers=workers,
@@ -183,7 +189,7 @@ class ByzantineStrategy(RobustReduce, GradientAggregationStrategy):
         self.attack, self.byzantine_ranks = attack, list(byzantine_ranks)
         self.momenta, self.nonfinite = WorkerMomentum(worker_momentum), nonfinite
         self.robust_metrics, self.audit_every = robust_metrics, audit_every
-        self.is_gathered = exchange == "gathered"
+        self.is_gathered, self.overlap = exchange == "gathered", overlap
         self._measures_distances = False
         self._sharded: list[ShardedRule] = []
         self._plan: MixingPlan | None = None
@@ -309,6 +315,12 @@ class ByzantineStrategy(RobustReduce, GradientAggregationStrategy):
             return rows
         return self.simulated_attack.on_sender(rows, self.global_rank, replica.num_steps)
 
+    def prepare_early(self, replica: GradientReplica) -> Prepare | None:
+        """Return what unscales a bucket and adds the momentum; an attacker needs its whole gradient."""
+        if self.simulated_attack is not None and self.simulated_attack.is_sender(self.global_rank):
+            return None
+        return partial(self.momenta.preview, replica, 1 / self._loss_scale())
+
     def _combine(self, replica: GradientReplica, rows: Tensor) -> tuple[Tensor | None, list[bool]]:
         if not isinstance(self.exchange, AgreedRows):
             return super()._combine(replica, rows)
@@ -388,7 +400,8 @@ class ByzantineStrategy(RobustReduce, GradientAggregationStrategy):
         if self.audit_every and self.audit is not None and (step + 1) % self.audit_every == 0:
             # By the step and not by a counter: a resumed run audits the same pairs.
             number = (step + 1) // self.audit_every - 1
-            result = self.audit(number, rows, result, partial(self._recompute, replica), step)
+            again = partial(self._recompute, replica)
+            result = self.audit(number, rows, result, again, step, replica.gradients.num_buckets)
             self.agree()
         sharded.remember(result)
         return result

@@ -46,7 +46,13 @@ class ShardAudit:
         self.num_wrong = [0] * exchange.num_ranks
 
     def __call__(
-        self, number: int, rows: Tensor, result: Tensor, recompute: Recompute, step: int
+        self,
+        number: int,
+        rows: Tensor,
+        result: Tensor,
+        recompute: Recompute,
+        step: int,
+        num_buckets: int = 1,
     ) -> Tensor:
         """Audit a result, correct it in place, and return it; all ranks call this together.
 
@@ -56,11 +62,12 @@ class ShardAudit:
             result: Combination of all shards, of shape (ns,).
             recompute: Combines one shard of all rows.
             step: Optimizer steps so far.
+            num_buckets: Number of buckets of a row, each with one piece of every shard.
         """
         n = self.exchange.num_ranks
         owner, auditor = pair(number, n)
-        mine = rows.view(len(rows), n, -1)[:, owner].contiguous()
-        shard = result.view(n, -1)[owner]
+        mine = rows.view(len(rows), num_buckets, n, -1)[:, :, owner].flatten(1).contiguous()
+        shard = result.view(num_buckets, n, -1)[:, owner]
         again = partial(recompute, owner)
         is_right = self._recompute(mine, shard, auditor, again, step)
         metadata = self.exchange.all_to_all({}, {}, [is_right], Purpose.AUDIT, step)
@@ -114,8 +121,8 @@ class ShardAudit:
         )
         # A rank whose own result is not that of the majority keeps what it received.
         if ours[0] == truth:
-            shard.copy_(computed_here)
+            shard.copy_(computed_here.view(shard.shape))
 
 
 def _hash(tensor: Tensor) -> int:
-    return fingerprint([tensor])
+    return fingerprint([tensor.flatten()])

@@ -205,7 +205,9 @@ class ShardedRule:
             kept = [columns[index] for index in plan.kept]
             rows = kept if previous is None else [*kept, previous]
         result = torch.empty_like(columns[0])
-        for where, block in column_blocks(rows, BLOCK):
+        # A weighted mean reads each number once and gains nothing from caches: longer blocks save calls.
+        is_mean = rows is columns and plan.matrix is not None and len(plan.matrix) == 1
+        for where, block in column_blocks(rows, 8 * BLOCK if is_mean else BLOCK):
             mixed = block if plan.matrix is None else combine(plan.matrix, block)
             result[where] = self.rule.reduce(mixed, plan.num_byzantine)
         return result
@@ -224,7 +226,7 @@ class ShardedRule:
             known = self.previous[: gradients.numel].to(whole)
             # The padding depends on the number of ranks, which may have changed since a checkpoint.
             whole[: len(known)] = known
-        return whole.view(gradients.num_shards, -1)[index]
+        return gradients.pieces(whole)[:, index].flatten()
 
     def state_dict(self) -> dict[str, Any]:
         """Return what the next step depends on; the same on all ranks."""
@@ -241,9 +243,10 @@ def _classify_rows(norms: Tensor, absent: Sequence[int]) -> tuple[list[int], lis
     """List the rows that are no gradients, and the others that are not finite."""
     missing, faulty = [], []
     rows_per_rank = len(norms) // len(absent)
+    is_finite = norms.isfinite().tolist()
     for rank, num_absent in enumerate(absent):
         begin = rank * rows_per_rank
-        broken = [i for i in range(begin, begin + rows_per_rank) if not norms[i].isfinite()]
+        broken = [i for i in range(begin, begin + rows_per_rank) if not is_finite[i]]
         # Absent gradients are sent as NaN, so only rows that are in fact not finite can count as absent.
         missing += broken[:num_absent]
         faulty += broken[num_absent:]

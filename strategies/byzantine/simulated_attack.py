@@ -31,9 +31,13 @@ class SimulatedAttack:
         expect(fits, "attack", "one that needs no whole rows of others", attack, remedy)
         self.attack, self.ranks, self.num_ranks = attack, sorted(set(ranks)), num_ranks
 
+    def is_sender(self, rank: int) -> bool:
+        """Tell whether a rank replaces its rows before it sends them."""
+        return self.attack.scope == "own" and self.num_ranks > 1 and rank in self.ranks
+
     def on_sender(self, rows: Tensor, rank: int, step: int) -> Tensor:
         """Return what a rank sends instead of its rows, of shape (k, d)."""
-        if self.attack.scope != "own" or self.num_ranks == 1 or rank not in self.ranks:
+        if not self.is_sender(rank):
             return rows
         # Attacks of this scope know of no honest rows.
         return self.attack(rows[:0], rows, _generator(rows, step, rank))

@@ -23,12 +23,30 @@ class WorkerMomentum:
         self._momenta: dict[int, Tensor] = {}
 
     def update(self, replica: GradientReplica, rows: Tensor) -> Tensor:
-        """Update the momenta by the gradients of the workers, of shape (k, n⌈d/n⌉), and return them."""
+        """Update the momenta by the gradients of the workers, of shape (k, ns), and return them."""
+        # At the end of an epoch there may be fewer micro-batches; the momenta of the others wait.
+        return worker_momentum(self._of(replica, rows)[: len(rows)], rows, self.beta)
+
+    def preview(self, replica: GradientReplica, factor: float, part: Tensor, begin: int) -> None:
+        """Turn a part of one worker's gradient, in place, into what :meth:`update` will make of it; change no momentum.
+
+        Args:
+            replica: Parameters of one optimizer.
+            factor: By which the gradient is multiplied first.
+            part: Vector of successive numbers of the gradient.
+            begin: Position of the first of them.
+        """
+        if factor != 1.0:
+            part.mul_(factor)
+        if self.beta:
+            momentum = self._of(replica, replica.gradients.rows)[0, begin : begin + len(part)]
+            torch.lerp(momentum, part, 1 - self.beta, out=part)
+
+    def _of(self, replica: GradientReplica, rows: Tensor) -> Tensor:
         momentum = self._momenta.get(replica.index)
         if momentum is None or not _covers(momentum, rows):
             momentum = self._momenta[replica.index] = _grown(momentum, rows)
-        # At the end of an epoch there may be fewer micro-batches; the momenta of the others wait.
-        return worker_momentum(momentum[: len(rows)], rows, self.beta)
+        return momentum
 
     def state_dict(self, replicas: list[GradientReplica]) -> dict[str, Any]:
         """Return the momenta by optimizer, without the padding, which depends on the number of ranks."""

@@ -88,9 +88,11 @@ def row(rank, d, dtype=torch.float32):
     return (5.0 + torch.randn(d, generator=generator, dtype=torch.float64)).to(dtype)
 
 
-def replica(gradient, num_ranks):
+def replica(gradient, num_ranks, num_buckets=1):
     param = torch.zeros_like(gradient, requires_grad=True)
     param.grad = gradient
-    made = GradientReplica(0, torch.optim.SGD([param], lr=0.1), num_ranks, {})
+    made = GradientReplica(
+        0, torch.optim.SGD([param], lr=0.1), num_ranks, {}, lambda _: num_buckets
+    )
     made.pack(1.0, absent=False)
     return made

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
@@ -18,13 +18,17 @@ class FlatGradients:
     Rows are padded with zeros to ``num_shards`` shards of equal length. Tensors without a gradient have zeros in their
     places.
 
+    A row is cut into b buckets, and each bucket into n pieces. Shard i, of length s = b⌈d/nb⌉, consists of piece i of
+    every bucket: whichever bucket is complete first, there is equally much to send to every rank.
+
     Args:
         tensors: Real or complex floating-point tensors on one device; duplicates share one place.
         num_shards: Number of shards [n].
         num_rows: Number of workers [k].
+        count_buckets: Maps ⌈d/n⌉ to the number of buckets [b]; by default there is one.
 
     Attributes:
-        rows: The matrix, of shape (k, n⌈d/n⌉), in 32 bits or more.
+        rows: The matrix, of shape (k, ns), in 32 bits or more.
         numel: Number of real elements of all tensors [d].
         used: For each tensor, whether any of the rows packed since :meth:`clear` had a gradient of it.
         num_packed: Number of rows packed since then.
@@ -40,13 +44,21 @@ class FlatGradients:
         [True, False]
     """
 
-    def __init__(self, tensors: Sequence[Tensor], num_shards: int, num_rows: int = 1) -> None:
+    def __init__(
+        self,
+        tensors: Sequence[Tensor],
+        num_shards: int,
+        num_rows: int = 1,
+        count_buckets: Callable[[int], int] | None = None,
+    ) -> None:
         self.tensors = unique(tensors)
         self._shapes = [real(tensor).shape for tensor in self.tensors]
         self._sizes = [shape.numel() for shape in self._shapes]
         self.numel = sum(self._sizes)
         # Rounded up, because shards of an all-to-all must be of equal length; the padding is zero in every row.
-        self.num_shards, self.shard_size = num_shards, -(-self.numel // num_shards)
+        least = -(-self.numel // num_shards)
+        self.num_buckets = 1 if count_buckets is None else count_buckets(least)
+        self.num_shards, self.shard_size = num_shards, least + -least % self.num_buckets
         shape = num_rows, self.shard_size * num_shards
         self.rows = torch.zeros(shape, dtype=self._dtype(), device=self._device())
         self.clear()
@@ -103,7 +115,7 @@ class FlatGradients:
         """Copy a row into the gradients of the tensors.
 
         Args:
-            row: Tensor of shape (n⌈d/n⌉,).
+            row: Tensor of shape (ns,).
             used: For each tensor whether it gets a gradient; the others get ``None``.
             factor: Factor of the row, applied in place.
         """
@@ -122,9 +134,24 @@ class FlatGradients:
         _copy(into, source)
 
     def views(self, row: Tensor) -> list[Tensor]:
-        """Return the parts of a row, of shape (n⌈d/n⌉,), in the shapes of the tensors."""
+        """Return the parts of a row, of shape (ns,), in the shapes of the tensors."""
         parts = torch.split(row[: self.numel], self._sizes)
         return [part.view(shape) for part, shape in zip(parts, self._shapes, strict=True)]
+
+    def pieces(self, rows: Tensor) -> Tensor:
+        """View rows of shape (…, ns) by bucket and shard, in the shape (…, b, n, s/b)."""
+        shape = self.num_buckets, self.num_shards, self.shard_size // self.num_buckets
+        return rows.view(*rows.shape[:-1], *shape)
+
+    def tensors_by_bucket(self) -> list[list[int]]:
+        """List for each bucket the indices of the tensors that lie in it, wholly or in part."""
+        length, begin = self.rows.shape[1] // self.num_buckets, 0
+        members: list[list[int]] = [[] for _ in range(self.num_buckets)]
+        for index, size in enumerate(self._sizes):
+            for bucket in members[begin // length : (begin + size - 1) // length + 1]:
+                bucket.append(index)
+            begin += size
+        return members
 
     def _dtype(self) -> torch.dtype:
         # One type for the whole row, the widest: distances between gradients are taken over all parameters at once.

@@ -126,8 +126,8 @@ def mean_of(index, columns):
 
 @pytest.mark.filterwarnings("ignore:Rank . returned a wrong part:UserWarning")
 @pytest.mark.filterwarnings("ignore:Rank . audited wrongly:UserWarning")
-@pytest.mark.parametrize("liar", ["owner", "auditor"])
-def test_a_wrong_part_is_found_out_and_put_right_and_the_liar_is_named(tmp_path, liar):
+@pytest.mark.parametrize(("liar", "num_buckets"), [("owner", 1), ("owner", 2), ("auditor", 1)])
+def test_a_wrong_part_is_found_out_and_put_right_and_the_liar_is_named(tmp_path, liar, num_buckets):
     # A rank that lies in the last exchange controls its part of all models.
     n, d = 4, 10
     owner, auditor = pair(1, n)
@@ -135,7 +135,7 @@ def test_a_wrong_part_is_found_out_and_put_right_and_the_liar_is_named(tmp_path,
 
     def work(rank):
         ours = exchange()
-        mine = replica(row(rank, d), n)
+        mine = replica(row(rank, d), n, num_buckets)
         columns, _ = mine.scatter(ours, mine.gradients.rows)
         shard = columns.mean(dim=0)
         if rank == wrong and liar == "owner":
@@ -144,7 +144,7 @@ def test_a_wrong_part_is_found_out_and_put_right_and_the_liar_is_named(tmp_path,
         audit = ShardAudit(ours)
         lies = rank == wrong and liar == "auditor"
         recompute = (lambda index, cols: cols.mean(dim=0) + 2) if lies else mean_of
-        audit(1, mine.gradients.rows, result, recompute, 0)
+        audit(1, mine.gradients.rows, result, recompute, 0, num_buckets)
         return result[:d], list(audit.num_wrong)
 
     expected = torch.stack([row(rank, d) for rank in range(n)]).mean(dim=0)
