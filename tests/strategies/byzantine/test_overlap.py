@@ -6,6 +6,7 @@ import math
 import time
 import warnings
 from datetime import timedelta
+from functools import cache
 from unittest.mock import patch
 
 import pytest
@@ -20,6 +21,7 @@ from support.training import Regression, loss_of, trainer
 from torch.utils.checkpoint import checkpoint
 
 from lightning_sgd import ALIE, ByzantineStrategy, SignFlip
+from lightning_sgd.strategies._base import equal_replicas
 from lightning_sgd.strategies._base.replica import GradientReplica
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies.byzantine import bucket_scatter
@@ -89,7 +91,7 @@ class Reversed(Plain):
 class Changes(Plain):
     def on_after_backward(self):
         if self.is_odd:
-            self.net[2].bias.grad.data.mul_(0.5)  # by `data`, which no version counter sees
+            self.net[2].weight.grad.data.mul_(0.5)  # by `data`, which no version counter sees
 
 
 class Twice(Plain):
@@ -166,6 +168,8 @@ CASES = {  # module, settings, and the buckets that have left rank 1 at the end 
     "micro-batches": (Plain, {"workers": "both", "accumulate": 2}, NONE),
 }
 
+shared_exchange = cache(AllToAll)  # process groups take longer to create than a training takes
+
 
 def fit(folder, kind, *, accumulate=1, scale=None, epochs=1, resume=None, hosts=1, **settings):
     module, post = kind(), dist.batch_isend_irecv
@@ -178,6 +182,7 @@ def fit(folder, kind, *, accumulate=1, scale=None, epochs=1, resume=None, hosts=
     scalers = [torch.amp.GradScaler("cpu", scale, growth_interval=2)] if scale else []
     with (
         patch.object(bucket_scatter, "PIECE", PIECE),
+        patch.object(equal_replicas, "AllToAll", shared_exchange),
         patch.object(dist, "batch_isend_irecv", noted),
         patch.dict("os.environ", {"LOCAL_RANK": "0"} if hosts > 1 else {}),
         warnings.catch_warnings(record=True) as caught,
