@@ -2,7 +2,7 @@
 
 Every line combines the gradients of all ranks: copy them into a buffer, communicate, combine, copy back. Lines are
 timed in turns, so that other load on the machine affects all of them. "All-gather" is the cost if every rank combines
-everything.
+everything. Whole training steps are timed by `byzantine_step.py`.
 
     python benchmarks/byzantine.py
     python benchmarks/byzantine.py --num-ranks 8 --num-parameters 100000
@@ -34,6 +34,7 @@ from lightning_sgd.functional.distributed.traffic import all_reduce_traffic, sen
 from lightning_sgd.strategies._base.replica import GradientReplica
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
+from lightning_sgd.strategies.byzantine.bucket_scatter import count_buckets
 from lightning_sgd.strategies.byzantine.sharded_rule import NoResult, ShardedRule
 
 RULES = ("mean", "filter", "median", "trmean", "geomed", "mda", "nnm+trmean")
@@ -54,7 +55,7 @@ class Bench:
         self.param = torch.zeros(num_parameters, requires_grad=True)
         self.param.grad = torch.randn(num_parameters, generator=generator)
         optimizer = torch.optim.SGD([self.param], lr=0.1)
-        self.replica = GradientReplica(0, optimizer, self.exchange.num_ranks, {})
+        self.replica = GradientReplica(0, optimizer, self.exchange.num_ranks, {}, count_buckets)
         self.buffer = torch.empty(num_parameters)
         self.num_byzantine = num_byzantine
 

@@ -10,8 +10,6 @@ from __future__ import annotations
 import argparse
 import math
 import os
-import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable
@@ -42,8 +40,6 @@ from lightning_sgd.strategies.stochastic_sign.sign_vote import SignVote
 
 Step = Callable[[], object]
 
-PORT = 29500
-ROOT = Path(__file__).resolve().parents[1]
 WARM_UP = 4
 """Rounds before those that count: DDP rearranges its buckets after the first, and PowerSGD begins with the third."""
 
@@ -174,30 +170,6 @@ def work(rank: int, args: argparse.Namespace, folder: Path, meet: str) -> None:
         torch.save((found, [*sent, one.exchange.traffic.num_bytes]), folder / "found")
 
 
-def on_hosts(args: argparse.Namespace, folder: Path) -> None:
-    """Start every rank on a simulated host with a link of its own."""
-    from benchmarks.netlab.network import INTERFACE, Network, inside, running, why_not
-
-    reason = why_not()
-    if reason:
-        sys.exit(reason)
-    network = Network(f"sgdsign{os.getpid()}", args.num_ranks)
-    settings = [f"GLOO_SOCKET_IFNAME={INTERFACE}", f"PYTHONPATH={ROOT}"]
-    script = [sys.executable, "-m", "benchmarks.stochastic_sign", *sys.argv[1:]]
-    meet = f"tcp://{network.address(0)}:{PORT}"
-    with running(network, args.rate):
-        ranks = [
-            subprocess.Popen(
-                inside(host, ["env", *settings, *script, "--worker", str(rank), meet, str(folder)]),
-                cwd=ROOT,
-            )
-            for rank, host in enumerate(network.hosts)
-        ]
-        codes = [rank.wait() for rank in ranks]
-        if any(codes):
-            sys.exit("A rank has failed.")
-
-
 def main() -> None:
     """Time everything and print the tables."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -221,7 +193,10 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         if args.rate:
-            on_hosts(args, folder)
+            # Only here: a script that is started by its path does not find its neighbours.
+            from benchmarks.netlab.launch import run_module
+
+            run_module("benchmarks.stochastic_sign", args.num_ranks, args.rate, folder)
         else:
             given = (args, folder, f"file://{folder}/meet")
             start_processes(work, args=given, nprocs=args.num_ranks, start_method="fork")

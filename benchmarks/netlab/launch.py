@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 
 import torch
 
-from .network import INTERFACE, Command, Network, inside
+from .network import INTERFACE, Command, Network, inside, running, why_not
 from .training import loss_of
 
 PORT = 29500
@@ -76,6 +76,35 @@ def run(
     for index, row in enumerate(rows):
         row["curve"] = curve([torch.load(folder / f"{i}-{index}.pt") for i in ranks])
     return rows
+
+
+def run_module(module: str, num_hosts: int, rate: str, folder: Path) -> None:
+    """Build a network, and run a benchmark on each host with this process's options and ``--worker RANK URL FOLDER``.
+
+    Args:
+        module: Name of the benchmark.
+        num_hosts: Number of hosts.
+        rate: How fast every host may send, as ``tc`` spells it.
+        folder: Where the ranks write.
+    """
+    reason = why_not()
+    if reason:
+        sys.exit(reason)
+    network = Network(f"sgdbench{os.getpid()}", num_hosts)
+    settings = [f"GLOO_SOCKET_IFNAME={INTERFACE}", f"PYTHONPATH={ROOT}"]
+    script = [sys.executable, "-m", module, *sys.argv[1:]]
+    meet = f"tcp://{network.address(0)}:{PORT}"
+    with running(network, rate):
+        ranks = [
+            subprocess.Popen(
+                inside(host, ["env", *settings, *script, "--worker", str(rank), meet, str(folder)]),
+                cwd=ROOT,
+            )
+            for rank, host in enumerate(network.hosts)
+        ]
+        codes = [rank.wait() for rank in ranks]
+        if any(codes):
+            sys.exit("A rank has failed.")
 
 
 def curve(ranks: list[Snapshots]) -> list[tuple[int, float, float]]:
