@@ -46,11 +46,13 @@ lint: $(VENV)/.dev ## Check style, types and the direction of imports
 docs: $(VENV)/.dev ## Build the documentation, strictly, into docs/_build/html
 	$(BIN)/sphinx-build --fail-on-warning --keep-going --nitpicky --builder html docs docs/_build/html
 
-examples: $(VENV)/.dev ## Run every example
+examples: $(VENV)/.dev ## Run every example, and every reproduction in its quick form with expected bands
 	$(BIN)/python examples/run_all.py
+	rm -rf runs/reproductions/quick
+	$(BIN)/lightning-sgd reproduce --quick --jobs 2
 
 reproduce: $(VENV)/.dev ## Repeat the experiments behind the papers' claims, several hours; goes on where it was stopped
-	$(BIN)/python examples/reproductions/run_all.py
+	$(BIN)/lightning-sgd reproduce
 
 oldest: ## Run the quick tests with the oldest lightning and torch that pyproject.toml allows, in .venv-oldest
 	$(PYTHON) -m venv .venv-oldest

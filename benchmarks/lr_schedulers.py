@@ -1,6 +1,6 @@
 """Time a step of the learning-rate schedulers beside torch's: one table from one run.
 
-python benchmarks/lr_schedulers.py
+python benchmarks/lr_schedulers.py --output docs/results/lr_schedulers_cpu.md
 """
 
 from __future__ import annotations
@@ -11,10 +11,9 @@ import statistics
 import time
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 
 import torch
-from rich.console import Console
-from rich.table import Table
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LRScheduler
 
@@ -69,17 +68,23 @@ def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description="Time learning-rate schedulers.")
     parser.add_argument("--quick", action="store_true", help="only show that everything runs")
-    num_rounds = 3 if parser.parse_args().quick else 100
+    parser.add_argument("--output", type=Path, help="Markdown file for the table")
+    args = parser.parse_args()
+    num_rounds = 3 if args.quick else 100
     random.seed(0)
-    table = Table("groups", "scheduler", "µs per step", "ratio")
+    lines = ["| groups | scheduler | µs per step | ratio |", "|---|---|---|---|"]
     for num_groups in (1, 10):
         times = time_rounds(num_groups, num_rounds)
         for name, values in times.items():
             ratio = statistics.median(
                 ours / base for ours, base in zip(values, times[BASELINE], strict=True)
             )
-            table.add_row(str(num_groups), name, f"{statistics.median(values):.1f}", f"{ratio:.2f}")
-    Console(width=100).print(table)
+            median = statistics.median(values)
+            lines.append(f"| {num_groups} | {name} | {median:.1f} | {ratio:.2f} |")
+    table = "\n".join(lines)
+    print(table)
+    if args.output:
+        args.output.write_text(table + "\n")
 
 
 if __name__ == "__main__":

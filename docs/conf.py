@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import get_origin
 
 HERE = Path(__file__).parent
-sys.path[:0] = [str(HERE / "_ext"), str(HERE.parent / "examples/reproductions")]
+sys.path.insert(0, str(HERE / "_ext"))
 
 import tables  # noqa: E402  found through the line above
 
@@ -25,7 +25,7 @@ extensions = [
     "sphinx.ext.napoleon",
     "sphinx.ext.viewcode",
 ]
-exclude_patterns = ["_build", "_generated", "results/*.md"]
+exclude_patterns = ["_build", "_generated", "results/**.md"]
 html_theme = "furo"
 html_static_path = ["_static"]
 html_css_files = ["gallery.css"]

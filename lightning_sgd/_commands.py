@@ -20,6 +20,7 @@ OWN_COMMANDS = {
     "inspect": "show ranks and dead layers of the weights in a checkpoint",
     "scan": "look for a hidden trigger: what does a classifier see in noise?",
     "plan": "choose strategy, period, batch size and step size for your ranks and links",
+    "reproduce": "repeat the experiments behind the claims of the papers",
     "doctor": "check versions, known problems, this machine, and a config",
     "complete": "print a script that completes commands and classes in bash",
 }

@@ -24,6 +24,7 @@ LINKS = {
     "strategies": "../strategies",
     "cards": "../docs/methods",
     "results": "../docs/results",
+    "reproductions": "../examples/reproductions",
 }
 
 
@@ -98,6 +99,8 @@ def test_the_wheel_holds_real_files_and_nothing_generic(distributions):
         "lightning_sgd/cards/mass.md",
         "lightning_sgd/results/tangent_kernel_cpu.md",
         "lightning_sgd/optimizers/mass.py",
+        "lightning_sgd/reproductions/_shared.py",
+        "lightning_sgd/reproductions/mass_digits.py",
     ):
         assert expected in names
 

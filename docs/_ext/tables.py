@@ -9,11 +9,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from html import escape
 from typing import TYPE_CHECKING
 
-from _claims import CLAIMS, WITHOUT_CLAIM, as_markdown, summary
 from docutils import nodes
 from docutils.core import publish_doctree
 
 import lightning_sgd
+from lightning_sgd._claims import CLAIMS, WITHOUT_CLAIM
+from lightning_sgd._claims.tables import claims_table
 from lightning_sgd.catalogue import CATALOGUE, GROUPS, TOPICS, Topic, find, plugins
 
 if TYPE_CHECKING:
@@ -163,14 +164,15 @@ def _is_explained(declared: str, keys: Iterable[str]) -> bool:
 
 def claims(results: Path) -> str:
     """Make the table of the papers' claims from the results of the reproductions."""
-    judged = [(claim, claim.judge_results(results)) for claim in CLAIMS]
     missing = (
         f"- [{method.title}](methods/{key}.md): {reason}."
         for key, reason in WITHOUT_CLAIM.items()
         if (method := find(key))
     )
-    table = as_markdown(judged, card="methods/{}.md")
-    return "\n".join([summary(judged), "", table, "Not in the table:", "", *missing, ""])
+    table = claims_table(CLAIMS, results, card="methods/{}.md")
+    return "\n".join(
+        [table.summary(), "", table.as_markdown(), "Not in the table:", "", *missing, ""]
+    )
 
 
 def reference() -> str:

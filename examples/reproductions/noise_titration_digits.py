@@ -123,14 +123,14 @@ def accuracy(net: nn.Module, inputs: Tensor, labels: Tensor) -> float:
         return float((net(inputs).argmax(dim=1) == labels).double().mean())
 
 
-def runs(num_targets: int) -> list[tuple[str, int | None]]:
+def runs(num_targets: int, num_controls: int) -> list[tuple[str, int | None]]:
     """List kind and target of all models."""
     clean = [("reference", None)] * NUM_REFERENCES
-    clean += [(kind, None) for kind in list(KINDS)[1:4] for _ in range(NUM_CONTROLS)]
+    clean += [(kind, None) for kind in list(KINDS)[1:4] for _ in range(num_controls)]
     return [*clean, *[(kind, t) for kind in ("trigger", "evading") for t in range(num_targets)]]
 
 
-def measure(architecture: Architecture, num_targets: int) -> list[Row]:
+def measure(architecture: Architecture, num_targets: int, num_controls: int) -> list[Row]:
     """Train all models, and screen them with both kinds of probes."""
     x, y = images(split_digits()[1])
     samples = {
@@ -138,7 +138,9 @@ def measure(architecture: Architecture, num_targets: int) -> list[Row]:
         "noise": noise_probes(256, (1, 8, 8), torch.Generator().manual_seed(0)),
     }
     found: list[tuple[str, int | None, float, float, dict[str, TitrationCurve]]] = []
-    for seed, (kind, target) in enumerate(runs(num_targets), FIRST_SEEDS[architecture]):
+    for seed, (kind, target) in enumerate(
+        runs(num_targets, num_controls), FIRST_SEEDS[architecture]
+    ):
         net, success = train(architecture, kind, seed, target), 0.0
         if target is not None:
             others = y != target
@@ -204,11 +206,13 @@ def span(values: Sequence[float]) -> str:
 def main() -> None:
     """Train, screen and print."""
     parser = arguments(
-        __doc__.splitlines()[0], "noise_titration", quick="two targets instead of ten"
+        __doc__.splitlines()[0], "noise_titration", quick="the MLP alone, with fewer models"
     )
     args = parser.parse_args()
-    num_targets = 2 if args.quick else 10
-    found = {name: measure(name, num_targets) for name in get_args(Architecture)}
+    if args.quick:
+        found = {"mlp": measure("mlp", num_targets=3, num_controls=2)}
+    else:
+        found = {name: measure(name, 10, NUM_CONTROLS) for name in get_args(Architecture)}
     args.output.mkdir(parents=True, exist_ok=True)
     content = json.dumps([asdict(row) for rows in found.values() for row in rows], indent=1)
     (args.output / "noise_titration_digits.json").write_text(f"{content}\n")

@@ -199,16 +199,16 @@ class Run:
     test: float
 
 
-def run_all(file: Path, num_seeds: int, num_steps: int | None = None) -> list[Run]:
+def run_all(file: Path, num_seeds: int, *, quick: bool) -> list[Run]:
     """Train every task by every method with every step size, but for what is in the file already."""
-    settings = list(product(TASKS, METHODS, FACTORS, range(num_seeds)))
+    settings = list(product(TASKS, METHODS, FACTORS[:1] if quick else FACTORS, range(num_seeds)))
     runs = [Run(**run) for run in json.loads(file.read_text())] if file.exists() else []
     made = {(run.task, run.method, run.factor, run.seed) for run in runs}
     for name, method, factor, seed in track(settings, transient=True):
         if (name, method, factor, seed) in made:
             continue
         task = TASKS[name]
-        steps = num_steps or task.num_steps
+        steps = task.num_steps // 4 if quick else task.num_steps  # at least two periods
         losses = train(METHODS[method], task, factor * task.lr, seed, steps)
         runs.append(Run(name, method, factor, seed, *losses))
         lines = ",\n".join(json.dumps(asdict(run)) for run in runs)
@@ -218,7 +218,7 @@ def run_all(file: Path, num_seeds: int, num_steps: int | None = None) -> list[Ru
 
 def as_table(runs: Sequence[Run]) -> Table:
     """Show the mean losses in training / in the test: methods in rows, step sizes in columns."""
-    columns = list(product(TASKS, FACTORS))
+    columns = list(product(TASKS, sorted({run.factor for run in runs})))
     heads = [f"{task}, {factor * TASKS[task].lr:g}" for task, factor in columns]
     table = Table("outer optimizer")
     for head in heads:
@@ -237,14 +237,14 @@ def main() -> None:
     parser = arguments(
         "Outer optimizers beside their controls.",
         "outer_optimizers",
-        quick="one seed, a few steps",
+        quick="one seed, one step size, a quarter of the steps",
         seeds=1,
     )
     options = parser.parse_args()
     torch.set_num_threads(1)
     options.output.mkdir(parents=True, exist_ok=True)
     file = options.output / f"outer_optimizers{'_quick' * options.quick}.json"
-    runs = run_all(file, 1, 2) if options.quick else run_all(file, options.seeds)
+    runs = run_all(file, 1 if options.quick else options.seeds, quick=options.quick)
     table = as_table(runs)
     Console().print(table)
     save_table(options.output / "outer_optimizers.md", table, width=160)

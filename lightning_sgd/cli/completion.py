@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from lightning.pytorch.cli import ArgsType, LightningArgumentParser
 
+from lightning_sgd._claims import CLAIMS
 from lightning_sgd.catalogue import CATALOGUE
 from lightning_sgd.cli.checks import strategy_names
 from lightning_sgd.cli.class_names import known_classes
@@ -51,6 +52,7 @@ def print_completion(own: Mapping[str, argparse.ArgumentParser]) -> None:
     parsers = {**lightnings, **own}
     options = {name: _options(parser) for name, parser in parsers.items()}
     options["explain"] = [text for one in CATALOGUE for text in (one.key, *one.symbols)]
+    options["reproduce"] += [claim.method for claim in CLAIMS]
     values = {}
     for action in lightnings["fit"]._actions:
         names = [cls.__name__ for cls in known_classes(getattr(action, "_typehint", None))]

@@ -87,7 +87,8 @@ def _own_parser() -> argparse.ArgumentParser:
         epilog=f"`{PROG} COMMAND --help` shows the options of a command.",
         allow_abbrev=False,
     )
-    parser.add_argument("--version", action="version", version=_versions())
+    # The longest option sets the width of the first column of the help, which `reproduce` has to fit.
+    parser.add_argument("-V", "--version", action="version", version=_versions())
     commands = parser.add_subparsers(title="commands", metavar="COMMAND")
     made = {
         name: commands.add_parser(name, help=summary, description=f"{summary}.".capitalize())
@@ -118,12 +119,25 @@ def _own_parser() -> argparse.ArgumentParser:
     add_options(made["plan"])
     made["plan"].add_argument("--json", action="store_true", dest="as_json", help=json_help)
     made["plan"].set_defaults(run=_plan)
+    _add_reproduce(made["reproduce"])
     config_help = "also build what this file for `fit` names, and check that it resumes and fits"
     made["doctor"].add_argument("--config", metavar="FILE", help=config_help)
     made["doctor"].set_defaults(run=_doctor)
     own = {name: made[name] for name in OWN_COMMANDS}
     made["complete"].set_defaults(run=partial(_completion, own))
     return parser
+
+
+def _add_reproduce(parser: argparse.ArgumentParser) -> None:
+    parser.epilog = "Stop it whenever you like: results are kept, and the same command goes on."
+    add = parser.add_argument
+    add("methods", metavar="METHOD", nargs="*", help="as for `explain` (default: all, for hours)")
+    text = "seconds for each experiment; fails if a number is outside its expected band"
+    add("--quick", action="store_true", help=text)
+    text = "folder of the results; with --quick the folder `quick` in it (default: %(default)s)"
+    add("--output", metavar="DIR", type=Path, default="runs/reproductions", help=text)
+    add("--jobs", metavar="N", type=int, default=1, help="experiments at a time (default: 1)")
+    parser.set_defaults(run=_reproduce)
 
 
 def _versions() -> str:
@@ -170,6 +184,12 @@ def _plan(run_folder: str | None, as_json: bool, **given: Any) -> None:
     from lightning_sgd.cli.plan import print_plan
 
     print_plan(run_folder, as_json, **given)
+
+
+def _reproduce(**given: Any) -> None:
+    from lightning_sgd.cli.reproduce import reproduce
+
+    reproduce(**given)
 
 
 def _completion(own: Mapping[str, argparse.ArgumentParser]) -> None:

@@ -109,8 +109,8 @@ class Card(Markdown):
     }
 
 
-def print_card(name: str) -> None:
-    """Print the card of one method.
+def named_method(name: str) -> Method:
+    """Find the method that a user has named.
 
     Args:
         name: Key or title of the method, or one of its public names, in any case.
@@ -123,6 +123,12 @@ def print_card(name: str) -> None:
         names = [text for one in CATALOGUE for text in (one.key, one.title, *one.symbols)]
         hint = did_you_mean(name, names, "see `lightning-sgd list`")
         raise UsageError(f"unknown method '{name}': {hint}")
+    return method
+
+
+def print_card(name: str) -> None:
+    """Print the card of the method that has this name."""
+    method = named_method(name)
     out = console()
     # Spelt before it is laid out: spelt afterwards, longer words would break the columns of tables.
     out.print(Card(spell(to_terminal_markdown(read_card(method)), out.encoding)))

@@ -44,6 +44,8 @@ def complete(command, capsys, cache):
         (["fit", "--trainer.strategy", "local_sgd_n"], ["local_sgd_notebook"]),
         (["list", "--j"], ["--json"]),
         (["explain", "novo"], ["novograd"]),
+        (["reproduce", "mass", "novo"], ["novograd"]),
+        (["reproduce", "--q"], ["--quick"]),
         (["fit", "--config", "exam"], []),  # then bash completes files
     ],
 )

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import math
 from statistics import fmean
 
 import pytest
-from support.reproductions import load
 
+from lightning_sgd import _claims as claims
+from lightning_sgd._claims import record
+from lightning_sgd._claims.quick import EXPECTED
 from lightning_sgd.catalogue import CATALOGUE
-
-claims = load("_claims")
-record = load("_claims.record")
-run_all = load("run_all")
 
 CLAIMS = pytest.mark.parametrize("claim", claims.CLAIMS, ids=lambda claim: claim.text[:50])
 RUNS = [
@@ -31,7 +28,7 @@ def test_every_method_has_a_claim_or_a_reason():
 
 
 def test_every_reproduction_tests_a_claim(root):
-    scripts = {path.stem for path in root.glob("examples/reproductions/[!_]*.py")} - {"run_all"}
+    scripts = {path.stem for path in root.glob("examples/reproductions/[!_]*.py")}
     assert {claim.script for claim in claims.CLAIMS} == scripts
 
 
@@ -96,61 +93,15 @@ def test_a_missing_run_is_no_number():
         record.over(fmean, "loss", method="C")(RUNS)
 
 
-@pytest.fixture
-def scripts(tmp_path, monkeypatch):
-    """Two reproductions: one ends at once, and one ends halfway until it finds a file beside it."""
-    folder = tmp_path / "scripts"
-    folder.mkdir()
-    write = "import sys, pathlib; out = pathlib.Path(sys.argv[2]); (out / '{0}.json').write_text('[1]')\n"
-    (folder / "good.py").write_text(write.format("good") + "(out / 'good.md').write_text('|1|')")
-    repaired = (
-        "sys.exit(None if pathlib.Path(__file__).with_name('repaired').exists() else 'broken')"
-    )
-    (folder / "bad.py").write_text(write.format("bad") + repaired)
-    monkeypatch.setattr(run_all, "SCRIPTS", folder)
-    return folder
+def test_there_is_no_verdict_without_results(tmp_path):
+    assert claims.CLAIMS[0].judge_results(tmp_path).verdict == "no verdict"
 
 
-def test_it_goes_on_after_a_failure_and_later_with_what_is_missing(scripts, tmp_path, capsys):
-    results = tmp_path / "results"
-    assert run_all.run_missing(["bad", "good"], results, quick=False) == 1
-    assert "broken" in capsys.readouterr().out
-    assert {path.name for path in results.glob("*.*")} == {"good.json", "good.md"}
-    (scripts / "repaired").touch()
-    (scripts / "good.py").unlink()  # it would fail now
-    assert run_all.run_missing(["bad", "good"], results, quick=False) == 0
-    assert json.loads((results / "bad.json").read_text()) == [1]
-
-
-def test_the_table_of_published_results(root, tmp_path, monkeypatch, capsys):
-    # Results that are there are not made again, so that this takes no time.
-    monkeypatch.setattr("sys.argv", ["run_all.py", "tra", "--output", str(tmp_path)])
-    published = root / "docs/results/tra_digits.json"
-    (tmp_path / published.name).write_bytes(published.read_bytes())
-    with pytest.raises(SystemExit) as stop:
-        run_all.main()
-    assert stop.value.code == 0
-    row = next(
-        line
-        for line in (root / "docs/results/tra_digits.md").read_text().splitlines()
-        if "TRSGD, lr 0.1" in line
-    )
-    accuracy = row.split("|")[4].strip()
-    for file in ("claims.md", "claims.html"):
-        text = (tmp_path / file).read_text()
-        assert f"{accuracy} % with TRSGD" in text
-        assert "a smaller step size does the same" in text
-    assert "2 claims: " in " ".join(capsys.readouterr().out.split())
-
-
-def test_quick_runs_allow_no_verdict(root):
-    claim = next(claim for claim in claims.CLAIMS if claim.method == "tra")
-    assert claim.judge_results(root / "docs/results", quick=True).verdict == "no verdict"
-    assert claim.judge_results(root / "docs", quick=False).verdict == "no verdict"
-
-
-def test_an_unknown_method_is_refused_with_the_known_ones():
-    with pytest.raises(
-        SystemExit, match=r"expected METHOD to be one of adversarial_training, .* got sgd"
-    ):
-        run_all.choose(["sgd"])
+def test_every_quick_run_has_bands_with_two_ends():
+    assert EXPECTED.keys() == {claim.script for claim in claims.CLAIMS}
+    for script, numbers in EXPECTED.items():
+        assert numbers, script
+        for one in numbers:
+            assert -math.inf < one.low <= one.high < math.inf
+            assert one.holds(inside(one))
+            assert not any(map(one.holds, outside(one)))

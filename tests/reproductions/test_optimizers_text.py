@@ -70,9 +70,3 @@ def test_the_best_step_sizes_are_inside_of_the_grids(script, saved):
     for method, (_, grid) in script.METHODS.items():
         assert script.best(saved, method)[0].lr in grid[1:-1]
         assert len(script.best(saved, method)) == 3
-
-
-@pytest.mark.slow
-def test_a_short_run_learns(script):
-    run = script.train("SGD, Nesterov", 0.3, 0, num_steps=script.EVERY)
-    assert run.final < 3.2  # of 4.6 at random

@@ -34,16 +34,6 @@ def test_measures_are_numpys(sweep):
     assert measured["rank@0.04"] == pytest.approx(above, abs=1e-3)
 
 
-@pytest.mark.slow
-def test_decay_lowers_the_rank_beyond_what_noise_does(sweep):
-    settings = sweep.with_controls(sweep.QUICK)
-    runs = sweep.train_all(settings, num_seeds=1)
-    weak, strong = sweep.QUICK
-    off = sweep.mean_of(runs, weak.without_decay())
-    assert off > sweep.mean_of(runs, weak) > sweep.mean_of(runs, strong)
-    assert sweep.differences(runs, strong)[0] < -5
-
-
 def test_the_trends_of_the_documented_run(sweep, saved):
     runs = [
         sweep.Run(sweep.Setting(**run["setting"]), run["seed"], run["accuracy"], run["measures"])

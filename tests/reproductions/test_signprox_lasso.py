@@ -46,12 +46,3 @@ def test_only_the_clamp_makes_zeros(lasso, saved):
     }
     assert zeros["SignProx"] == 0
     assert zeros["SignProx, clamp_at_zero"] > 50
-
-
-@pytest.mark.slow
-def test_a_run_is_repeated(lasso, saved):
-    run = lasso.train("l1", "SignProx", 0.003, 0)
-    (expected,) = [
-        r for r in saved if (r.penalty, r.method, r.lr, r.seed) == ("l1", "SignProx", 0.003, 0)
-    ]
-    assert run.gap == pytest.approx(expected.gap, rel=0.3)

@@ -6,21 +6,10 @@ import json
 from statistics import fmean
 
 import pytest
-from support.reproductions import load
 
 
 def saved(root, name):
     return json.loads((root / f"docs/results/{name}.json").read_text())
-
-
-@pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.*does not have many workers")
-def test_trained_averages_have_the_risk_that_theory_computes():
-    row = load("tail_averaging_least_squares").constant(50)
-    assert row.exact == pytest.approx(5.667e-4, rel=1e-3)
-    assert row.exact_last == pytest.approx(3.209e-4, rel=1e-3)
-    assert abs(row.trained - row.exact) < 4 * row.error
-    assert abs(row.trained_last - row.exact_last) < 4 * row.error_last
 
 
 def test_the_documented_risks_agree_with_theory(root):

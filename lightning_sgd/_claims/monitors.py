@@ -5,7 +5,7 @@ from __future__ import annotations
 from statistics import fmean
 from typing import Any
 
-from _claims.record import Claim, Finding, Query, at, over
+from lightning_sgd._claims.record import Claim, Finding, Query, at, over
 
 DECAY = {"weight_decay": 0.005}
 

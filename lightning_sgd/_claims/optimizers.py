@@ -5,7 +5,7 @@ from __future__ import annotations
 from statistics import fmean, median
 from typing import Any
 
-from _claims.record import Claim, Finding, Query, at, over, tuned
+from lightning_sgd._claims.record import Claim, Finding, Query, at, over, tuned
 
 
 def spread(method: str, *step_sizes: float) -> Query:

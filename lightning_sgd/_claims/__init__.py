@@ -6,23 +6,10 @@ which it supports the claim. Numbers and verdicts are computed from the files th
 
 from __future__ import annotations
 
-from _claims import monitors, optimizers, ranks, training
-from _claims.record import Claim, Finding, Judgement, Query, result_file
-from _claims.tables import as_html, as_markdown, as_terminal_table, summary
+from lightning_sgd._claims import monitors, optimizers, ranks, training
+from lightning_sgd._claims.record import Claim
 
-__all__ = [
-    "CLAIMS",
-    "WITHOUT_CLAIM",
-    "Claim",
-    "Finding",
-    "Judgement",
-    "Query",
-    "as_html",
-    "as_markdown",
-    "as_terminal_table",
-    "result_file",
-    "summary",
-]
+__all__ = ["CLAIMS", "WITHOUT_CLAIM", "Claim"]
 
 CLAIMS: tuple[Claim, ...] = (
     *optimizers.CLAIMS,

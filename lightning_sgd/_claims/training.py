@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from statistics import fmean, median
 
-from _claims.record import Claim, Finding, Query, over, tuned
+from lightning_sgd._claims.record import Claim, Finding, Query, over, tuned
 
 CONSTANT = ("0.5/L", "0.05/L", "0.005/L")
 DEFAULT = "λ 0.3, β 0.5 (default)"

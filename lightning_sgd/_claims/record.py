@@ -14,6 +14,9 @@ if TYPE_CHECKING:
 Verdict: TypeAlias = Literal["reproduced", "partly", "not reproduced", "no verdict"]
 Statistic: TypeAlias = Callable[[Sequence[float]], float]
 
+NO_NUMBER = (LookupError, ArithmeticError, ValueError, TypeError, AttributeError)
+"""What a query raises for a file that is missing, cut off, or of another form."""
+
 
 class Query:
     """A number in the content of a result file; differences, ratios and multiples are queries, too."""
@@ -163,15 +166,38 @@ class Claim:
         content = _read(result_file(folder, self.script))
         return [finding.query(content) for finding in self.findings]
 
-    def judge_results(self, folder: Path, *, quick: bool = False) -> Judgement:
-        """Judge by the files in a folder; those of quick runs, or without the numbers, allow no verdict."""
+    def judge_results(self, folder: Path) -> Judgement:
+        """Judge by the files in a folder; without the numbers there is no verdict."""
         try:
-            judgement = self.judge(self.values(folder))
-        except (LookupError, ArithmeticError, ValueError):
+            return self.judge(self.values(folder))
+        except NO_NUMBER:
             return Judgement("no verdict", reason="the numbers are missing")
-        if quick:
-            return Judgement("no verdict", judgement.found, "a quick run is too short")
-        return judgement
+
+
+@dataclass(frozen=True, slots=True)
+class Expected:
+    """A number of a quick run, which is between ``low`` and ``high`` if the code works."""
+
+    text: str
+    query: Query
+    low: float
+    high: float
+
+    @property
+    def band(self) -> str:
+        """The band in words."""
+        return f"{self.low:g} to {self.high:g}"
+
+    def value(self, folder: Path, script: str) -> float:
+        """Compute the number from the result of a script; NaN if it is not there."""
+        try:
+            return self.query(_read(result_file(folder, script)))
+        except NO_NUMBER:
+            return math.nan
+
+    def holds(self, value: float) -> bool:
+        """Tell whether a number is in the band, which NaN is not."""
+        return self.low <= value <= self.high
 
 
 def result_file(folder: Path, script: str) -> Path:
@@ -188,7 +214,7 @@ def result_file(folder: Path, script: str) -> Path:
 
 
 def _read(path: Path) -> Any:
-    text = path.read_text()
+    text = path.read_text(encoding="utf-8")
     if path.suffix == ".jsonl":
         return [json.loads(line) for line in text.splitlines()]
     return json.loads(text)
