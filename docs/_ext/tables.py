@@ -26,6 +26,12 @@ COMBINATIONS = "all monitors and settings: "
 """Beginnings of the features that have tables of their own."""
 DEPRECATED = "communication/"
 """Beginning of the metric keys that loggers no longer get."""
+HEADINGS = {
+    "optimizer": "Optimizers",
+    "lr_scheduler": "Schedulers",
+    "callback": "Callbacks",
+    "strategy": "Strategies",
+}
 SIGNS = {"works": "✓", "refused": "refused", "": "–"}
 
 
@@ -62,14 +68,31 @@ def gallery() -> str:
 
 
 def compatibility(pairs: Mapping[str, Mapping[str, str]]) -> str:
-    """Make the table of what works together: one row per feature, one column per plug-in."""
-    names = sorted({name for statuses in pairs.values() for name in statuses}, key=str.casefold)
-    rows = (
-        [feature, *(SIGNS[statuses.get(name, "")] for name in names)]
-        for feature, statuses in pairs.items()
-        if not feature.startswith((SHARDING, PAIRS, COMBINATIONS))
-    )
-    return table(["Feature", *(f"`{name}`" for name in names)], rows)
+    """Make the tables of what works together: one for each kind of plug-in, with a row per feature."""
+    parts = []
+    for kind, heading in HEADINGS.items():
+        names = [plugin.name for plugin in plugins(kind)]
+        rows = (
+            [feature, _summarise(names, statuses)]
+            for feature, statuses in pairs.items()
+            if not feature.startswith((SHARDING, PAIRS, COMBINATIONS)) and statuses.keys() & names
+        )
+        parts.append(f"## {heading}\n\n{_quoted(names)}.\n\n{table(['Feature', heading], rows)}")
+    return "\n".join(parts)
+
+
+def _summarise(names: Sequence[str], statuses: Mapping[str, str]) -> str:
+    """Say what holds for most plug-ins, and name the others."""
+    groups: dict[str, list[str]] = {}
+    for name in names:
+        groups.setdefault(SIGNS[statuses[name]] if name in statuses else "no test", []).append(name)
+    usual, *others = sorted(groups, key=lambda sign: -len(groups[sign]))
+    exceptions = [f"{_quoted(groups[sign])}: {sign}" for sign in others]
+    return "; ".join([*exceptions, f"{'the others' if others else 'all'}: {usual}"])
+
+
+def _quoted(names: Iterable[str]) -> str:
+    return ", ".join(f"`{name}`" for name in names)
 
 
 def by_plugin(pairs: Mapping[str, Mapping[str, str]], beginning: str) -> str:
