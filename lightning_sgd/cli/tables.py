@@ -83,6 +83,8 @@ class PredictionFile(Callback):
         is_table = isinstance(data.path, str) and self.path.resolve() == Path(data.path).resolve()
         if is_table:
             raise UsageError(f"'--predictions {path}' would replace the table: give another name")
+        if not self.path.parent.is_dir():
+            raise UsageError(f"'--predictions {path}' is in no folder: make '{self.path.parent}'")
 
     def on_predict_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Refuse several ranks, each of which has a part of the rows."""

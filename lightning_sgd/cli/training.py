@@ -84,6 +84,7 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
     * ``fit`` overwrites ``config.yaml`` in the log folder, because the CSV logger starts the metrics in that folder
       anew as well: settings and results have to be those of the same run. Other commands leave both as they are, and
       log into a folder below it;
+    * an option of the model on the command line goes before its value in a checkpoint;
     * options are never abbreviated, and a mistake is told in one line.
 
     Args:
@@ -178,6 +179,16 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
         self._check_names(words)
         if self._is_quiet:
             self._console.enter_context(quiet_console())
+
+    def _parse_ckpt_path(self) -> None:
+        """Take the settings of the model from the checkpoint, but for those on the command line."""
+        prefix = f"{self.config.subcommand}.model"
+        typed = [s.path[-1] for s in self._settings if s.path[0] == "model" and s.source is None]
+        keys = [f"{prefix}.init_args.{name}" for name in typed]
+        kept = {key: self.config[key] for key in keys if key in self.config}
+        super()._parse_ckpt_path()
+        for key, value in kept.items():
+            self.config[key] = value
 
     def _explain(self, message: str, words: list[str]) -> str:
         command = next((word for word in words if word in self.subcommands()), "fit")

@@ -8,6 +8,8 @@ import numpy as np
 import pytest
 from sklearn.datasets import load_iris
 
+from lightning_sgd import GrowNet
+
 CONFIG = """
 seed_everything: 0
 model:
@@ -80,3 +82,11 @@ def test_mistakes_are_told_in_one_line(complaint, houses):
     assert "Did you mean 'price'?" in complaint(*fit, "houses.csv", "--data.target", "prise")
     assert "There is none of this name" in complaint(*fit, "house.csv")
     assert "add '--ckpt_path FILE'" in complaint("predict", "--config", "grownet.yaml")
+
+
+@pytest.mark.filterwarnings("ignore:Checkpoint directory")
+def test_an_option_goes_before_the_setting_of_a_checkpoint(command, houses, tmp_path):
+    command("fit", "--config", "grownet.yaml")
+    (saved,) = tmp_path.glob("checkpoints/*.ckpt")
+    command("fit", "--config", "grownet.yaml", "--ckpt_path", saved, "--model.num_learners", "3")
+    assert GrowNet.load_from_checkpoint(max(tmp_path.glob("checkpoints/*.ckpt"))).num_fitted == 3

@@ -375,3 +375,51 @@ def test_bad_sources_are_named(tmp_path):
     ]:
         with pytest.raises(ValueError, match=message):
             ready(source)
+
+
+def coded_like(trained, source):
+    data = TableDataModule(source, ignore=trained.ignore)
+    data.load_state_dict(trained.state_dict())
+    return data
+
+
+def test_keys_come_back_as_they_were_written(tmp_path):
+    keys = ["1234567890123456789", "1234567890123456790", "1.10", "12e3", "NA"] * 2
+    text = "id,x,target\n" + "".join(f"{key},{n},{n}\n" for n, key in enumerate(keys))
+    data = ready(write(tmp_path / "keys.csv", text), ignore=["id"])
+    assert data.predictions(torch.zeros(10))["id"].tolist() == keys
+
+
+def test_long_numbers_are_different_names():
+    assert read_table({"id": 2**60 + np.arange(2)}).texts("id")[1] == str(2**60 + 1)
+
+
+@pytest.mark.parametrize("row", ["1.200;2.10;True", "1200;2.10;TRUE", "1200,0;2.10;1"])
+def test_features_of_a_row_do_not_depend_on_other_rows(tmp_path, row):
+    rows = "1.200;2.10;True;1\n900,5;beta;False;2\n7;2.1;False;3\n" * 10
+    trained = ready(write(tmp_path / "old.csv", f"size;version;sold;target\n{rows}"))
+    alone = coded_like(trained, write(tmp_path / "new.csv", f"size;version;sold\n{row}\n"))
+    (expected,), (found,) = trained.predict_dataloader(), alone.predict_dataloader()
+    assert torch.equal(found[0], expected[0])
+
+
+def test_further_training_keeps_the_coding_of_a_checkpoint():
+    x = np.arange(40.0)
+    trained = ready({"x": x, "target": x})
+    other = coded_like(trained, {"x": x, "target": 2 * x})
+    other.setup("fit")
+    assert other.decode(torch.zeros(1)) == trained.decode(torch.zeros(1))
+
+
+def test_numbers_with_many_dashes_are_no_classes():
+    target = [str(n) if n % 5 else "-" for n in range(1, 61)]
+    with pytest.raises(ValueError, match="`target` to be a number, got '-' in row 4"):
+        ready({"x": np.arange(60), "target": target})
+
+
+@pytest.mark.parametrize(
+    "column",
+    [pd.Categorical([10, 20] * 25), pd.Categorical(["10"] * 49 + ["5+"]), ["10"] * 49 + ["01"]],
+)
+def test_declared_categories_and_codes_are_names(column):
+    assert "x=10" in ready(pd.DataFrame({"x": column, "target": range(50)})).feature_names

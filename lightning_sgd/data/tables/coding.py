@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from decimal import Decimal, InvalidOperation
+from functools import cache
 from typing import Any, Literal, TypeAlias
 
 import numpy as np
@@ -47,7 +49,7 @@ class FeatureCoding:
         for name in names:
             if name in categorical or table.is_text(name):
                 texts = table.texts(name)[rows]
-                if name in categorical or _is_category(name, texts):
+                if name in (*categorical, *table.categorical) or _is_category(name, texts):
                     values = _most_frequent(texts, max_categories)
                     columns.append({"name": name, "kind": "category", "values": values})
             else:
@@ -73,12 +75,10 @@ class FeatureCoding:
         place = 0
         for column in self.columns:
             if column["kind"] == "category":
-                places = {value: number for number, value in enumerate(column["values"])}
-                texts = table.texts(column["name"])
-                found = np.array([places.get(text or MISSING_NAME, -1) for text in texts])
+                found = _find_names(column["values"], table, column["name"])
                 known = np.flatnonzero(found >= 0)
                 features[known, place + found[known]] = 1.0
-                place += len(places)
+                place += len(column["values"])
             else:
                 values = table.numbers(column["name"])
                 missing = np.isnan(values)
@@ -90,6 +90,29 @@ class FeatureCoding:
                     features[:, place] = missing
                     place += 1
         return torch.from_numpy(features)
+
+
+def _find_names(names: Sequence[str], table: Table, column: str) -> Rows:
+    """Find the place of each cell among names, or -1; a name that is spelt the same goes before a similar one."""
+    places = {name: place for place, name in enumerate(names)}
+    similar = {_meaning(name): place for name, place in places.items()}
+
+    # Both spellings, because other rows decide whether a cell is read as a number: 2.10 becomes 2.1 then.
+    @cache
+    def find(written: str | None, text: str | None) -> int:
+        name = written if written in places else text or MISSING_NAME
+        return places.get(name, similar.get(_meaning(name), -1))
+
+    return np.fromiter(map(find, table.as_written(column), table.texts(column)), np.int64)
+
+
+def _meaning(name: str) -> Decimal | str:
+    """Make equal what programs write in different ways: 2 and 2.0; True, TRUE and 1."""
+    try:
+        number = Decimal({"true": "1", "false": "0"}.get(name.lower(), name))
+    except InvalidOperation:
+        return name
+    return number if number.is_finite() else name
 
 
 def _fit_numbers(
@@ -204,10 +227,8 @@ class TargetCoding:
             values = table.numbers(self.name)
             table.expect_complete(self.name, values)
             return torch.from_numpy((values - self.mean) / self.std).float()
-        places = {value: number for number, value in enumerate(self.classes)}
-        texts = table.texts(self.name)
-        table.expect_complete(self.name, texts)
-        found = np.array([places.get(text, -1) for text in texts], dtype=np.int64)
+        table.expect_complete(self.name, table.texts(self.name))
+        found = _find_names(self.classes, table, self.name)
         unknown = np.flatnonzero(found < 0)
         if len(unknown):
             known = ", ".join(self.classes[:20])

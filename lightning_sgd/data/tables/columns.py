@@ -7,7 +7,7 @@ import difflib
 import hashlib
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -43,11 +43,17 @@ class Table:
         origin: Name for messages.
         columns: By name, in order.
         first_row: What users call the first row: 2 in a file, below its header.
+        written: By name, what the source holds, where reading may change it: an array, or cells joined by NUL.
+        categorical: Columns that the source declares to hold names.
+        decimal_commas: Columns with a decimal comma; ``None`` for a source that cannot have any.
     """
 
     origin: str
     columns: Mapping[str, Numbers | Texts]
     first_row: int = 0
+    written: Mapping[str, NDArray[Any] | str] = field(default_factory=dict)
+    categorical: Sequence[str] = ()
+    decimal_commas: Sequence[str] | None = None
 
     def __len__(self) -> int:
         return len(next(iter(self.columns.values())))
@@ -75,14 +81,48 @@ class Table:
         column = self._column(name)
         if column.dtype == object:
             return column  # type: ignore[no-any-return]  # mypy knows no `dtype`
+        if (
+            name in self.written and (np.abs(column) >= 2**53).any()
+        ):  # float64 has rounded such keys
+            cells = self.as_written(name)
+            cells[np.isnan(column)] = None
+            return cells
         values, places = np.unique(column, return_inverse=True)
         return np.array([number_text(value) for value in values.tolist()], dtype=object)[places]
+
+    def as_written(self, name: str) -> Texts:
+        """Return the cells of a column as the source spells them, such as ``1.10`` and ``NA``."""
+        source = self.written.get(name)
+        if source is None:
+            return self.texts(name)
+        cells = source.split("\0") if isinstance(source, str) else source.tolist()
+        return np.array([None if cell is None else str(cell) for cell in cells], dtype=object)
+
+    def take(self, rows: NDArray[np.bool_]) -> Table:
+        """Return a table of some rows."""
+        columns = {name: column[rows] for name, column in self.columns.items()}
+        written = {name: self.as_written(name)[rows] for name in self.written}
+        return replace(self, columns=columns, written=written)
+
+    def with_decimal_commas(self, names: Iterable[str]) -> Table:
+        """Read 1.200 as 1200 in these columns, also where no cell of this table has a comma that shows it."""
+        if self.decimal_commas is None:
+            return self
+        again = {
+            name: column_of_texts(with_decimal_points(self.as_written(name)))
+            for name in names
+            if name in self.columns and name not in self.decimal_commas
+        }
+        return replace(self, columns={**self.columns, **again})
 
     def is_text(self, name: str) -> bool:
         """Return whether a column holds names; refuse one of numbers with a few mistakes."""
         column = self._column(name)
-        if column.dtype != object:
-            return False
+        if name in self.categorical or column.dtype != object:
+            return name in self.categorical
+        cells = set(column) - {None}
+        if all(map(str.isdigit, cells)) and len(set(map(len, cells))) == 1:
+            return True  # codes of one length, of which only a few may begin with a zero
         values, wrong = parse(column)
         num_numbers = np.isfinite(values).sum()
         if 0 < len(wrong) <= MAX_SHARE_OF_MISTAKES * num_numbers:
@@ -93,8 +133,10 @@ class Table:
         """Refuse a column with a missing value."""
         missing = np.flatnonzero(values != values if values.dtype != object else values == None)  # noqa: E711
         if len(missing):
-            remedy = "Remove the rows without a value."
-            self._refuse(name, "present in every row", Words("an empty cell"), missing[0], remedy)
+            got, remedy = Words("an empty cell"), "Remove the rows without a value."
+            if cell := self.as_written(name)[missing[0]]:
+                remedy += f" {cell!r} counts as empty: if it is a name, choose another one."
+            self._refuse(name, "present in every row", got, missing[0], remedy)
 
     def refuse_cell(self, name: str, expected: str, row: int, remedy: str) -> None:
         """Refuse the value in one row."""
@@ -188,15 +230,18 @@ def column_of_texts(cells: Sequence[str]) -> Numbers | Texts:
     return texts
 
 
-def with_decimal_points(cells: Sequence[str]) -> Sequence[str]:
-    """Write the numbers of a column as Python does, if some of them have a decimal comma.
+def has_decimal_comma(cells: Iterable[str]) -> bool:
+    """Tell whether a cell is a number such as 0,5."""
+    return any("," in cell and DECIMAL_COMMA.fullmatch(cell) for cell in cells)
+
+
+def with_decimal_points(cells: Iterable[str]) -> Sequence[str]:
+    """Write the numbers of a column with decimal commas as Python does.
 
     Example:
         >>> with_decimal_points(["0,5", "1.234", "1.234,5", "7", ""])
         ['0.5', '1234', '1234.5', '7', '']
     """
-    if not any("," in cell and DECIMAL_COMMA.fullmatch(cell) for cell in cells):
-        return cells
     return [
         cell.replace(".", "").replace(",", ".")
         if DECIMAL_COMMA.fullmatch(cell) or THOUSANDS.fullmatch(cell)

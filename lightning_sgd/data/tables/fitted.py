@@ -12,8 +12,11 @@ from torch import Tensor
 
 from lightning_sgd._validation import Words, expect
 from lightning_sgd.data.tables.coding import FeatureCoding, TargetCoding, Task
-from lightning_sgd.data.tables.columns import Table
+from lightning_sgd.data.tables.columns import Table, parse
 from lightning_sgd.data.tables.splitting import Split, split_rows
+
+FEW_VALUES = 20
+"""So many numbers in a target may stand for classes."""
 
 
 class Parts(TypedDict):
@@ -35,6 +38,7 @@ class TableCoding:
         weight: Name of the column with weights.
         group: Name of the column with groups.
         fingerprint: Tells the table of the training from others.
+        decimal_commas: Columns that had a decimal comma.
     """
 
     features: FeatureCoding
@@ -43,6 +47,7 @@ class TableCoding:
     weight: str | None
     group: str | None
     fingerprint: str
+    decimal_commas: Sequence[str] = ()
 
     @classmethod
     def fit(
@@ -71,6 +76,7 @@ class TableCoding:
             weight,
             group,
             table.fingerprint(),
+            list(table.decimal_commas or ()),
         )
         train = coding.split(table).train
         coding.target = TargetCoding.fit(table, target, task, train, standardize_target)
@@ -96,8 +102,13 @@ class TableCoding:
             classes = self.target.encode(table).numpy()
         return split_rows(len(table), **self.parts, classes=classes, groups=groups)
 
+    def encode_features(self, table: Table) -> Tensor:
+        """Return the features of all rows; the table needs no target."""
+        return self.features.encode(table.with_decimal_commas(self.decimal_commas))
+
     def encode(self, table: Table) -> dict[str, Tensor]:
         """Return features, target, and what there is of weight and group, for all rows."""
+        table = table.with_decimal_commas(self.decimal_commas)
         tensors = {"features": self.features.encode(table), "target": self.target.encode(table)}
         if self.weight is not None:
             weights = table.numbers(self.weight)
@@ -134,6 +145,12 @@ class TableCoding:
 def _task_of(table: Table, target: str) -> Task:
     """Take names, and two different numbers, for classes."""
     if table.is_text(target):
+        texts = table.texts(target)
+        numbers, wrong = parse(texts)
+        words = [int(row) for row in wrong if not texts[row].isdigit()]
+        if words and len(np.unique(numbers)) > max(FEW_VALUES, len(set(texts[words]))):
+            remedy = "Most values are numbers. If they are classes, set `task: classification`."
+            table.refuse_cell(target, "a number", words[0], remedy)
         return "classification"
     values = table.numbers(target)
     table.expect_complete(target, values)

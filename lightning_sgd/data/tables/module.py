@@ -19,14 +19,11 @@ from lightning_sgd.data._resumable_module import ResumableDataModule
 from lightning_sgd.data.resumable import ResumableDataLoader
 from lightning_sgd.data.tables.batches import Batch, TableGroups, TableRows, as_it_is
 from lightning_sgd.data.tables.columns import Table
-from lightning_sgd.data.tables.fitted import TableCoding
+from lightning_sgd.data.tables.fitted import FEW_VALUES, TableCoding
 from lightning_sgd.data.tables.reading import read_table
 from lightning_sgd.data.tables.splitting import Split
 
 TaskOrAuto: TypeAlias = Literal["auto", "regression", "classification", "ranking"]
-
-FEW_VALUES = 20
-"""So many whole numbers in a target may stand for classes."""
 
 
 @read_numbers
@@ -118,6 +115,7 @@ class TableDataModule(ResumableDataModule):
         self._table: Table | None = None
         self._version: object = None
         self._coding: TableCoding | None = None
+        self._is_loaded = False
         self._stage = "fit"
         self._tensors: dict[str, Tensor] = {}
 
@@ -153,7 +151,8 @@ class TableDataModule(ResumableDataModule):
         self._read()
         if stage != "fit":
             return
-        coding = self._fit()
+        # A model that is trained further needs the coding that it has learned with.
+        coding = self._fitted() if self._is_loaded else self._fit()
         if self.trainer is not None:
             announce(self.trainer, type(self).__name__, "start", self._describe(coding))
 
@@ -182,7 +181,7 @@ class TableDataModule(ResumableDataModule):
 
     def predict_dataloader(self) -> DataLoader[Batch]:
         """Deliver the features of all rows, in order; the table needs no target."""
-        dataset = TableRows(self._fitted().features.encode(self._read()))
+        dataset = TableRows(self._fitted().encode_features(self._read()))
         return DataLoader(dataset, **self._loader_settings(dataset))
 
     def predictions(self, outputs: Tensor | Sequence[Tensor]) -> dict[str, NDArray[Any]]:
@@ -202,7 +201,7 @@ class TableDataModule(ResumableDataModule):
         table = self._read()
         remedy = "Predict all rows of this table, on one device."
         expect(len(scores) == len(table), "outputs", f"{len(table)} rows", len(scores), remedy)
-        keys = {name: table.texts(name) for name in self.ignore if name in table.columns}
+        keys = {name: table.as_written(name) for name in self.ignore if name in table.columns}
         return {**keys, **self.decode(scores)}
 
     def decode(self, outputs: Tensor) -> dict[str, NDArray[Any]]:
@@ -221,6 +220,7 @@ class TableDataModule(ResumableDataModule):
         """Code this table as that of the checkpoint was."""
         super().load_state_dict(state_dict["position"])
         self._coding = TableCoding.from_state(state_dict["coding"])
+        self._is_loaded = True
         self.target = self._coding.target.name
         self._tensors = {}
 

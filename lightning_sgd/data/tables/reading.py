@@ -17,6 +17,7 @@ from lightning_sgd.data.tables.columns import (
     Table,
     column_of,
     column_of_texts,
+    has_decimal_comma,
     with_decimal_points,
 )
 
@@ -37,7 +38,7 @@ def read_table(source: Any) -> Table:
         ImportError: If a library is missing.
     """
     if not isinstance(source, str):
-        return _check(Table("the table", _from_memory(source)))
+        return _check(_as_table("the table", _from_memory(source)))
     if source.startswith(SKLEARN):
         return _check(_from_sklearn(source))
     path = Path(source)
@@ -83,19 +84,24 @@ def _read_csv(path: Path) -> Table:
         expect(
             False, "path", "in UTF-8", Words(f"other bytes in line {row} of {path.name}"), remedy
         )
+    remedy = "Save it as UTF-8; it may be in UTF-16, or damaged."
+    expect("\0" not in text, "path", "a text", Words(f"NUL bytes in {path.name}"), remedy)
     header = text.partition("\n")[0]
     delimiter = max(DELIMITERS, key=header.count)
     rows = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter)
     names = [name.strip() for name in next(rows, [])]
     _expect_names(names, path.name)
     cells: list[Sequence[str]] = list(zip(*_complete(rows, len(names), path.name), strict=True))
-    if delimiter == ";":  # as spreadsheets write it where the comma is taken by numbers
-        cells = list(map(with_decimal_points, cells))
     # A file with a header alone has no columns for `zip`.
-    columns = {
-        name: column_of_texts(cells[place] if cells else ()) for place, name in enumerate(names)
-    }
-    return Table(path.name, columns, first_row=2)
+    given = dict(zip(names, cells or [()] * len(names), strict=True))
+    # One text for each column takes no more memory than the file.
+    written = {name: "\0".join(column) for name, column in given.items()}
+    commas = None
+    if delimiter == ";":  # as spreadsheets write it where the comma is taken by numbers
+        commas = [name for name in names if has_decimal_comma(given[name])]
+        given |= {name: with_decimal_points(given[name]) for name in commas}
+    columns = {name: column_of_texts(column) for name, column in given.items()}
+    return Table(path.name, columns, first_row=2, written=written, decimal_commas=commas)
 
 
 def _complete(rows: Iterable[list[str]], num_columns: int, origin: str) -> Iterable[list[str]]:
@@ -137,17 +143,17 @@ def _read_parquet(path: Path) -> Table:
         column = content[name]
         if types.is_dictionary(column.type):
             column = column.cast(column.type.value_type)
-        columns[name] = column_of(column.to_numpy())
-    return Table(path.name, columns)
+        columns[name] = column.to_numpy()
+    return _as_table(path.name, columns)
 
 
 def _read_npy(path: Path) -> Table:
-    return Table(path.name, _from_memory(_load(path)))
+    return _as_table(path.name, _from_memory(_load(path)))
 
 
 def _read_npz(path: Path) -> Table:
     with _load(path) as arrays:
-        return Table(path.name, _from_memory(dict(arrays)))
+        return _as_table(path.name, _from_memory(dict(arrays)))
 
 
 def _load(path: Path) -> Any:
@@ -192,18 +198,34 @@ def _from_sklearn(source: str) -> Table:
     return Table(source, {**columns, "target": texts[found.target]})
 
 
+def _as_table(origin: str, given: Mapping[str, Any]) -> Table:
+    """Make a table of arrays, or of series of pandas and polars."""
+    arrays = {name: np.asarray(values) for name, values in given.items()}
+    return Table(
+        origin,
+        {name: column_of(array) for name, array in arrays.items()},
+        written={name: array for name, array in arrays.items() if array.dtype.kind != "f"},
+        categorical=[name for name, values in given.items() if is_categorical(values)],
+    )
+
+
+def is_categorical(values: Any) -> bool:
+    """Tell whether a series of pandas or polars is declared to hold names."""
+    return str(getattr(values, "dtype", "")).startswith(("category", "Categorical", "Enum"))
+
+
 def _from_memory(source: Any) -> dict[str, Any]:
     if isinstance(source, tuple) and len(source) == 2:
         inputs, target = source
         named = (
             inputs if hasattr(inputs, "columns") or isinstance(inputs, Mapping) else {"x": inputs}
         )
-        return {**_from_memory(named), "target": column_of(target)}
+        return {**_from_memory(named), "target": target}
     if hasattr(source, "column_names"):  # of pyarrow
-        return {name: column_of(source[name].to_numpy()) for name in source.column_names}
+        return {name: source[name].to_numpy() for name in source.column_names}
     if hasattr(source, "columns"):  # of pandas and polars
         _expect_names(list(map(str, source.columns)), "table")
-        return {str(name): column_of(source[name]) for name in source.columns}
+        return {str(name): source[name] for name in source.columns}
     if isinstance(source, Mapping):
         columns: dict[str, Any] = {}
         for name, values in source.items():
@@ -211,7 +233,7 @@ def _from_memory(source: Any) -> dict[str, Any]:
         return columns
     array = np.asarray(source)
     if array.dtype.names:
-        return {name: column_of(array[name]) for name in array.dtype.names}
+        return {name: array[name] for name in array.dtype.names}
     is_table = array.ndim == 2
     got = Words(f"a {type(source).__name__} of shape {array.shape}")
     remedy = (
@@ -224,7 +246,7 @@ def _from_memory(source: Any) -> dict[str, Any]:
 def _named(name: str, values: Any) -> dict[str, Any]:
     """Name the columns of an array: that of a vector by its own name, those of a matrix by numbers behind it."""
     if values.ndim == 1:
-        return {name: column_of(values)}
+        return {name: values}
     expect(
         values.ndim == 2,
         name,
@@ -232,4 +254,4 @@ def _named(name: str, values: Any) -> dict[str, Any]:
         Words(f"an array of shape {values.shape}"),
         "Flatten it to a row for each sample.",
     )
-    return {f"{name}{place}": column_of(column) for place, column in enumerate(values.T)}
+    return {f"{name}{place}": column for place, column in enumerate(values.T)}
