@@ -26,7 +26,7 @@ trainer:
   callbacks:
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:
-        monitor: val/loss           # the test takes the best epoch
+        monitor: val/loss           # the test takes the best epoch; remove it for `val_fraction: 0`
         filename: best
         enable_version_counter: false  # the next run replaces best.ckpt
     - class_path: lightning.pytorch.callbacks.RichProgressBar

@@ -8,10 +8,11 @@ import pickle
 import numpy as np
 import pytest
 import torch
+from sklearn import config_context
 from sklearn.base import clone
 from sklearn.datasets import load_iris, make_classification, make_friedman1
 from sklearn.metrics import log_loss, mean_squared_error
-from sklearn.model_selection import GridSearchCV
+from sklearn.model_selection import GridSearchCV, GroupKFold
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 from sklearn.utils.estimator_checks import parametrize_with_checks
@@ -160,6 +161,35 @@ def test_groups_are_ranked_by_relevance():
     assert GrowNetRanker(**{**SMALL, "lr": 1e-7}).fit(X, relevance).score(X, relevance, query) < 0.9
     with pytest.raises(ValueError, match=r"`group` to be of 300 rows, got 30\. Give the group of"):
         model.fit(X, relevance, group=np.full(30, 10))
+
+
+def test_a_search_ranks_within_groups():
+    X, query = np.random.default_rng(0).normal(size=(200, 3)), np.arange(200) // 10
+    relevance = (X[:, 0] > 0) + 2 * (query % 5)
+    pipeline = make_pipeline(StandardScaler(), GrowNetRanker(lr=0.03, **SMALL))
+    grid = {"grownetranker__hidden_size": np.array([16])}
+    with config_context(enable_metadata_routing=True):
+        search = GridSearchCV(pipeline, grid, cv=GroupKFold(2))
+        assert search.fit(X, relevance, groups=query, group=query).best_score_ > 0.95
+    with pytest.warns(UserWarning, match="`score` ranks all rows as one"):
+        search.score(X, relevance)
+
+
+def test_small_weights_rank_as_well():
+    X, y = make_friedman1(40, random_state=0)
+    one, small = (GrowNetRanker(**SMALL).fit(X, y, sample_weight=[w] * 40) for w in (1, 2**-20))
+    np.testing.assert_array_equal(small.predict(X), one.predict(X))
+
+
+def test_a_warm_start_takes_new_settings_or_refuses_them():
+    X, y = make_friedman1(64, random_state=0)
+    model = GrowNetRegressor(warm_start=True, early_stopping=False, **SMALL).fit(X, y)
+    model.set_params(num_learners=3, num_learner_epochs=5).fit(X, y)
+    assert len(model.history_["train/loss"]) == 5 + 2
+    before = model.predict(X)
+    with pytest.raises(ValueError, match="`norm` to be 'batch', as before, got 'none'"):
+        model.set_params(num_learners=4, norm="none").fit(X, y)
+    np.testing.assert_array_equal(model.predict(X), before)
 
 
 def test_the_names_are_at_the_root_too():

@@ -17,15 +17,14 @@ from sklearn.utils.validation import (
 )
 from torch import Tensor
 
-from lightning_sgd._validation import Words, expect, expect_whole
+from lightning_sgd._validation import Words, expect, expect_whole, warn_no_effect
 from lightning_sgd.data.tables.coding import FeatureCoding
 from lightning_sgd.data.tables.columns import Table
-from lightning_sgd.data.tables.reading import read_table
+from lightning_sgd.data.tables.reading import is_categorical, read_table
 from lightning_sgd.data.tables.splitting import split_rows
 from lightning_sgd.estimators._training import train
 from lightning_sgd.functional.boosting import BoostingLoss
 from lightning_sgd.models.grownet import GrowNet
-from lightning_sgd.models.grownet.batches import read_rows
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -39,6 +38,8 @@ OF_GROWNET = (
     *("boost_rate", "boost_rate_init", "order", "stack", "norm", "patience"),
 )
 """Settings that are those of the module."""
+OF_LEARNERS = ("hidden_size", "num_hidden_layers", "boost_rate", "stack", "norm", "penultimate")
+"""Settings that a warm start cannot change."""
 PREDICTED_AT_ONCE = 2048
 """Rows; their features stay in the cache of the processor from one learner to the next."""
 
@@ -134,6 +135,8 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
     def _read_pair(self, eval_set: tuple[Any, Any]) -> tuple[Table, Any]:
         """Check inputs and targets for early stopping."""
         expect_parts(eval_set, "(X, y)")
+        if not self.early_stopping:
+            warn_no_effect("`early_stopping=False` has no effect: `eval_set` decides on the stage.")
         check_consistent_length(*eval_set)
         y = _check_y(eval_set[1], y_numeric=not is_classifier(self), estimator=self)
         return self._read(eval_set[0], reset=False), y
@@ -192,19 +195,17 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
         elif len(rows) < len(table):
             evaluated = {key: tensor[split.val] for key, tensor in tensors.items()}
         module = self._module(tensors["features"].shape[1], len(rows), loss, num_outputs, seed)
-        if self._is_warm() and evaluated is not None:
-            # The loss that new stages must beat was one of other rows, perhaps.
-            x, labels = read_rows(_cast(evaluated, torch.float64))
-            with torch.no_grad():
-                module.keep_as_best(float(module.loss.task_loss(module(x), *labels)))
         settings = {"accelerator": self.accelerator, "devices": 1, **(self.trainer_settings or {})}
         is_double = str(settings.get("precision", "")).startswith("64")
         dtype = torch.float64 if is_double else torch.float32
         automatic = min(max(len(rows) // 32, 64), 2048)
-        batch_size = automatic if self.batch_size == "auto" else self.batch_size
+        batch_size = automatic if self.batch_size == "auto" else _plain(self.batch_size)
         expect_whole(batch_size, 1, "batch_size", "Leave it out for `auto`.")
+        module.to(dtype)
+        if self._is_warm():
+            self._take_over_learners(module)
         self.history_ = train(
-            module.to(dtype),
+            module,
             _cast({key: tensor[rows] for key, tensor in tensors.items()}, dtype),
             None if evaluated is None else _cast(evaluated, dtype),
             batch_size,
@@ -227,13 +228,6 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
         num_outputs: int,
         seed: int,
     ) -> GrowNet:
-        if self._is_warm():
-            has_more = self.num_learners > self.num_learners_
-            remedy = "With `warm_start`, `fit` adds learners to those that are there."
-            expected = f"more than {self.num_learners_}"
-            expect(has_more, "num_learners", expected, self.num_learners, remedy)
-            self.module_.num_learners = self.num_learners
-            return self.module_
         few = 2 if num_rows < FEW_ROWS else 1
         epochs = {
             name: few if getattr(self, name) == "auto" else getattr(self, name)
@@ -241,7 +235,21 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
         }
         given = {name: getattr(self, name) for name in OF_GROWNET}
         own = {"loss": loss, "out_features": num_outputs, "seed": seed}
-        return GrowNet(num_features, **{**given, **epochs, **own, **(self.module_settings or {})})
+        settings = {**given, **epochs, **own, **(self.module_settings or {})}
+        return GrowNet(num_features, **{name: _plain(value) for name, value in settings.items()})
+
+    def _take_over_learners(self, module: GrowNet) -> None:
+        """Give a new module the learners of the last ``fit``, which stays usable if this one fails."""
+        remedy = "With `warm_start`, `fit` adds learners to those that are there."
+        has_more = self.num_learners > self.num_learners_
+        expect(
+            has_more, "num_learners", f"more than {self.num_learners_}", self.num_learners, remedy
+        )
+        for name in OF_LEARNERS:
+            old, new = self.module_.hparams[name], module.hparams[name]
+            expect(new == old, name, f"{old!r}, as before", new, remedy)
+        module.load_state_dict(self.module_.state_dict())
+        module.keep_as_best(np.inf)  # the training measures the loss
 
     # Predictions
 
@@ -287,6 +295,11 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
         return found
 
 
+def _plain(value: Any) -> Any:
+    """Turn a number of NumPy, as a grid of settings may hold it, into one of Python."""
+    return value.item() if isinstance(value, np.generic) else value
+
+
 def _cast(tensors: dict[str, Tensor], dtype: torch.dtype) -> dict[str, Tensor]:
     return {
         key: tensor.to(dtype) if tensor.is_floating_point() else tensor
@@ -298,7 +311,10 @@ def _has_names(X: Any) -> bool:
     """Return whether a DataFrame has columns that hold no numbers."""
     if not hasattr(X, "columns"):
         return False
-    return any(np.asarray(X[name]).dtype.kind not in "iufb" for name in X.columns)
+    return any(
+        is_categorical(X[name]) or np.asarray(X[name]).dtype.kind not in "iufb"
+        for name in X.columns
+    )
 
 
 def expect_parts(eval_set: Any, form: str) -> None:

@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 
 from lightning_sgd.data.resumable import ResumableDataLoader
 from lightning_sgd.data.tables.batches import TableGroups, TableRows, as_it_is
+from lightning_sgd.models.grownet import GrowNet
 
 LOGGERS = ("lightning.pytorch", "lightning.fabric")
 
@@ -33,7 +34,7 @@ class History(Callback):
 
 
 def train(
-    module: LightningModule,
+    module: GrowNet,
     rows: dict[str, Tensor],
     held_out: dict[str, Tensor] | None,
     batch_size: int,
@@ -54,7 +55,7 @@ def train(
     """
     history = History()
     own = {
-        "max_epochs": -1,
+        "max_epochs": module.plan.num_epochs(module.num_fitted),
         "logger": False,
         "enable_checkpointing": False,
         "enable_model_summary": False,
@@ -62,7 +63,8 @@ def train(
         "num_sanity_val_steps": 0,
         **settings,
     }
-    own["callbacks"] = [history, *own.get("callbacks", [])]
+    given = own.get("callbacks") or []
+    own["callbacks"] = [history, *([given] if isinstance(given, Callback) else given)]
     train_loader = _loader(rows, batch_size, seed)
     # Larger batches: nothing is kept for a backward pass.
     val_loader = None if held_out is None else _loader(held_out, 4 * batch_size)

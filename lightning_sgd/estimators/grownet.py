@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import numpy as np
 import torch
 from sklearn.base import ClassifierMixin, RegressorMixin
 from sklearn.metrics import ndcg_score
 from sklearn.utils import column_or_1d
-from sklearn.utils.class_weight import compute_sample_weight
+from sklearn.utils.class_weight import compute_class_weight
 from sklearn.utils.multiclass import check_classification_targets
 from sklearn.utils.validation import _check_sample_weight
 
-from lightning_sgd._validation import Words, expect
+from lightning_sgd._validation import Words, expect, warn_at_user_line
 from lightning_sgd.data.tables.coding import mean_and_deviation
 from lightning_sgd.data.tables.columns import Table
 from lightning_sgd.estimators._base import GrowNetEstimator, LabelledTable, expect_parts
@@ -78,7 +78,7 @@ class GrowNetRegressor(RegressorMixin, GrowNetEstimator):  # type: ignore[misc] 
         Args:
             X: Inputs, shape (n, d).
             y: Numbers, shape (n,).
-            sample_weight: Weight of each row; 2 counts as two equal rows.
+            sample_weight: Weight of each row; in the loss, 2 counts as two equal rows.
             eval_set: ``(X, y)`` for early stopping, in place of a part of the rows.
         """
         table, y = self._read_both(X, y)
@@ -197,15 +197,16 @@ class GrowNetClassifier(ClassifierMixin, GrowNetEstimator):  # type: ignore[misc
         Args:
             X: Inputs, shape (n, d).
             y: Names of the classes, shape (n,).
-            sample_weight: Weight of each row; 2 counts as two equal rows.
+            sample_weight: Weight of each row; in the loss, 2 counts as two equal rows.
             eval_set: ``(X, y)`` for early stopping, in place of a part of the rows.
         """
         table, y = self._read_both(X, y)
         check_classification_targets(y)
         y = column_or_1d(y, warn=True)
+        names, places = np.unique(y, return_inverse=True)
+        by_class = compute_class_weight(self.class_weight, classes=names, y=y)
         if self.class_weight is not None:
-            by_class = compute_sample_weight(self.class_weight, y)
-            sample_weight = by_class if sample_weight is None else by_class * sample_weight
+            sample_weight = by_class[places] * _check_sample_weight(sample_weight, y)
         table, y, weights = _weighted(table, y, sample_weight)
         if not self._is_warm():
             self.classes_ = np.unique(y)
@@ -214,10 +215,11 @@ class GrowNetClassifier(ClassifierMixin, GrowNetEstimator):  # type: ignore[misc
             expect(num_classes > 1, "y", "of two classes or more", Words("1 class"), remedy)
         held_out = None
         if eval_set is not None:
-            others, names = self._read_pair(eval_set)
+            others, labels = self._read_pair(eval_set)
             # Stages are judged by the loss that they minimise.
-            by_class = compute_sample_weight(self.class_weight, names)
-            held_out = LabelledTable(others, self._numbers_of(names), by_class)
+            known = dict(zip(names, by_class, strict=True))
+            others, labels, shares = _weighted(others, labels, [known.get(x, 1) for x in labels])
+            held_out = LabelledTable(others, self._numbers_of(labels), shares)
         loss, num_outputs = "softmax_cross_entropy", len(self.classes_)
         if num_outputs == 2:
             loss, num_outputs = "binary_logistic", 1
@@ -296,6 +298,10 @@ class GrowNetRanker(GrowNetEstimator):
         True
     """
 
+    # So that searches and pipelines pass `group` on, once metadata routing is switched on.
+    __metadata_request__fit: ClassVar = {"group": True}
+    __metadata_request__score: ClassVar = {"group": True}
+
     def fit(
         self,
         X: Any,
@@ -308,10 +314,11 @@ class GrowNetRanker(GrowNetEstimator):
 
         Args:
             X: Inputs, shape (n, d).
-            y: Relevance of each row, at least 0, shape (n,).
+            y: Relevance of each row, shape (n,).
             group: Number or name of the group of each row, shape (n,); all are one group by default.
             eval_set: ``(X, y, group)`` for early stopping, in place of a part of the groups.
-            sample_weight: Weight of each row; a pair weighs the product of two of them.
+            sample_weight: Weight of each row; a pair weighs the product of two of them. Weights with a mean below 1
+                are scaled to that mean.
         """
         table, y = self._read_both(X, y)
         held_out = None
@@ -324,6 +331,13 @@ class GrowNetRanker(GrowNetEstimator):
         groups = _groups(group, len(table))
         table, kept, weights = _weighted(table, np.arange(len(table)), sample_weight)
         y, groups = _numbers(y)[kept], _groups(groups[kept], len(kept))
+        self._has_groups = group is not None
+        has_pairs = len(set(zip(groups, y, strict=True))) > groups.max() + 1
+        remedy = "Only rows of one group with different relevance are compared."
+        expect(has_pairs or group is None, "group", "one with a pair", Words("none"), remedy)
+        if weights is not None:
+            # The loss falls with the square of the weights: beside small ones, weight decay would win.
+            weights = weights / min(weights.mean(), 1.0)
         self._train(
             table, y, "pairwise_logistic", weights=weights, groups=groups, held_out=held_out
         )
@@ -346,23 +360,27 @@ class GrowNetRanker(GrowNetEstimator):
         for scores in self._staged_scores(X):
             yield scores[:, 0]
 
-    def score(self, X: Any, y: Any, group: Any = None) -> float:
+    def score(self, X: Any, y: Any, group: Any = None, sample_weight: Any = None) -> float:
         """Compute the mean NDCG over all groups with rows of different relevance.
 
         Args:
             X: Inputs, shape (n, d).
-            y: Relevance of each row, shape (n,).
+            y: Relevance of each row, at least 0, shape (n,).
             group: Group of each row, shape (n,).
+            sample_weight: Weight of each row; a group weighs the mean of its rows.
         """
         scores, y = self.predict(X), _numbers(y)
-        groups = _groups(group, len(y))
-        parts = [groups == number for number in np.unique(groups)]
-        gains = [
-            ndcg_score(2 ** y[None, part] - 1, scores[None, part])
-            for part in parts
-            if np.ptp(y[part]) > 0
-        ]
-        return float(np.mean(gains)) if gains else 1.0
+        if group is None and self._has_groups:
+            warn_at_user_line(
+                "`fit` had groups, but `score` ranks all rows as one. Give it `group`; in a search, call "
+                "`sklearn.set_config(enable_metadata_routing=True)` first."
+            )
+        groups, weights = _groups(group, len(y)), _check_sample_weight(sample_weight, y)
+        parts = np.split(groups.argsort(kind="stable"), np.bincount(groups).cumsum()[:-1])
+        parts = [part for part in parts if np.ptp(y[part]) > 0]
+        gains = [ndcg_score(2 ** y[None, part] - 1, scores[None, part]) for part in parts]
+        shares = [weights[part].mean() for part in parts]
+        return float(np.average(gains, weights=shares)) if gains else 1.0
 
 
 def _numbers(y: Any) -> NDArray[np.float64]:
@@ -387,8 +405,7 @@ def _weighted(
         return table, y, None
     weights = _check_sample_weight(sample_weight, y, dtype=np.float64, ensure_non_negative=True)
     rows = weights > 0
-    columns = {name: column[rows] for name, column in table.columns.items()}
-    return Table(table.origin, columns), y[rows], weights[rows]
+    return table.take(rows), y[rows], weights[rows]
 
 
 def _probabilities(scores: NDArray[np.float64]) -> NDArray[np.float64]:

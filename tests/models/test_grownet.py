@@ -386,6 +386,15 @@ def test_more_learners_can_be_added_later(tmp_path):
     assert weights(model.ensemble.learners[:2]).keys() == before.keys()
 
 
+@pytest.mark.parametrize(("validated", "num_learners"), [(Y + 10, 2), (Y, 1)])
+def test_the_best_stage_of_an_earlier_fit_is_judged_again(tmp_path, validated, num_learners):
+    model = small(num_learners=1, lr=0.05, norm="none")
+    fit(tmp_path, model, val=loader(X, Y))
+    model.num_learners = 2
+    fit(tmp_path, model, loader(X, Y + 10), loader(X, validated))
+    assert model.num_fitted == num_learners
+
+
 def test_plan_of_rare_corrections():
     plan = StagePlan(7, num_corrective_epochs=2, correct_every_n_learners=3)
     parts = [plan.at(epoch) for epoch in range(plan.num_epochs())]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -98,5 +98,4 @@ def read_inputs(loader: Any) -> Tensor | None:
 def _keys(x: Tensor) -> list[bytes]:
     """Return the bytes of each row."""
     rows = x.detach().flatten(1).contiguous().view(torch.uint8).numpy()
-    keys: list[bytes] = rows.view(np.dtype((np.void, rows.shape[1]))).ravel().tolist()
-    return keys
+    return cast("list[bytes]", rows.view(np.dtype((np.void, rows.shape[1]))).ravel().tolist())

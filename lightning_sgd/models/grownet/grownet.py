@@ -162,8 +162,8 @@ class GrowNet(PhasedModule):
             weak_learner,
         )
         self.ensemble = Ensemble(build, boost_rate, boost_rate_init, seed)
-        # Of an evaluation: the loss, the rows or groups, and those classified correctly.
-        self._evaluated = torch.zeros(3)
+        # Of an evaluation: the loss, the rows or groups, those classified correctly, and the loss of `_earlier_best`.
+        self._evaluated = torch.zeros(4)
         self.cache_features = cache_features
         self._frozen_scores: FrozenScores | None = None
 
@@ -323,6 +323,8 @@ class GrowNet(PhasedModule):
         if hits is not None:
             sums.append(hits.sum() if weight is None else hits @ weight.to(hits))
         self._evaluated[: len(sums)] += torch.stack(sums).to(self._evaluated)
+        if self._earlier_best is not None:
+            self._evaluated[3] += self.loss.task_loss(self._earlier_best(x), *labels) * size
 
     # Losses of an evaluation, over all rows of all ranks
 
@@ -330,7 +332,7 @@ class GrowNet(PhasedModule):
         """Forget the last evaluation."""
         # MPS has no float64.
         dtype = torch.float32 if self.device.type == "mps" else torch.float64
-        self._evaluated = torch.zeros(3, dtype=dtype, device=self.device)
+        self._evaluated = torch.zeros(4, dtype=dtype, device=self.device)
 
     def on_test_epoch_start(self) -> None:
         """Forget the last evaluation."""
@@ -338,16 +340,16 @@ class GrowNet(PhasedModule):
 
     def on_validation_epoch_end(self) -> None:
         """Log the loss, and keep the weights if they are those of the best stage so far."""
-        self.keep_if_best(self._log_evaluated("val"))
+        self.keep_if_best(*self._log_evaluated("val"))
 
     def on_test_epoch_end(self) -> None:
         """Log the loss."""
         self._log_evaluated("test")
 
-    def _log_evaluated(self, stage: str) -> float:
-        total, size, hits = reduce_sum(self._evaluated, self.trainer.world_size)
+    def _log_evaluated(self, stage: str) -> tuple[float, float]:
+        total, size, hits, earlier = reduce_sum(self._evaluated, self.trainer.world_size)
         loss = total / size
         self.log(f"{stage}/loss", loss.float(), prog_bar=True, sync_dist=True)
         if isinstance(self.loss, (BinaryLogistic, SoftmaxCrossEntropy)):
             self.log(f"{stage}/accuracy", (hits / size).float(), prog_bar=True, sync_dist=True)
-        return float(loss)
+        return float(loss), float(earlier / size)

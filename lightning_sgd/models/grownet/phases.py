@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import copy
 import math
+from collections.abc import Callable
 from typing import Any
 
 import torch
 from lightning.pytorch import LightningModule
 from lightning.pytorch.cli import OptimizerCallable
+from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_sgd._run_log import announce
@@ -57,6 +60,8 @@ class PhasedModule(LightningModule):
         # The plan is followed from this stage on, which began in this epoch of the Trainer.
         self._first_stage = self._first_epoch = 0
         self._best: dict[str, Any] | None = None
+        # Computes the scores of a best stage from before this `fit`, until a stage has been compared with it.
+        self._earlier_best: Callable[[Tensor], Tensor] | None = None
         self._is_judged = False
         self._is_frozen = False
 
@@ -64,12 +69,19 @@ class PhasedModule(LightningModule):
         """Find the constant of the scores; called once, before the first step."""
         raise NotImplementedError
 
-    def keep_if_best(self, loss: float) -> None:
-        """Keep a copy of the weights if a stage ends here, and none before had a smaller loss."""
+    def keep_if_best(self, loss: float, earlier_loss: float) -> None:
+        """Keep a copy of the weights if a stage ends here, and none before had a smaller loss.
+
+        Args:
+            loss: Of the validation that has ended.
+            earlier_loss: That of ``_earlier_best`` on the same rows, if there is one.
+        """
         is_fit = self.trainer.state.fn == "fit" and not self.trainer.sanity_checking
         if not is_fit or not self._phase.is_last:
             return
         self._is_judged = True
+        if self._earlier_best is not None and self._best is not None:
+            self._best["loss"], self._earlier_best = earlier_loss, None
         # False for NaN, as of a stage that diverged.
         if loss < (math.inf if self._best is None else self._best["loss"]):
             self.keep_as_best(loss)
@@ -108,6 +120,11 @@ class PhasedModule(LightningModule):
             self.find_initial_score()
         if not self.trainer.enable_validation:
             self._best = None  # of an earlier training: no new stage could beat it
+        if self._best is not None:
+            # Its loss may be one of other data. A method, because a module would become a part of this one.
+            earlier = copy.deepcopy(self.ensemble).eval()
+            earlier.load_state_dict(self._best["weights"])
+            self._earlier_best = earlier.forward
         # Lightning does not say that an epoch begins where a run resumes within it, or after the last step before it.
         self.on_train_epoch_start()
         self._warn_of_half_a_stage()
@@ -144,6 +161,7 @@ class PhasedModule(LightningModule):
         """Return to the best stage, if all are done."""
         self._judge_stage()
         self._unfreeze()
+        self._earlier_best = None
         number = count_learners(len(self.ensemble.learners))
         sentence = f"{number}; there was no validation of a whole stage."
         if not all(param.isfinite().all() for param in self.parameters()):
