@@ -27,7 +27,6 @@ NO_TABLE = {
     "tangent_kernel": (0.91, 0.92, 0.8, 0.89),  # the example
     "teacher_student": (0.25,),  # first angle
     "tra": (0.29, 93.7, 95.5),  # a factor, the authors
-    "weight_rescaling": (55.3,),  # with sums in another order
 }
 """Numbers in the prose about reproductions that no table holds."""
 
@@ -36,10 +35,12 @@ OUTSIDE = {
     "adversarial_training": (0.0314, 1.25),  # settings
     # Examples of its tests; then two times that benchmarks/monitors.py has printed.
     "biased_sgd": (0.0017, 0.47, 3.125, 4.54, 10.7, 0.14, 0.23),
+    "byzantine": (0.25, 2.6),  # a setting of a test, a rounded ratio of its table
     "critical_batch_size": (2.2, 7.5),  # size of the network, a closed form
     "local_sgd": (2.13,),  # a version
     "novograd": (1.35, 2.13, 1.4, 1.9, 2.0, 2.4),  # a goal, a version, ratios from its table
     "overlap_local_sgd": (0.14, 1.6, 5.31, 5.76),  # from a JSON file: the last test
+    "priority_sampling": (1.34,),  # a ratio from its table
     # A closed form; then the table that benchmarks/monitors.py has printed.
     "rank_collapse": (2.4, 0.68, 0.93, 1.54, 2.6, 4.7),
     "tail_index": (1.21, 1.49, 1.5, 1.56, 1.87, 2.8, 2.84, 4.3),  # closed forms, and its tests
@@ -48,9 +49,6 @@ OUTSIDE = {
     "weight_rescaling": (0.58, 0.821, 0.837, 0.841),  # 1/√3, ratios from its table
 }
 """Numbers in the other sections that no table holds: no measurements, unless the comment says so."""
-
-REPRODUCTION_ONLY = {"byzantine", "grownet", "priority_sampling"}
-"""Cards whose other sections are not compared with the results."""
 
 ELSEWHERE = {
     "fragments/netlab.md": "all columns of the network lab",
@@ -165,9 +163,7 @@ def commands(text):
     return {name.removesuffix(".py").replace(".", "/") for name in found}
 
 
-@pytest.mark.parametrize(
-    "method", [x for x in CATALOGUE if x.key not in REPRODUCTION_ONLY], ids=lambda x: x.key
-)
+@pytest.mark.parametrize("method", CATALOGUE, ids=lambda method: method.key)
 def test_numbers_in_the_other_sections_are_in_a_result(method, root, results):
     card = (root / method.card).read_text()
     skipped = ("## Reproduction", "## Reference", "## Settings")
