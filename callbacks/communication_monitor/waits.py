@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -24,6 +24,7 @@ class Waits:
 
     - Before every batch Lightning broadcasts whether to stop, by a method of its loop.
     - DDP broadcasts buffers, and FSDP gathers parameters, when a module is entered. Hooks run before and after that.
+    - ``self.log(..., sync_dist=True)`` reduces the value of a step at once, by a method of the results of the loop.
     - At the end of a backward pass DDP and FSDP wait for gradients, in callbacks of the autograd engine. These run in
       the order in which they were queued, and the first gradient queues ours.
 
@@ -44,6 +45,7 @@ class Waits:
         if self._check_signals is not None:
             # By `__dict__`, because mypy takes a method that is assigned for a mistake.
             self._loop.__dict__[SIGTERM_HOOK] = self._timed_check
+        self._loop._results.__dict__["log"] = _uncompiled(self._timed_log)
         self._handles = list(self._hook_entries(trainer.strategy.model))
 
     @property
@@ -69,6 +71,7 @@ class Waits:
         while self._handles:
             self._handles.pop().remove()
         self._loop.__dict__.pop(SIGTERM_HOOK, None)
+        self._loop._results.__dict__.pop("log", None)
 
     def _start(self, place: str) -> None:
         self.place = place
@@ -82,6 +85,16 @@ class Waits:
         finally:
             self._watch.stop()
 
+    def _timed_log(self, *args: Any, **kwargs: Any) -> None:
+        results = self._loop._results
+        # Callbacks before this one may log while the wait for gradients has not been ended.
+        is_timed = kwargs.get("sync_dist") and not self.is_waiting
+        if is_timed:
+            self._start("logged values")
+        type(results).log(results, *args, **kwargs)
+        if is_timed:
+            self._watch.stop()
+
     def _queue_start(self, _: Tensor) -> None:
         engine: Any = torch.autograd.Variable._execution_engine
         engine.queue_callback(lambda: self._start("gradients"))
@@ -93,9 +106,7 @@ class Waits:
         def end(*_: Any) -> None:
             self._watch.stop()
 
-        # Else nothing is compiled, and the import would take seconds.
-        if "torch._dynamo" in sys.modules:
-            begin, end = torch.compiler.disable(begin), torch.compiler.disable(end)
+        begin, end = _uncompiled(begin), _uncompiled(end)
         for module in () if model is None else model.modules():
             kinds = {kind.__name__ for kind in type(module).__mro__}
             inside: Any = module.module if kinds & WRAPPERS else module
@@ -103,3 +114,8 @@ class Waits:
                 # The hooks of FSDP2 are on the module itself: ours come before and after them.
                 yield module.register_forward_pre_hook(begin, prepend=True)
                 yield inside.register_forward_pre_hook(end)
+
+
+def _uncompiled(function: Callable[..., None]) -> Any:
+    # Without this module nothing is compiled, and its import would take seconds.
+    return torch.compiler.disable(function) if "torch._dynamo" in sys.modules else function

@@ -33,22 +33,23 @@ EVERY = 3
 """Steps of an interval."""
 
 
-def sleepy(base, slow_ranks):
+def sleepy(base, slow_ranks, sync_dist):
     """A module whose training step takes a known time on each rank."""
 
     class Sleepy(base):
         def training_step(self, batch, batch_idx):
             time.sleep(SLOW if self.global_rank in slow_ranks else QUICK)
+            self.log("one", 1.0, sync_dist=sync_dist)
             return super().training_step(batch, batch_idx)
 
     return Sleepy(sgd)
 
 
-def fit(folder, slow_ranks, kind, rank):
+def fit(folder, slow_ranks, kind, rank, sync_dist=False):
     """Whom this rank named in two intervals, and how long each one worked."""
     sharded = kind is ModelParallelStrategy
     strategy = ModelParallelStrategy(2, 1) if sharded else DDPStrategy()
-    module = sleepy(ShardedRegression if sharded else Regression, slow_ranks)
+    module = sleepy(ShardedRegression if sharded else Regression, slow_ranks, sync_dist)
     monitor = CommunicationMonitor(every_n_steps=EVERY)
     logger = CSVLogger(folder / "log", name="", version="")
     run = trainer(
@@ -95,6 +96,12 @@ def test_the_slow_rank_is_named_with_its_host_within_two_intervals(tmp_path, kin
     work = found[0]["work"]
     # What it slept more, not what the other one waited for it.
     assert work[slow] - work[1 - slow] > 0.5 * 2 * EVERY * (SLOW - QUICK)
+
+
+def test_waiting_for_a_logged_value_is_no_work(tmp_path):
+    train = partial(fit, tmp_path, {1}, DDPStrategy, sync_dist=True)
+    [message] = results(run_as_torchrun(train, 2, tmp_path))[0]["named"]
+    assert message.startswith("Rank 1 on host")
 
 
 def test_nobody_is_named_where_all_are_equally_slow(tmp_path):
