@@ -169,7 +169,7 @@ def plain_cross_entropy(
     else:
         losses = functional.cross_entropy(logits, target, reduction="none")
         loss = weights.div(float(num_samples)).dot(losses)
-    pulls = logits.detach().softmax(1).scatter_(1, target.unsqueeze(1), -1.0, reduce="add")
+    pulls = logits.detach().softmax(1).scatter_(1, target.long().unsqueeze(1), -1.0, reduce="add")
     return loss, torch.linalg.vector_norm(pulls, dim=1)
 
 

@@ -126,10 +126,10 @@ def _pull(
             masses = masses * (1 - label_smoothing) + label_smoothing / target.shape[1]
         masses = masses if weight is None else masses * _of_classes(weight, masses)
         return probabilities * masses.sum(dim=1, keepdim=True) - masses
-    index = target.unsqueeze(1)
+    index = target.long().unsqueeze(1)
     if weight is None and not label_smoothing and has_no_holes(target, ignore_index):
         return probabilities.scatter_(1, index, -1.0, reduce="add")
-    counts = (target != ignore_index).unsqueeze(1)
+    counts = index != ignore_index
     index = index.where(counts, 0)
     if weight is None and not label_smoothing:
         ones = torch.ones((), dtype=probabilities.dtype, device=probabilities.device)

@@ -35,6 +35,15 @@ def test_a_loss_that_cannot_be_taken_apart_is_refused(tmp_path, module, message)
     assert "training_step" not in vars(module)
 
 
+def test_labels_may_be_bytes(tmp_path):
+    class Bytes(Linear):
+        def loss(self, logits, y):
+            return cross_entropy(logits, y.byte())
+
+    ours, usual = (fit(tmp_path, quiet(), kind())[0] for kind in (Bytes, Linear))
+    torch.testing.assert_close(ours.state_dict(), usual.state_dict())
+
+
 @pytest.mark.filterwarnings("ignore:`training_step` returned `None`:UserWarning")
 def test_steps_may_be_skipped(tmp_path):
     class Skips(Linear):
