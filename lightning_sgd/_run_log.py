@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 import torch
 from lightning.fabric.utilities.cloud_io import get_filesystem
 from lightning.pytorch import Trainer
-from lightning.pytorch.loggers import CSVLogger
+from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from lightning.pytorch.utilities import rank_zero_info
 
 from lightning_sgd._commands import FINDINGS
@@ -39,7 +39,7 @@ def announce(
     """Print one line on rank 0, and store it for ``lightning-sgd report``.
 
     Args:
-        trainer: Knows where the metrics go; without a ``CSVLogger`` nothing is stored.
+        trainer: Knows where the metrics go; without a CSV or TensorBoard logger nothing is stored.
         plugin: Name of the class.
         moment: Whether training starts or ends.
         sentence: What it does, or what it found.
@@ -189,7 +189,11 @@ def _versions() -> dict[str, str]:
 
 
 def _write(trainer: Trainer, record: dict[str, Any]) -> None:
-    loggers = [logger for logger in trainer.loggers if isinstance(logger, CSVLogger)]
+    # Lightning takes one of the two by itself; a report prefers the first.
+    loggers = [
+        logger for logger in trainer.loggers if isinstance(logger, (CSVLogger, TensorBoardLogger))
+    ]
+    loggers.sort(key=lambda logger: not isinstance(logger, CSVLogger))
     if not (loggers and trainer.is_global_zero):
         return
     folder = loggers[0].log_dir

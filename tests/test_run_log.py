@@ -9,9 +9,11 @@ import pytest
 from lightning.fabric.utilities.cloud_io import get_filesystem
 from lightning.pytorch import Trainer
 from lightning.pytorch.demos.boring_classes import BoringModel
-from lightning.pytorch.loggers import CSVLogger
+from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
+from support.training import trainer
 
 from lightning_sgd import CommunicationMonitor, RankMonitor
+from lightning_sgd._run_log import announce
 
 QUIET = {
     "max_steps": 2,
@@ -164,3 +166,10 @@ def test_a_figure_that_cannot_be_drawn_ends_no_training(tmp_path, monkeypatch):
     monkeypatch.setattr(RankMonitor, "_heat_map", fail)
     said = warnings_of(lambda: fit(tmp_path, False))
     assert [line.endswith("ZeroDivisionError: no data") for line in said] == [True]
+
+
+def test_findings_stand_beside_the_events_of_tensorboard(tmp_path):
+    logger = TensorBoardLogger(tmp_path, name="", version="")
+    announce(trainer(tmp_path, logger=logger), "Monitor", "end", "found")
+    found = json.loads((tmp_path / "findings.json").read_text())
+    assert found["plugins"] == {"Monitor": {"end": "found"}}

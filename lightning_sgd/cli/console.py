@@ -17,7 +17,7 @@ END_HEADING = "lightning-sgd, after the last step:"
 REPEATED = re.compile(
     r"💡 Tip:"  # other products
     r"|(GPU|TPU) available: False"
-    r"|Seed set to "  # as the config says
+    r"|(\[rank: \d+\] )?Seed set to "  # as the config says
     r"|-{20,}\s+distributed_backend="  # the number of ranks stands in our own block
 )
 """Beginnings of what Lightning says in every run, whatever the user does."""

@@ -82,7 +82,8 @@ class Plan:
     Attributes:
         training: With the batch of the plan.
         num_steps: Steps that it takes [T].
-        steps_ratio: These over the steps with the batch of today.
+        known_batch: Samples of a step for which the step size is known [B₀].
+        steps_ratio: The steps over those with that batch.
         longest: Longest period of Local SGD that theory covers.
         costs: Seconds of an exchange.
         choice: Strategy and period.
@@ -90,6 +91,7 @@ class Plan:
 
     training: Training
     num_steps: float
+    known_batch: int
     steps_ratio: float
     longest: int
     costs: Costs
@@ -150,14 +152,14 @@ def print_plan(run_folder: str | None, as_json: bool, **given: Any) -> None:
         UsageError: If something is not known, or the run cannot be read.
     """
     known = {name: value for name, value in given.items() if value is not None}
-    if run_folder is not None:
-        known = read_training(run_folder, known.get("latency", LATENCY)) | known
+    run = {} if run_folder is None else read_training(run_folder, known.get("latency", LATENCY))
+    known = run | known
     needed = [field.name for field in fields(Training) if field.default is MISSING]
     missing = [f"--{name.replace('_', '-')}" for name in needed if name not in known]
     if missing:
         remedy = "`lightning-sgd plan --help` says what they are, and which run tells them"
         raise UsageError(f"not known: {', '.join(missing)}; {remedy}")
-    plans = list_plans(Training(**known))
+    plans = list_plans(Training(**known), Training(**known | run).samples_per_step)
     today = plans[0]
     quickest: dict[StrategyName, Plan] = {}
     for plan in sorted(plans, key=lambda plan: plan.seconds, reverse=True):
@@ -226,13 +228,14 @@ def _whole(tree: object, *path: str) -> int:
     return tree if type(tree) is int else 0
 
 
-def list_plans(today: Training) -> list[Plan]:
+def list_plans(today: Training, known_batch: int) -> list[Plan]:
     """List the batches between that of today and the noise scale, each with all strategies that suit it.
 
     A step gets more or fewer batches, not other ones: what a smaller one takes is not known.
 
     Args:
         today: The training; the first plan is DDP with its batch.
+        known_batch: Samples of a step in the run that was measured, perhaps on other ranks.
     """
     before, scale = today.samples_per_step, today.noise_scale
     factors = [1.0] if scale is None else factors_towards(scale, before)
@@ -244,12 +247,15 @@ def list_plans(today: Training) -> list[Plan]:
         if accumulated % 1:
             break
         training = replace(today, accumulated=int(accumulated))
-        ratio = steps_ratio(scale, before, training.samples_per_step) if scale else 1.0
-        num_steps = ratio * today.samples / before
+        ratio = steps_ratio(scale, known_batch, training.samples_per_step) if scale else 1.0
+        num_steps = ratio * today.samples / (known_batch if scale else before)
         times = waiting_times(costs, training.compute, num_bytes, training.accumulated)
         longest = longest_period(num_steps, today.ranks)
         choices = list_choices(times, training.compute, today.ranks, longest)
-        plans += [Plan(training, num_steps, ratio, longest, costs, choice) for choice in choices]
+        plans += [
+            Plan(training, num_steps, known_batch, ratio, longest, costs, choice)
+            for choice in choices
+        ]
     return plans
 
 
@@ -275,6 +281,8 @@ def explain(plan: Plan, today: Plan) -> list[Decision]:
     size = "as today: the noise scale is not known"
     if scale is not None:
         between = f"from B₀ = {today.training.samples_per_step} towards N = {scale:.6g}"
+        if plan.known_batch != today.training.samples_per_step:
+            between = f"towards N = {scale:.6g}; the run had B₀ = {plan.known_batch}"
         size = f"the quickest {between}, with steps ∝ 1 + N/B"
     batch = f"{training.ranks} × {training.accumulated} × {training.batch_size}"
     factor = 1 / plan.steps_ratio

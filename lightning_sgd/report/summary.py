@@ -189,6 +189,10 @@ def describe_run(config: Mapping[str, object], *, is_brief: bool = False) -> dic
         >>> describe_run({"model": {"class_path": "my.Net"}, "seed_everything": 1})
         {'model': 'Net()', 'seed': '1'}
     """
+    return {name: shortened(text) for name, text in _describe_parts(config, is_brief).items()}
+
+
+def _describe_parts(config: Mapping[str, object], is_brief: bool = False) -> dict[str, str]:
     trainer = config.get("trainer")
     trainer = trainer if isinstance(trainer, Mapping) else {}
     parts = {
@@ -202,7 +206,7 @@ def describe_run(config: Mapping[str, object], *, is_brief: bool = False) -> dic
         "seed": config.get("seed_everything"),
     }
     return {
-        name: _shortened(describe(spec, is_brief=is_brief))
+        name: describe(spec, is_brief=is_brief)
         for name, spec in parts.items()
         if spec not in (None, "auto")
     }
@@ -230,8 +234,9 @@ def describe_settings(config: Mapping[str, object]) -> dict[str, str]:
         for name, spec in others.items()
         if spec is not None
     }
-    return {**describe_run(config), **{name: _shortened(text) for name, text in described.items()}}
+    return {**_describe_parts(config), **described}
 
 
-def _shortened(text: str) -> str:
+def shortened(text: str) -> str:
+    """Cut the description of a setting that is too long to show."""
     return text if len(text) <= MAX_DESCRIPTION else f"{text[:MAX_DESCRIPTION]}…"

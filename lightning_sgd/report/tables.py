@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from os.path import commonprefix
 from typing import TYPE_CHECKING
 
 from rich.panel import Panel
@@ -15,6 +16,7 @@ from lightning_sgd.report.summary import (
     is_accuracy,
     is_loss,
     is_test,
+    shortened,
     summarise,
 )
 
@@ -101,8 +103,16 @@ def differences(names: Sequence[str], settings: Sequence[Mapping[str, str]]) -> 
     for key in dict.fromkeys(key for one in settings for key in one):
         values = [one.get(key, "–") for one in settings]
         if len(set(values)) > 1:
-            table.add_row(Text(key), *map(Text, values))
+            table.add_row(Text(key), *map(Text, _from_first_difference(values)))
     return table if table.row_count else None
+
+
+def _from_first_difference(texts: Sequence[str]) -> Sequence[str]:
+    """Shorten long descriptions, so that they begin with the class in which they differ."""
+    if all(shortened(text) == text for text in texts):
+        return texts
+    start = commonprefix(texts).rfind("), ")  # noqa: RUF071  # these are no paths
+    return [shortened(text if start < 0 else f"…{text[start + 1 :]}") for text in texts]
 
 
 def _most_important(names: Iterable[str]) -> list[str]:

@@ -93,6 +93,9 @@ def test_a_run_tells_all_but_the_samples(planned, tmp_path):
     (run / "config.yaml").write_text(
         "trainer: {accumulate_grad_batches: 2}\ndata: {init_args: {batch_size: 10}}"
     )
+    more = planned(run, "--samples", "4M", "--ranks", "16")
+    batch = 16 * more["accumulate_grad_batches"] * 10
+    assert more["lr_factor"] == pytest.approx((1 + 640 / 80) / (1 + 640 / batch)), "from the run's"
     given = planned(run, "--samples", "4M", "--latency", "1ms")["given"]
     measured = {name: given.pop(name) for name in ("step_time", "bandwidth", "parameters")}
     assert measured == pytest.approx({"step_time": 0.1, "bandwidth": 8e6, "parameters": 250_000})

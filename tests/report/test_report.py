@@ -20,11 +20,12 @@ from lightning_sgd.report.summary import (
     Summary,
     describe,
     describe_run,
+    describe_settings,
     is_loss,
     moving_average,
     summarise,
 )
-from lightning_sgd.report.tables import metrics_table, results_panel
+from lightning_sgd.report.tables import differences, metrics_table, results_panel
 
 LOG = """\
 epoch,step,grad/norm,test/accuracy,test/loss,train/loss,val/accuracy,val/loss
@@ -339,3 +340,11 @@ def test_without_a_direction_there_is_no_best(tmp_path, printed):
     lines = printed(tmp_path)
     assert "Metric First Last" in lines
     assert "grad/norm 3 2" in lines
+
+
+def test_a_difference_behind_many_settings_is_shown():
+    first = {"class_path": "First", "init_args": {f"setting_{n}": 1 for n in range(50)}}
+    lists = ([first, {"class_path": "Last", "init_args": {"beta": beta}}] for beta in (5, 9))
+    settings = [describe_settings({"trainer": {"callbacks": one}}) for one in lists]
+    cells = [str(next(iter(column.cells))) for column in differences("ab", settings).columns]
+    assert cells == ["callbacks", "…, Last(beta=5)", "…, Last(beta=9)"]
