@@ -18,6 +18,8 @@ os.environ.setdefault("JSONARGPARSE_DEPRECATION_WARNINGS", "off")
 import hypothesis
 import pytest
 import torch
+from lightning.fabric.utilities import data as lightning_data
+from lightning_utilities.core.inheritance import get_all_subclasses
 from support.compatibility import COMPLETE, FILE, PAIRS
 from support.markers import starts_processes
 
@@ -88,9 +90,21 @@ def _clean_environment():
     # A strategy on one rank makes a process group in this process, and later trainings would take it for theirs.
     if torch.distributed.is_initialized():
         torch.distributed.destroy_process_group()
+    _unwrap_loaders()
     os.environ.clear()
     os.environ.update(environment)
     torch.set_num_threads(threads)
+
+
+def _unwrap_loaders():
+    """Lightning wraps methods of these classes while it asks for a loader, and leaves them so after an exception."""
+    for base in (torch.utils.data.DataLoader, torch.utils.data.BatchSampler):
+        for cls in {base, *get_all_subclasses(base)}:
+            for name in ("__init__", "__setattr__", "__delattr__"):
+                while getattr(vars(cls).get(name), "__globals__", None) is vars(lightning_data):
+                    setattr(cls, name, vars(cls)[name].__wrapped__)
+                if f"__old{name}" in vars(cls):
+                    delattr(cls, f"__old{name}")
 
 
 @pytest.fixture(scope="session")

@@ -123,7 +123,9 @@ def test_frames_may_hold_names_and_missing_values(library):
     frame = frames.DataFrame({"town": town, "size": np.where(size > 2, np.nan, size)})
     model = GrowNetRegressor(**{**SMALL, "num_learners": 4, "lr": 0.05}).fit(frame, price)
     assert model.score(frame, price) > 0.8
-    assert model.feature_names_in_.tolist() == ["town", "size"]
+    # The last scikit-learn for Python 3.10 finds no names in frames of a newer polars.
+    if hasattr(StandardScaler().fit(frame[["size"]]), "feature_names_in_"):
+        assert model.feature_names_in_.tolist() == ["town", "size"]
     np.testing.assert_allclose(model.predict(frame[:3]), model.predict(frame)[:3])
 
 

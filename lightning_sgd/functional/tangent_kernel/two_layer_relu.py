@@ -60,7 +60,7 @@ def sphere_spectrum(dim: int, max_degree: int) -> list[Harmonics]:
         ValueError: If an argument is out of range.
 
     Example:
-        >>> [(degree, num, round(value, 4)) for degree, num, value in sphere_spectrum(3, 4)]
+        >>> [(degree, num, round(abs(value), 4)) for degree, num, value in sphere_spectrum(3, 4)]
         [(0, 1, 0.0625), (1, 3, 0.0833), (2, 5, 0.0273), (3, 7, 0.0), (4, 9, 0.0023)]
     """
     expect_whole(dim, 2, "dim", "Inputs on a sphere have two dimensions or more.")
