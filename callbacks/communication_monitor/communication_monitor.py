@@ -89,7 +89,7 @@ class CommunicationMonitor(Monitor):
     ``trainer.callback_metrics`` also has all five under ``communication/`` instead of ``comm/``, as earlier versions
     called them. These names are deprecated; loggers no longer get them.
 
-    Cost: some ten microseconds per step, a gather of four numbers per look, and for the distance an all-reduce of the
+    Cost: under a millisecond per step, a gather of four numbers per look, and for the distance an all-reduce of the
     parameters in float64 and as much memory for as long as that takes. Where that is too expensive, looks do without
     the distance. What the monitor itself sends is not counted. Training is not changed, to the last bit.
 
