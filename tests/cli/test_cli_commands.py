@@ -7,6 +7,8 @@ import json
 import os
 import subprocess
 import sys
+import sysconfig
+from pathlib import Path
 
 import pytest
 from rich.console import Console
@@ -102,7 +104,7 @@ def in_a_terminal(*words, encoding="utf-8", columns=80):
         "NO_COLOR": "1",
     }
     done = subprocess.run(
-        [sys.executable, "-m", "lightning_sgd", *words],
+        [Path(sysconfig.get_path("scripts"), "lightning-sgd"), *words],
         capture_output=True,
         timeout=100,
         env=environment,

@@ -6,6 +6,7 @@ With several strategies it does so with one after the other, each in a folder of
 from __future__ import annotations
 
 import argparse
+import gc
 import json
 import os
 import signal
@@ -90,4 +91,5 @@ def train(name: str, folder: Path, args: argparse.Namespace) -> None:
 
 
 if __name__ == "__main__":
+    gc.freeze()  # or collections, also those at the exit, search all that was imported
     main()
