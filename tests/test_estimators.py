@@ -168,11 +168,12 @@ def test_groups_are_ranked_by_relevance():
 def test_a_search_ranks_within_groups():
     X, query = np.random.default_rng(0).normal(size=(200, 3)), np.arange(200) // 10
     relevance = (X[:, 0] > 0) + 2 * (query % 5)
-    pipeline = make_pipeline(StandardScaler(), GrowNetRanker(lr=0.03, **SMALL))
-    grid = {"grownetranker__hidden_size": np.array([16])}
+    ranker, grid = GrowNetRanker(lr=0.03, **SMALL), {"hidden_size": np.array([16])}
     with config_context(enable_metadata_routing=True):
-        search = GridSearchCV(pipeline, grid, cv=GroupKFold(2))
+        search = GridSearchCV(ranker, grid, cv=GroupKFold(2))
         assert search.fit(X, relevance, groups=query, group=query).best_score_ > 0.95
+        pipeline = make_pipeline(StandardScaler(), ranker).fit(X, relevance, group=query)
+        assert pipeline.score(X, relevance, group=query) > 0.95
     with pytest.warns(UserWarning, match="`score` ranks all rows as one"):
         search.score(X, relevance)
 
