@@ -8,6 +8,7 @@ import pickle
 import numpy as np
 import pytest
 import torch
+from lightning_utilities.core.imports import RequirementCache
 from sklearn import config_context
 from sklearn.base import clone
 from sklearn.datasets import load_iris, make_classification, make_friedman1
@@ -174,6 +175,9 @@ def test_a_search_ranks_within_groups():
         assert search.fit(X, relevance, groups=query, group=query).best_score_ > 0.95
         pipeline = make_pipeline(StandardScaler(), ranker).fit(X, relevance, group=query)
         assert pipeline.score(X, relevance, group=query) > 0.95
+        if RequirementCache("scikit-learn>=1.9"):  # 1.7 routes nothing to the score of a pipeline
+            piped = GridSearchCV(pipeline, {}, cv=GroupKFold(2))
+            assert piped.fit(X, relevance, groups=query, group=query).best_score_ > 0.95
     with pytest.warns(UserWarning, match="`score` ranks all rows as one"):
         search.score(X, relevance)
 
