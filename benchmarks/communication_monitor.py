@@ -11,6 +11,7 @@ from __future__ import annotations
 import argparse
 import gc
 import logging
+import tempfile
 import time
 import warnings
 from pathlib import Path
@@ -47,12 +48,13 @@ class Timed(LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.01)
 
 
-def time_step(*callbacks: Callback) -> float:
+def time_step(folder: str, *callbacks: Callback) -> float:
     """Train, and return the milliseconds of a step."""
     module = Timed()
     module.configure_optimizers()  # its imports, once for all ranks
     gc.freeze()  # a full collection in a forked rank takes as long as all steps
     Trainer(
+        default_root_dir=folder,
         accelerator="cpu",
         devices=2,
         strategy="ddp_fork",
@@ -81,8 +83,9 @@ def main() -> None:
         monitor = CommunicationMonitor(
             every_n_steps=50, distance_every_n_looks=0, max_overhead=None
         )
-        plain.append(time_step())
-        added.append(time_step(monitor) - plain[-1])
+        with tempfile.TemporaryDirectory() as folder:
+            plain.append(time_step(folder))
+            added.append(time_step(folder, monitor) - plain[-1])
     low, middle, high = quantiles(added)
     text = (
         f"| ms per step of DDP | ms added | quartiles | below {GOAL:.1%} of steps from |\n|---|---|---|---|\n"

@@ -1,10 +1,14 @@
-"""Sphinx configuration; the tables and the API reference are generated from the catalogue."""
+"""Sphinx configuration; pages are plain Markdown, and what only Sphinx understands is added here."""
 
 from __future__ import annotations
 
+import re
 import sys
 from pathlib import Path
-from typing import get_origin
+from typing import TYPE_CHECKING, get_origin
+
+if TYPE_CHECKING:
+    from sphinx.application import Sphinx
 
 HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE / "_ext"))
@@ -25,10 +29,9 @@ extensions = [
     "sphinx.ext.napoleon",
     "sphinx.ext.viewcode",
 ]
-exclude_patterns = ["_build", "_generated", "results/**.md"]
+exclude_patterns = ["_build", "results/**.md"]
 html_theme = "furo"
 html_static_path = ["_static"]
-html_css_files = ["gallery.css"]
 html_math_renderer = "mathml"
 html_title = "lightning-sgd"
 
@@ -73,4 +76,23 @@ nitpick_ignore_regex = [
     (r"py:.*", r"(BoostingLoss|Selection|SupportsErrorModel|True|_AX_TYPE|_PLOT_OUT_TYPE)"),
 ]
 
-tables.write(HERE / "_generated", HERE / "compatibility.json", HERE / "results")
+
+def add_directives(_app: Sphinx, page: str, source: list[str]) -> None:
+    """Add navigation and autodoc directives, which GitHub would show as code."""
+    if page == "api":
+        source[0] = tables.reference()
+    elif page == "index":
+        source[0] += _toctree(*dict.fromkeys(re.findall(r"\]\((\w+)\.md\)", source[0])))
+    elif page == "methods":
+        source[0] += _toctree("methods/*")
+    elif page == "reproductions":
+        source[0] += _toctree("experiments/*")
+
+
+def _toctree(*entries: str) -> str:
+    return "\n".join(["", "```{toctree}", ":hidden:", ":glob:", "", *entries, "```", ""])
+
+
+def setup(app: Sphinx) -> None:
+    """Register the hook."""
+    app.connect("source-read", add_directives)

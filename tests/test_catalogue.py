@@ -13,7 +13,7 @@ import pytest
 from support.settings import SETTINGS
 
 import lightning_sgd
-from lightning_sgd.catalogue import CATALOGUE, FOLDERS, GROUPS, TOPICS, find, plugins
+from lightning_sgd.catalogue import CATALOGUE, FOLDERS, GROUPS, TOPICS, find, plugins, search
 
 METHODS = pytest.mark.parametrize("method", CATALOGUE, ids=lambda method: method.key)
 PLUGINS = pytest.mark.parametrize("plugin", list(plugins()), ids=lambda plugin: plugin.name)
@@ -67,6 +67,27 @@ def test_methods_are_found_by_any_of_their_names(name):
     assert find(name) is CATALOGUE[0]
 
 
+@pytest.mark.parametrize(
+    ("term", "keys"),
+    {
+        "EMA": ["tail_averaging"],
+        "swa": ["tail_averaging"],
+        "ZeRO-1": ["sharded_step"],
+        "DiLoCo": ["local_sgd", "overlap_local_sgd"],
+        "stragglers": ["local_sgd", "overlap_local_sgd"],
+        "backdoor": ["noise_titration"],
+        "NTK": ["tangent_kernel"],
+        "gradient noise scale": ["critical_batch_size"],
+        "gradient compression": ["biased_sgd", "stochastic_sign"],
+        "LoRA": ["rank_collapse"],
+        "em": [],
+        "?": [],
+    }.items(),
+)
+def test_methods_are_found_by_the_terms_of_the_field(term, keys):
+    assert [method.key for method in search(term)] == keys
+
+
 def test_an_unknown_name_is_not_found():
     assert find("no such method") is None
 
@@ -82,8 +103,8 @@ def test_summaries_are_one_sentence(method):
 def test_the_card_has_its_sections_and_names_only_real_symbols(method, root):
     card = (root / method.card).read_text()
     headings = re.findall(r"^## (.+)$", card, flags=re.MULTILINE)
-    for heading in ("When to use it", "When not to", "Differs from the paper", "Reproduction"):
-        assert heading in headings, heading
+    assert {"When to use it", "When not to", "Settings", "Cost", "Results"} <= set(headings)
+    assert {"Differences from the paper", "Checked against"} <= set(headings)
     assert card.index("```yaml") < card.index("\n## "), "the YAML lines come first"
     for name in re.findall(r"lightning_sgd\.(\w+)", card):
         assert name in lightning_sgd.__all__, name
@@ -102,8 +123,9 @@ def definitions(path):
 
 
 @METHODS
-def test_the_card_leads_from_equations_to_code_and_tests(method, root):
-    _, _, rest = (root / method.card).read_text().partition("## From the paper to the code\n")
+def test_the_results_page_leads_from_equations_to_code_and_tests(method, root):
+    page = root / f"docs/experiments/{method.key}.md"
+    _, _, rest = page.read_text().partition("## From the paper to the code\n")
     rows = rest.partition("\n## ")[0].split("\n|")[3:]
     assert 2 <= len(rows) <= 6, "one row for each equation that matters"
     for row in rows:

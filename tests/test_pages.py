@@ -23,7 +23,7 @@ EXAMPLES = {method.card: method.example for method in CATALOGUE}
 PAGES = {
     str(path.relative_to(ROOT)): path.read_text()
     for path in [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-    if not {"_generated", "_build"} & set(path.parts)
+    if "_build" not in path.parts
 }
 
 
@@ -61,7 +61,7 @@ def folder(tmp_path, monkeypatch):
 @pytest.mark.slow
 @pages_with(configs)
 def test_the_configs_on_a_page_are_accepted(page, folder, capsys):
-    example = ROOT / EXAMPLES.get(page, "examples/mass.yaml")
+    example = ROOT / EXAMPLES.get(page.replace("/experiments/", "/methods/"), "examples/mass.yaml")
     for lines in configs(page):
         (folder / "snippet.yaml").write_text(lines)
         with pytest.raises(SystemExit) as stop:
@@ -103,10 +103,7 @@ def test_what_takes_the_place_of_another_library_runs(line):
 
 def test_the_table_of_metric_keys_holds_what_docstrings_say(tables):
     rows = tables.metric_keys().splitlines()
-    assert (
-        "| `robust/eps` | radius in training | {class}`~lightning_sgd.AdversarialTraining` |"
-        in rows
-    )
+    assert "| `robust/eps` | radius in training | `AdversarialTraining` |" in rows
     both = "| `tangent_kernel/learnable_low`, `tangent_kernel/learnable_high` | between"
     assert sum(row.startswith(both) for row in rows) == 1, "a shortened key is spelt out"
 

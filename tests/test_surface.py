@@ -74,13 +74,3 @@ def test_the_compatibility_table_is_what_the_suites_test(root, request):
         assert collected == written, "run pytest --write-compatibility and review the difference"
     for feature, statuses in collected.items():
         assert statuses.items() <= written[feature].items()
-
-
-def test_the_table_of_the_readme_is_the_catalogue(root, request, tables):
-    file = root / "README.md"
-    before, rest = file.read_text().split("<!-- methods -->\n")
-    _, after = rest.split("<!-- /methods -->")
-    current = f"{before}<!-- methods -->\n{tables.overview('docs/methods/{key}.md')}<!-- /methods -->{after}"
-    if request.config.getoption("--write-surface"):
-        file.write_text(current)
-    assert file.read_text() == current, "run pytest --write-surface and review the difference"

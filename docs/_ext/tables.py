@@ -1,13 +1,16 @@
-"""Markdown made from the catalogue, the conformance suites and the results of the reproductions."""
+"""Generate the tables of the documentation. ``make tables`` runs this file.
+
+Tables are committed, so that every page is complete on GitHub. Each stands between ``<!-- include: SOURCE -->`` and
+``<!-- /include -->``, where SOURCE is a key of ``GENERATED`` or the path of a result file relative to the page.
+"""
 
 from __future__ import annotations
 
 import inspect
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from html import escape
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
 
 from docutils import nodes
 from docutils.core import publish_doctree
@@ -15,11 +18,10 @@ from docutils.core import publish_doctree
 import lightning_sgd
 from lightning_sgd._claims import CLAIMS, WITHOUT_CLAIM
 from lightning_sgd._claims.tables import claims_table
-from lightning_sgd.catalogue import CATALOGUE, GROUPS, find, plugins
+from lightning_sgd.catalogue import CATALOGUE, GROUPS, Method, find, plugins
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
+DOCS = Path(__file__).resolve().parents[1]
+INCLUDE = re.compile(r"^(<!-- include: (\S+) -->\n).*?^(<!-- /include -->)", re.M | re.S)
 SHARDING = "sharded parameters: "
 PAIRS = "strategy: "
 COMBINATIONS = "all monitors and settings: "
@@ -32,7 +34,7 @@ HEADINGS = {
     "callback": "Callbacks",
     "strategy": "Strategies",
 }
-SIGNS = {"works": "✓", "refused": "refused", "": "–"}
+SIGNS = {"works": "✓", "refused": "rejected", "": "–"}
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -41,30 +43,52 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join(f"| {' | '.join(line)} |" for line in lines) + "\n"
 
 
-def overview(card: str = "methods/{key}.md") -> str:
-    """Make the table of methods: one row each, with a link to the card."""
-    return table(
-        ["Method", "Switch it on with", "What it does", "Paper"],
-        (
-            [
-                f"[{m.title}]({card.format(key=m.key)})",
-                ", ".join(f"`{plugin.class_path}`" for plugin in m.plugins),
-                m.summary,
-                f"[{m.paper.venue} {m.paper.year}]({m.paper.url})",
-            ]
-            for m in CATALOGUE
-        ),
+def overview() -> str:
+    """Make the README's tables of methods, one per kind."""
+    return "\n".join(
+        f"### {heading}\n\n"
+        + table(
+            ["Class", "What it does", "Keywords"],
+            ([_linked_classes(m), m.summary, ", ".join(m.keywords)] for m in methods),
+        )
+        for heading, methods in _by_kind().items()
     )
+
+
+def _linked_classes(method: Method) -> str:
+    return f"[{_quoted(plugin.name for plugin in method.plugins)}]({method.card})"
+
+
+def _by_kind() -> dict[str, list[Method]]:
+    headings = {
+        "Optimizers and schedulers": {"optimizer", "lr_scheduler"},
+        "Distributed strategies": {"strategy"},
+        "Monitors": {"monitor"},
+        "Training callbacks": {"callback"},
+        "Models": {"model"},
+    }
+    return {title: [m for m in CATALOGUE if _kind(m) in kinds] for title, kinds in headings.items()}
+
+
+def _kind(method: Method) -> str:
+    kinds = [plugin.kind for plugin in method.plugins]
+    if method.topic == "insight":
+        return "monitor"
+    return "strategy" if "strategy" in kinds else kinds[0]
 
 
 def gallery() -> str:
-    """Make a grid with a picture of each method that leads to its card."""
-    parts = (
-        f'<a href="methods/{m.key}.html"><img src="_static/{m.key}.png" alt="" loading="lazy">'
-        f"<b>{escape(m.title)}</b> {escape(m.summary)}</a>"
-        for m in CATALOGUE
+    """Make a table per kind, with each method's card, results, paper and example plot."""
+    return "\n".join(
+        f"## {heading}\n\n" + table(["Method", "Example run"], map(_gallery_row, methods))
+        for heading, methods in _by_kind().items()
     )
-    return "\n".join(["```{raw} html", '<div class="gallery">', *parts, "</div>", "```", ""])
+
+
+def _gallery_row(m: Method) -> list[str]:
+    links = f"[Results](experiments/{m.key}.md), [paper]({m.paper.url}) ({m.paper.year})"
+    text = f"**[{m.title}](methods/{m.key}.md)**. {m.summary}<br>Keywords: {', '.join(m.keywords)}.<br>{links}"
+    return [text, f'<img src="_static/{m.key}.png" alt="Plot of {m.example}" width="300">']
 
 
 def compatibility(pairs: Mapping[str, Mapping[str, str]]) -> str:
@@ -139,7 +163,7 @@ def metric_keys() -> str:
 def _list_classes(names: Sequence[str]) -> str:
     if set(names) == {plugin.name for plugin in plugins() if plugin.kind == "strategy"}:
         return "every strategy"
-    return ", ".join(f"{{class}}`~lightning_sgd.{name}`" for name in names)
+    return _quoted(names)
 
 
 def _explained_keys(cls: type) -> Iterator[tuple[list[str], str]]:
@@ -182,23 +206,35 @@ def claims(results: Path) -> str:
         for key, reason in WITHOUT_CLAIM.items()
         if (method := find(key))
     )
-    table = claims_table(CLAIMS, results, card="methods/{}.md")
+    table = claims_table(CLAIMS, results, card="experiments/{}.md")
     return "\n".join(
         [table.summary(), "", table.as_markdown(), "Not in the table:", "", *missing, ""]
     )
 
 
+def api() -> str:
+    """Make a table of public names per method and group, each with its summary and source file."""
+    return "\n".join(
+        f"## {record.title}\n\n" + table(["Name", "Summary"], map(_api_row, record.symbols))
+        for record in (*CATALOGUE, *GROUPS)
+    )
+
+
+def _api_row(name: str) -> list[str]:
+    public = inspect.unwrap(getattr(lightning_sgd, name))
+    source = Path(inspect.getfile(public)).resolve().relative_to(DOCS.parent).as_posix()
+    summary = " ".join((inspect.getdoc(public) or "").partition("\n\n")[0].split())
+    summary = re.sub(r":math:`(.+?)`", r"$\1$", summary)
+    summary = re.sub(r":\w+:`(?:~[\w.]+\.)?", "`", summary).replace("``", "`")
+    return [f"[`{name}`](../{source})", summary.replace("|", r"\|")]
+
+
 def reference() -> str:
-    """Make an autodoc entry for every public name: method by method, then group by group."""
-    parts = [
-        _section(m.title, m.symbols, f"The card of the method is [here](methods/{m.key}.md).\n")
-        for m in CATALOGUE
-    ]
-    return "\n".join([*parts, *(_section(group.title, group.symbols) for group in GROUPS)])
-
-
-def _section(title: str, names: Iterable[str], intro: str = "") -> str:
-    return f"## {title}\n\n{intro}\n" + "\n".join(_autodoc(name) for name in names)
+    """Make the API page of the HTML manual, which has full docstrings in place of the tables of :func:`api`."""
+    return "# API reference\n\n" + "\n".join(
+        f"## {record.title}\n\n" + "\n".join(map(_autodoc, record.symbols))
+        for record in (*CATALOGUE, *GROUPS)
+    )
 
 
 def _autodoc(name: str) -> str:
@@ -207,19 +243,41 @@ def _autodoc(name: str) -> str:
     return f"```{{eval-rst}}\n.. {directive}:: lightning_sgd.{name}\n{options}```\n"
 
 
-def write(folder: Path, compatibility_file: Path, results: Path) -> None:
-    """Write every generated page into ``folder``."""
-    folder.mkdir(exist_ok=True)
-    pages = {
-        "gallery.md": gallery(),
-        "metric_keys.md": metric_keys(),
-        "overview.md": overview(),
-        "combinations.md": by_plugin(json.loads(compatibility_file.read_text()), COMBINATIONS),
-        "claims.md": claims(results),
-        "compatibility.md": compatibility(json.loads(compatibility_file.read_text())),
-        "reference.md": reference(),
-        "sharding.md": by_plugin(json.loads(compatibility_file.read_text()), SHARDING),
-        "strategies.md": by_plugin(json.loads(compatibility_file.read_text()), PAIRS),
-    }
-    for name, text in pages.items():
-        (folder / name).write_text(text)
+def _tested() -> dict[str, dict[str, str]]:
+    return json.loads((DOCS / "compatibility.json").read_text(encoding="utf-8"))
+
+
+GENERATED: Mapping[str, Callable[[], str]] = {
+    "api": api,
+    "claims": lambda: claims(DOCS / "results"),
+    "combinations": lambda: by_plugin(_tested(), COMBINATIONS),
+    "compatibility": lambda: compatibility(_tested()),
+    "gallery": gallery,
+    "metric_keys": metric_keys,
+    "overview": overview,
+    "sharding": lambda: by_plugin(_tested(), SHARDING),
+    "strategies": lambda: by_plugin(_tested(), PAIRS),
+}
+
+
+def pages() -> list[Path]:
+    """List the README and the pages of the manual."""
+    patterns = ("*.md", "methods/*.md", "experiments/*.md")
+    return [DOCS.parent / "README.md", *sorted(page for p in patterns for page in DOCS.glob(p))]
+
+
+def refreshed(page: Path) -> str:
+    """Return the text of a page with its tables brought up to date."""
+
+    def fill(match: re.Match[str]) -> str:
+        opening, source, closing = match.groups()
+        generate = GENERATED.get(source)
+        text = generate() if generate else (page.parent / source).read_text(encoding="utf-8")
+        return f"{opening}\n{text.strip()}\n\n{closing}"
+
+    return INCLUDE.sub(fill, page.read_text(encoding="utf-8"))
+
+
+if __name__ == "__main__":
+    for page in pages():
+        page.write_text(refreshed(page), encoding="utf-8")

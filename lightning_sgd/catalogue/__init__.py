@@ -7,6 +7,7 @@ one record here; the tests then name every place that is still missing.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 from lightning_sgd.catalogue.methods import CATALOGUE, GROUPS
@@ -34,6 +35,7 @@ __all__ = [
     "Topic",
     "find",
     "plugins",
+    "search",
 ]
 
 
@@ -64,3 +66,18 @@ def find(name: str) -> Method | None:
         if wanted in {text.casefold() for text in (method.key, method.title, *method.symbols)}:
             return method
     return None
+
+
+def search(term: str) -> list[Method]:
+    """Find the methods with a keyword that contains ``term``, ignoring case, punctuation and a plural s.
+
+    Example:
+        >>> [method.key for method in search("Gradient-compression")]
+        ['biased_sgd', 'stochastic_sign']
+    """
+    wanted = _words(term)
+    return [m for m in CATALOGUE if wanted and any(wanted <= _words(key) for key in m.keywords)]
+
+
+def _words(text: str) -> set[str]:
+    return {word.removesuffix("s") for word in re.findall(r"[a-z]+", text.casefold())}

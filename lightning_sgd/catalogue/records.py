@@ -26,11 +26,11 @@ Topic: TypeAlias = Literal["steps", "network", "workers", "insight", "data"]
 
 TOPICS: Mapping[Topic, str] = MappingProxyType(
     {
-        "steps": "Steps are unstable, or their size is unknown",
+        "steps": "Training is unstable or plateaus",
         "network": "The network is slow",
-        "workers": "Some workers are wrong",
-        "insight": "What is going on in my training?",
-        "data": "The data is easy, hostile, or a table",
+        "workers": "Some workers are faulty",
+        "insight": "You need to diagnose a run",
+        "data": "The data is redundant, adversarial or tabular",
     }
 )
 """The heading of each topic on the page that leads from a symptom to a method."""
@@ -89,6 +89,7 @@ class Method:
         paper: The reference.
         plugins: The classes that YAML can name, main one first.
         helpers: Further public names, functions and result types.
+        keywords: Terms that people search for.
     """
 
     key: str
@@ -100,6 +101,7 @@ class Method:
     paper: Paper
     plugins: tuple[Plugin, ...]
     helpers: tuple[str, ...] = ()
+    keywords: tuple[str, ...] = ()
 
     @property
     def symbols(self) -> tuple[str, ...]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import sys
 from dataclasses import asdict
 from importlib.resources import files
@@ -17,12 +16,10 @@ from rich.table import Table
 from rich.text import Text
 
 from lightning_sgd._terminal import console, spell
-from lightning_sgd.catalogue import CATALOGUE, Kind, Method, find
+from lightning_sgd.catalogue import CATALOGUE, Kind, Method, find, search
 from lightning_sgd.cli.cards import to_terminal_markdown
 from lightning_sgd.cli.errors import UsageError, did_you_mean
 
-RESULTS = re.compile(r"^```\{include\} \.\./results/(?P<name>\S+)\n```\n", re.MULTILINE)
-"""A table that stands in a file of its own, as MyST includes it."""
 UNLIMITED = 10_000
 """Columns; wider than every table."""
 
@@ -42,13 +39,17 @@ def print_methods(kind: Kind | None = None, as_json: bool = False) -> None:
     if as_json:
         sys.stdout.write(json.dumps([_record(method) for method in chosen], indent=1) + "\n")
         return
-    out = console()
-    for method in chosen:
-        out.print(_entry(method))
     if chosen:
-        out.print(Text("`lightning-sgd explain NAME` shows the card of one method.", style="dim"))
+        _print_entries(chosen)
     else:
-        out.print(f"No method of this version is of the kind {kind}.")
+        console().print(f"No method of this version is of the kind {kind}.")
+
+
+def _print_entries(methods: list[Method]) -> None:
+    out = console()
+    for method in methods:
+        out.print(_entry(method))
+    out.print(Text("`lightning-sgd explain NAME` shows the card of one method.", style="dim"))
 
 
 def _entry(method: Method) -> Group:
@@ -68,6 +69,7 @@ def _record(method: Method) -> dict[str, object]:
         "title": method.title,
         "summary": method.summary,
         "use_when": method.use_when,
+        "keywords": list(method.keywords),
         "topic": method.topic,
         "paper": asdict(method.paper),
         "classes": [
@@ -127,21 +129,21 @@ def named_method(name: str) -> Method:
 
 
 def print_card(name: str) -> None:
-    """Print the card of the method that has this name."""
-    method = named_method(name)
+    """Print the card of the method with this name or keyword, or list the methods that share the keyword."""
+    matches = [] if find(name) else search(name)
+    if len(matches) > 1:
+        _print_entries(matches)
+        return
+    method = matches[0] if matches else named_method(name)
     out = console()
     # Spelt before it is laid out: spelt afterwards, longer words would break the columns of tables.
     out.print(Card(spell(to_terminal_markdown(read_card(method)), out.encoding)))
 
 
 def read_card(method: Method) -> str:
-    """Read the card of a method, as it is installed with the package, with its tables of results.
+    """Read the card of a method from the installed package.
 
     Args:
         method: The method.
     """
-    package = files("lightning_sgd")
-    card = (package / "cards" / f"{method.key}.md").read_text(encoding="utf-8")
-    return RESULTS.sub(
-        lambda table: (package / "results" / table["name"]).read_text(encoding="utf-8"), card
-    )
+    return (files("lightning_sgd") / "cards" / f"{method.key}.md").read_text(encoding="utf-8")

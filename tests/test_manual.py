@@ -1,0 +1,68 @@
+"""The manual is complete as plain Markdown, and its tables are those that the scripts wrote."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from lightning_sgd._claims import CLAIMS
+from lightning_sgd._claims.tables import claims_table
+
+
+@pytest.fixture(scope="module")
+def pages(tables):
+    return {page: page.read_text(encoding="utf-8") for page in tables.pages()}
+
+
+def test_included_tables_are_up_to_date(pages, tables):
+    stale = [str(page) for page, text in pages.items() if text != tables.refreshed(page)]
+    assert not stale, "run `make tables`"
+
+
+def test_an_outdated_table_is_replaced(tables, tmp_path):
+    (tmp_path / "result.md").write_text("new\n")
+    text = "a\n<!-- include: result.md -->\n\n{}\n\n<!-- /include -->\nb\n"
+    (tmp_path / "page.md").write_text(2 * text.format("old"))
+    assert tables.refreshed(tmp_path / "page.md") == 2 * text.format("new")
+
+
+def test_pages_use_no_markup_that_github_cannot_render(pages):
+    directive_or_role = re.compile(r"^(?:```|:::)\{|(?:^|[ (])\{[a-z]+\}`\S", re.MULTILINE)
+    assert not [str(page) for page, text in pages.items() if directive_or_role.search(text)]
+
+
+def test_links_and_commands_name_existing_files(pages, root):
+    for page, text in pages.items():
+        for target in re.findall(r"\]\(([\w./-]+)[)#]", text):
+            assert (page.parent / target).exists(), (page, target)
+        for script in re.findall(r"python (?:-m )?((?:benchmarks|examples)[\w/.]*\w)", text):
+            path = root / script.removesuffix(".py").replace(".", "/")
+            assert path.with_suffix(".py").exists() or (path / "__main__.py").exists(), (page, path)
+
+
+def test_every_result_is_shown_or_linked_beside_a_command(pages, root):
+    with_commands = "".join(text for text in pages.values() if re.search(r"python \S", text))
+    names = [x.relative_to(root / "docs").as_posix() for x in root.glob("docs/results/**/*.md")]
+    assert not [name for name in names if name not in with_commands]
+
+
+def rows_by_header(texts):
+    found = {}
+    for text in texts:
+        for table in re.findall(r"(?:^\|.*\n){2,}", text.replace(" ", "") + "\n", re.MULTILINE):
+            header, _, *rows = table.splitlines()
+            found.setdefault(header, set()).update(rows)
+    return found
+
+
+def test_excerpts_of_results_are_faithful(pages, root):
+    results = rows_by_header(x.read_text("utf-8") for x in root.glob("docs/results/**/*.md"))
+    for header, rows in rows_by_header(pages.values()).items():
+        assert rows <= results.get(header, rows), header
+
+
+def test_the_readme_counts_the_claims(pages, root):
+    counts = re.findall(r"\d+", claims_table(CLAIMS, root / "docs/results").summary())
+    sentence = re.search(r"Of \d+ claims[^.]*", pages[root / "README.md"])[0]
+    assert re.findall(r"\d+", sentence) == counts
