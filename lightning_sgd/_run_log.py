@@ -7,6 +7,7 @@ import platform
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import datetime, timezone
+from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any, Literal
@@ -178,6 +179,7 @@ def _record(trainer: Trainer) -> dict[str, Any]:
     return _RECORDS[trainer]
 
 
+@cache
 def _versions() -> dict[str, str]:
     found = {"Python": platform.python_version(), "system": platform.platform(terse=True)}
     for name in PACKAGES:

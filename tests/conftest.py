@@ -6,6 +6,8 @@ import gc
 import importlib.util
 import json
 import os
+from contextlib import nullcontext
+from functools import cache
 from pathlib import Path
 
 os.environ.setdefault(
@@ -19,13 +21,18 @@ import hypothesis
 import pytest
 import torch
 from lightning.fabric.utilities import data as lightning_data
+from lightning.fabric.utilities import registry
 from lightning_utilities.core.inheritance import get_all_subclasses
 from support.compatibility import COMPLETE, FILE, PAIRS
-from support.markers import starts_processes
+from support.markers import forbid_processes
+from support.warm_up import warm_up_training
 
 # How long an example takes depends on what else the machine does.
 hypothesis.settings.register_profile("no deadline", deadline=None)
 hypothesis.settings.load_profile("no deadline")
+
+# Every Trainer scans all installed packages for callbacks, which takes as long as a small run.
+registry.entry_points = cache(registry.entry_points)
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -58,11 +65,9 @@ def pytest_configure(config):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
-    """Mark tests that start processes, and collect what the suites test, before any selection by ``-k`` or ``-m``."""
+    """Record what the suites test, before any selection by ``-k`` or ``-m``."""
     table: dict[str, dict[str, str]] = {}
     for item in items:
-        if starts_processes(item):
-            item.add_marker(pytest.mark.ranks)
         mark = item.get_closest_marker("compatible")
         if mark is not None:
             feature, status = (*mark.args, "works")[:2]
@@ -77,9 +82,28 @@ def pytest_collection_modifyitems(config, items):
         )
 
 
-def pytest_collection_finish():
-    """Keep the collector away from modules and tests: a search is slow, and copies the memory of a forked rank."""
-    gc.freeze()
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Hide modules and tests from the garbage collector: scanning them is slow, and copies pages in forked ranks."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+        os.register_at_fork(after_in_child=gc.freeze)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item):
+    """Allow processes only in tests marked ``ranks``, and in their fixtures."""
+    with nullcontext() if item.get_closest_marker("ranks") else forbid_processes():
+        return (yield)
+
+
+def pytest_runtest_setup(item):
+    if item.get_closest_marker("ranks"):
+        warm_up_training()
 
 
 @pytest.fixture(autouse=True)

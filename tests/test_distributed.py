@@ -18,7 +18,7 @@ from lightning_sgd._distributed import (
 )
 
 pytestmark = [
-    pytest.mark.timeout(60),
+    pytest.mark.ranks,
     pytest.mark.parametrize("num_ranks", [1, 2, 3]),
 ]
 

@@ -16,7 +16,6 @@ from lightning_sgd.catalogue import plugins
 PLUGINS = [plugin for plugin in plugins() if plugin.kind not in ("model", "data")]
 
 pytestmark = [
-    pytest.mark.timeout(60),
     # The resumed run keeps its files apart on purpose.
     pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning"),
     # `make oldest` reads them with an earlier Lightning than they were written with.

@@ -45,6 +45,7 @@ def test_links_are_links(root, name):
     assert str(link.readlink()) == LINKS[name]
 
 
+@pytest.mark.ranks
 def test_importing_brings_no_heavy_library():
     # Optional and slow libraries are imported where they are used.
     code = (
@@ -53,15 +54,14 @@ def test_importing_brings_no_heavy_library():
         "heavy = {'scipy', 'sklearn', 'matplotlib', 'pandas', 'networkx', 'cvxpy', 'rich'}; "
         "print(sorted(heavy & {m.split('.')[0] for m in set(sys.modules) - before}))"
     )
-    result = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, timeout=100
-    )
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert result.stdout.strip() == "[]", result.stderr
 
 
+@pytest.mark.ranks
 def test_the_command_prints_its_version():
     code = [sys.executable, "-m", "lightning_sgd", "--version"]
-    result = subprocess.run(code, capture_output=True, text=True, timeout=100)
+    result = subprocess.run(code, capture_output=True, text=True)
     assert lightning_sgd.__version__ in result.stdout, result.stderr
 
 
@@ -72,13 +72,12 @@ def after_command(words, question):
         "try: main()\n"
         f"finally: print({question})"
     )
-    result = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, timeout=100
-    )
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert "Traceback" not in result.stderr
     return result.stdout.splitlines()[-1]
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(
     "words", [["list"], ["explain", "mass"], ["explain", "GrowNetClassifier"], ["--help"], ["fti"]]
 )
@@ -86,6 +85,7 @@ def test_text_is_printed_without_torch(words):
     assert after_command(words, "'torch' in sys.modules") == "False"
 
 
+@pytest.mark.ranks
 def test_the_page_of_a_run_is_made_without_torch(tmp_path):
     (tmp_path / "metrics.csv").write_text("step,train/loss\n0,2\n1,1\n")
     (tmp_path / "config.yaml").write_text("optimizer: {class_path: torch.optim.Adam}")
@@ -94,6 +94,7 @@ def test_the_page_of_a_run_is_made_without_torch(tmp_path):
     assert lightning_sgd.RankMonitor.__doc__[:30] in (tmp_path / "report.html").read_text()
 
 
+@pytest.mark.ranks
 def test_garbage_is_collected_after_the_imports_of_the_command():
     state = "gc.isenabled(), gc.get_freeze_count() > 0"
     assert after_command(["inspect", "--help"], state) == "True True"
@@ -109,10 +110,11 @@ def distributions(tmp_path_factory, root):
     """An sdist built from the tracked files, and the wheel built from that sdist."""
     out = tmp_path_factory.mktemp("dist")
     command = [sys.executable, "-m", "build", "--no-isolation", "--outdir", str(out), str(root)]
-    subprocess.run(command, check=True, capture_output=True, timeout=110)
+    subprocess.run(command, check=True, capture_output=True)
     return next(out.glob("*.tar.gz")), next(out.glob("*.whl"))
 
 
+@pytest.mark.ranks
 def test_the_wheel_holds_real_files_and_nothing_generic(distributions):
     with zipfile.ZipFile(distributions[1]) as wheel:
         names = wheel.namelist()
@@ -131,6 +133,7 @@ def test_the_wheel_holds_real_files_and_nothing_generic(distributions):
         assert expected in names
 
 
+@pytest.mark.ranks
 def test_the_sdist_can_be_worked_with(distributions):
     with tarfile.open(distributions[0]) as sdist:
         names = {name.partition("/")[2] for name in sdist.getnames()}

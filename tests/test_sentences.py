@@ -14,7 +14,6 @@ from support.training import Regression, batches, trainer
 from lightning_sgd.catalogue import plugins
 
 pytestmark = [
-    pytest.mark.timeout(60),
     pytest.mark.filterwarnings("ignore:PrioritySampling has no effect"),
 ]
 

@@ -262,6 +262,7 @@ def test_gradients_are_not_tracked():
         assert not get_aggregator(name, 1)(rows).requires_grad
 
 
+@pytest.mark.ranks
 @pytest.mark.slow
 def test_memory_stays_below_a_copy_of_the_rows():
     # n × (n − f) × d would be 16 times the rows here; even one copy of them is too much for a large model.
@@ -278,5 +279,5 @@ for name in ("filter", "krum", "nnm+trmean", "bulyan", "meamed", "cclip", "arc+g
 print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before)
 """
     command = [sys.executable, "-c", code]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=100, check=True)
+    result = subprocess.run(command, capture_output=True, text=True, check=True)
     assert int(result.stdout) < 20 * 500_000 * 4 / 1024 * 0.75

@@ -180,7 +180,7 @@ def sandbox():
     return network
 
 
-@pytest.mark.timeout(30)
+@pytest.mark.ranks
 def test_real_links_are_as_slow_as_asked_for_and_nothing_stays_behind():
     network = sandbox()
     lab = network.Network(f"sgdtest{os.getpid()}", 2)
@@ -213,7 +213,7 @@ def test_real_links_are_as_slow_as_asked_for_and_nothing_stays_behind():
     assert not set(lab.namespaces) & set(network.existing())
 
 
-@pytest.mark.timeout(60)
+@pytest.mark.ranks
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_lab_cleans_up(root, number):
     network = sandbox()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import namedtuple
 from dataclasses import dataclass
-from datetime import timedelta
 from functools import partial
 
 import pytest
@@ -16,6 +15,7 @@ from lightning.pytorch.strategies import DDPStrategy
 from support.callback_checks import Subject, check_two_ranks
 from support.callback_training import Classifier, Training
 from support.training import trainer
+from support.waiting import HANG_TIMEOUT
 from support.watching import assert_same_trace
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
@@ -213,9 +213,10 @@ def test_a_schedule_counts_the_steps_of_growing_batches(tmp_path):
     assert sorted({round(progress, 6) for progress in seen}) == [0, 1, 2, 3, 4, 5]
 
 
+@pytest.mark.ranks
 def test_the_curve_comes_back_from_another_process(tmp_path):
     callback = adversarial(num_eval_batches=1)
-    ddp = DDPStrategy(start_method="fork", timeout=timedelta(seconds=30))
+    ddp = DDPStrategy(start_method="fork", timeout=HANG_TIMEOUT)
     run = trainer(tmp_path, callbacks=[callback], strategy=ddp, max_epochs=1)
     run.fit(Validated(), data(), data())
     assert callback.curve is None
@@ -409,6 +410,7 @@ def test_trades_needs_whole_batches(tmp_path):
         trainer(tmp_path, callbacks=callbacks).fit(Linear(), loader)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("objective", ["trades", "free", "fast"])
 def test_other_objectives_on_two_ranks(tmp_path, objective):
     attack = LpAttack("linf", 0.1, steps=2)

@@ -27,7 +27,6 @@ from lightning_sgd import (
 )
 
 pytestmark = [
-    pytest.mark.timeout(60),
     pytest.mark.filterwarnings("ignore:You're resuming from a checkpoint that ended before"),
 ]
 SIZE = 4

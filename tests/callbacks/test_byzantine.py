@@ -16,7 +16,6 @@ from support.training import Regression, trainer
 
 from lightning_sgd import ByzantineMonitor, ByzantineStrategy, NonFinite, SignFlip
 
-pytestmark = pytest.mark.timeout(60)
 HOST = socket.gethostname()
 
 
@@ -51,6 +50,7 @@ class Large(Callback):
                 param.grad *= -100
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("rule", ["filter", "krum", "median", "nnm+trmean"])
 def test_the_wrong_rank_stands_out_in_what_is_logged(tmp_path, rule):
     num_byzantine = 0 if rule == "krum" else 1
@@ -71,6 +71,7 @@ def test_the_wrong_rank_stands_out_in_what_is_logged(tmp_path, rule):
     assert (values["num_rejected"][1:] >= 1).all()
 
 
+@pytest.mark.ranks
 def test_training_is_unchanged(tmp_path):
     plain = run(tmp_path / "plain", strategy("filter", 1))
     watched = run(tmp_path / "watched", strategy("filter", 1), monitor())
@@ -99,6 +100,7 @@ def nonfinite():
     return ByzantineStrategy("filter", 1, **settings)
 
 
+@pytest.mark.ranks
 def test_the_line_at_the_end_names_rank_host_and_share(tmp_path):
     outcomes = run_as_torchrun(fit(tmp_path, nonfinite, monitor()), 4, tmp_path)
     steps = 2 * NUM_BATCHES
@@ -106,6 +108,7 @@ def test_the_line_at_the_end_names_rank_host_and_share(tmp_path):
     assert [outcome.result for outcome in outcomes] == [expected] * 4, outcomes[0].error
 
 
+@pytest.mark.ranks
 def test_an_alarm_is_raised_once_a_rank_is_rejected_in_most_steps(tmp_path):
     callback = monitor(alarm_share=0.5, horizon=5)
     outcomes = run_as_torchrun(fit(tmp_path, nonfinite, callback), 4, tmp_path)
@@ -113,6 +116,7 @@ def test_an_alarm_is_raised_once_a_rank_is_rejected_in_most_steps(tmp_path):
     assert str(outcomes[0].result).startswith(expected)
 
 
+@pytest.mark.ranks
 def test_honest_ranks_raise_no_alarm(tmp_path):
     # With two samples per batch the filter takes one for an outlier now and then, but no rank most of the time.
     of = partial(ByzantineStrategy, "filter", 1, **{**FORK, "start_method": "popen"})
@@ -120,6 +124,7 @@ def test_honest_ranks_raise_no_alarm(tmp_path):
     assert "Look at its data" not in str(outcomes[0].result), outcomes[0].error
 
 
+@pytest.mark.ranks
 def test_micro_batches_are_named_too(tmp_path):
     of = ByzantineStrategy(
         "filter", 1, workers="micro_batch", attack=SignFlip(), byzantine_ranks=[2], **FORK
@@ -132,6 +137,7 @@ def test_micro_batches_are_named_too(tmp_path):
     assert total == pytest.approx(1.0)
 
 
+@pytest.mark.ranks
 def test_ranks_of_several_micro_batches_are_summed_up(tmp_path):
     of = ByzantineStrategy("filter", 2, workers="both", attack=NonFinite(), byzantine_ranks=[1],
                            **FORK)  # fmt: skip

@@ -20,7 +20,7 @@ def name_of(plugin):
     return plugin.name
 
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(60)]
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.compatible("no logger, CSV, TensorBoard")

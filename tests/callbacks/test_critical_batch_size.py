@@ -97,7 +97,6 @@ def test_the_noise_scale_of_known_gradients(tmp_path, settings, of_trainer):
 
 
 @pytest.mark.parametrize("strategy", [ddp, lambda: LocalSGDStrategy(period=2, **FORK)])
-@pytest.mark.timeout(60)
 @pytest.mark.slow
 def test_two_gradients_of_two_ranks_are_enough_over_many_steps(tmp_path, caplog, strategy):
     # The whole point: the answer for no cost at all, where data is trained on in parallel anyway.

@@ -31,8 +31,6 @@ from lightning_sgd import (
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector
 from lightning_sgd.callbacks._monitoring.gradient_monitor import GradientMonitor
 
-pytestmark = pytest.mark.timeout(60)
-
 
 class Sampler(GradientMonitor):
     """Keeps every sample, and the weights at the beginning of every step.
@@ -301,6 +299,7 @@ def collect(tmp_path, strategy, ranks=2, **settings):
     return [torch.load(file, weights_only=False) for file in files]
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("name", STRATEGIES)
 @pytest.mark.parametrize(
     ("source", "accumulate"), [("ranks", 1), ("ranks", 2), ("microbatches", 2)]
@@ -325,6 +324,7 @@ def test_the_gradients_of_ranks_before_they_are_exchanged(tmp_path, name, source
         assert [step for step, *_ in samples] == SHARED[name]
 
 
+@pytest.mark.ranks
 def test_four_ranks(tmp_path):
     found = collect(tmp_path, ddp(), ranks=4, source="microbatches", accumulate_grad_batches=2)
     samples, weights = found[0]
@@ -338,6 +338,7 @@ def test_four_ranks(tmp_path):
     assert samples[0][1] == 2
 
 
+@pytest.mark.ranks
 def test_a_rank_with_a_short_batch_is_left_out(tmp_path):
     # Batches of three samples have more noise than batches of four.
     class Short(Regression):
@@ -422,11 +423,13 @@ def test_a_compiled_module_is_not_compiled_again(tmp_path, backend):
     assert "net.2.weight" in sampler.samples[0].layers
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("subject", [MICRO, RANKS], ids=["microbatches", "ranks"])
 def test_training_on_two_ranks_is_unchanged(tmp_path, subject):
     checks.check_two_ranks(subject, tmp_path)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("subject", [MICRO, RANKS], ids=["microbatches", "ranks"])
 @pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning")
 @pytest.mark.parametrize("world_size", [2, 4])
@@ -434,6 +437,7 @@ def test_resume_on_several_ranks(tmp_path, subject, world_size):
     interruptions.check_resume(subject, tmp_path, world_size)
 
 
+@pytest.mark.ranks
 @pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning")
 def test_resume_on_one_rank(tmp_path):
     interruptions.check_resume(MICRO, tmp_path)
@@ -454,6 +458,7 @@ def test_failures_leave_no_hooks(tmp_path):
     assert_equal(num_hooks(training.module), num_hooks(Classifier()), "the number of hooks")
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("subject", [MICRO, RANKS], ids=["microbatches", "ranks"])
 def test_a_failure_on_one_rank_does_not_hang_the_other(tmp_path, subject):
     interruptions.check_failure_outside_on_one_of_two_ranks(subject, tmp_path)

@@ -225,6 +225,7 @@ def test_inputs_that_are_not_finite(tmp_path):
     assert "no input was finite at step 14" in last
 
 
+@pytest.mark.ranks
 def test_ranks_share_the_work(tmp_path):
     layers = partial(nn.Linear, SIZE, 8), nn.Tanh, partial(nn.Linear, 8, 3)
     optimizer = partial(torch.optim.SGD, lr=0.0)

@@ -26,7 +26,6 @@ from lightning_sgd.callbacks.communication_monitor.stopwatch import Stopwatch
 from lightning_sgd.report.sections import panels
 from lightning_sgd.report.sources import read_run
 
-pytestmark = pytest.mark.timeout(60)
 SLOW, QUICK = 0.4, 0.01
 """Seconds of a step, so far apart that a busy machine does not matter."""
 EVERY = 3
@@ -84,6 +83,7 @@ def results(outcomes):
     return [outcome.result for outcome in outcomes]
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(("kind", "slow"), [(DDPStrategy, 0), (ModelParallelStrategy, 1)])
 def test_the_slow_rank_is_named_with_its_host_within_two_intervals(tmp_path, kind, slow):
     found = results(run_as_torchrun(partial(fit, tmp_path, {slow}, kind), 2, tmp_path))
@@ -98,12 +98,14 @@ def test_the_slow_rank_is_named_with_its_host_within_two_intervals(tmp_path, kin
     assert work[slow] - work[1 - slow] > 0.5 * 2 * EVERY * (SLOW - QUICK)
 
 
+@pytest.mark.ranks
 def test_waiting_for_a_logged_value_is_no_work(tmp_path):
     train = partial(fit, tmp_path, {1}, DDPStrategy, sync_dist=True)
     [message] = results(run_as_torchrun(train, 2, tmp_path))[0]["named"]
     assert message.startswith("Rank 1 on host")
 
 
+@pytest.mark.ranks
 def test_nobody_is_named_where_all_are_equally_slow(tmp_path):
     found = results(run_as_torchrun(partial(fit, tmp_path, {0, 1}, DDPStrategy), 2, tmp_path))
     assert [each["named"] for each in found] == [[], []]
@@ -144,6 +146,7 @@ def state_of(pid):
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
+@pytest.mark.ranks
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the state of a process from /proc")
 def test_a_rank_that_stands_still_is_named_while_the_others_wait(tmp_path):
     outcomes = run_as_torchrun(

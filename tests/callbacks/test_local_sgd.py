@@ -20,7 +20,6 @@ from lightning_sgd.callbacks.communication_monitor.traffic_source import find_so
 from lightning_sgd.functional.distributed.flat_buffers import consensus_distance
 from lightning_sgd.functional.distributed.traffic import Traffic, blocked_share
 
-pytestmark = pytest.mark.timeout(60)
 NUM_STEPS, NUM_PARAMS = 14, 4 * 8 + 8 + 8 + 1
 
 
@@ -59,6 +58,7 @@ def rows_of(folder):
     return {key: [int(row["step"]) for row in rows if row[key]] for key in keys}
 
 
+@pytest.mark.ranks
 def test_a_loss_and_what_the_same_step_sent_stand_beside_each_other(tmp_path):
     logger = CSVLogger(tmp_path / "log", name="", version="")
     watch = monitor(every_n_steps=2)
@@ -72,6 +72,7 @@ def test_a_loss_and_what_the_same_step_sent_stand_beside_each_other(tmp_path):
     assert found["comm/consensus_distance"] == [0, *every_other], "and before the first step"
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(("every", "writer"), [(1, "the strategy"), (0, "the monitor")])
 def test_one_number_has_one_key(tmp_path, every, writer):
     logger = CSVLogger(tmp_path / "log", name="", version="")
@@ -96,6 +97,7 @@ class TwoSteps(TwoOptimizers):
         super().training_step(batch, 1)
 
 
+@pytest.mark.ranks
 def test_a_step_is_a_batch_however_many_optimizers_it_has(tmp_path):
     watch = monitor(every_n_steps=4)  # optimizer steps, two of which are a batch
     logger = CSVLogger(tmp_path / "log", name="", version="")
@@ -108,6 +110,7 @@ def test_a_step_is_a_batch_however_many_optimizers_it_has(tmp_path):
     assert first.startswith(f"| 0 | {NUM_STEPS} | {NUM_STEPS * 4 * NUM_PARAMS / 1e6:.4g} |")
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("ranks", [2, 4])
 def test_counts_of_local_sgd_are_those_of_the_rounds(tmp_path, ranks):
     # A round sends 2(n − 1) parts, an n-th each, of 49 parameters and a tag of two numbers.
@@ -124,6 +127,7 @@ def test_counts_of_local_sgd_are_those_of_the_rounds(tmp_path, ranks):
     assert (values["blocked_share"] <= 1).all()
 
 
+@pytest.mark.ranks
 def test_the_distance_is_that_of_the_weights(tmp_path):
     result = run(tmp_path, LocalSGDStrategy(period=3, **FORK), monitor())
     expected = []
@@ -136,6 +140,7 @@ def test_the_distance_is_that_of_the_weights(tmp_path):
     assert (found[::3] > 0).all()
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("make", [lambda: LocalSGDStrategy(period=3, **FORK), ddp])
 def test_ranks_train_the_same_with_it_and_without(tmp_path, make):
     with_it = run(tmp_path / "with", make(), monitor(), ranks=4)
@@ -148,6 +153,7 @@ def test_ranks_train_the_same_with_it_and_without(tmp_path, make):
     )
 
 
+@pytest.mark.ranks
 def test_bytes_of_ddp_are_those_of_its_gradients_and_messages_are_not_known(tmp_path):
     run(tmp_path, ddp(), monitor())
     values = logged(tmp_path)
@@ -159,6 +165,7 @@ def test_bytes_of_ddp_are_those_of_its_gradients_and_messages_are_not_known(tmp_
     assert "not known" in (tmp_path / "log/communication.md").read_text()
 
 
+@pytest.mark.ranks
 def test_nothing_is_lost_between_looks_and_the_distance_comes_as_often_as_asked(tmp_path):
     watch = monitor(every_n_steps=5, distance_every_n_looks=2)
     run(tmp_path, LocalSGDStrategy(period=3, **FORK), watch)
@@ -171,6 +178,7 @@ def test_nothing_is_lost_between_looks_and_the_distance_comes_as_often_as_asked(
     assert second.startswith("| 1 | 14 |")
 
 
+@pytest.mark.ranks
 def test_counts_are_complete_where_no_look_was_affordable(tmp_path):
     watch = monitor(every_n_steps=5, max_overhead=1e-9)
     run(tmp_path, LocalSGDStrategy(period=1, **FORK), watch)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import tempfile
-from datetime import timedelta
 
 import pytest
 from lightning.pytorch import Trainer, seed_everything
 from lightning.pytorch.strategies import DDPStrategy
 from support.callback_training import Classifier, digits
 from support.settings import SETTINGS
+from support.waiting import HANG_TIMEOUT
 
 import lightning_sgd
 from lightning_sgd.catalogue import plugins
@@ -47,12 +47,13 @@ def content(figure):
     ]
 
 
+@pytest.mark.ranks
 @pytest.mark.slow
 def test_every_monitor_plots_the_same_after_a_fit_in_another_process(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     here = [content(monitor.plot()) for monitor in trained(tmp_path)]
     assert all(here)
-    ddp = DDPStrategy(start_method="fork", timeout=timedelta(seconds=30))
+    ddp = DDPStrategy(start_method="fork", timeout=HANG_TIMEOUT)
     monitors = trained(tmp_path, strategy=ddp)
     there = [content(monitor.plot()) for monitor in monitors]
     for name, one, other in zip(MONITORS, here, there, strict=True):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from datetime import timedelta
 
 import numpy as np
 import pytest
@@ -11,6 +10,7 @@ import torch
 from lightning.pytorch import Callback, seed_everything
 from lightning.pytorch.strategies import DDPStrategy
 from support.training import Regression, batches, trainer
+from support.waiting import HANG_TIMEOUT
 from torch.utils.data import DataLoader
 
 from lightning_sgd import LocalSGDStrategy, RandomStates, ResumableDataLoader
@@ -44,7 +44,7 @@ class SaveAfter(Callback):
 
 
 def two_ranks(of=DDPStrategy, **settings):
-    strategy = of(start_method="fork", timeout=timedelta(seconds=30), **settings)
+    strategy = of(start_method="fork", timeout=HANG_TIMEOUT, **settings)
     return {"devices": 2, "strategy": strategy}
 
 

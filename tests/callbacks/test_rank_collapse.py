@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import logging
-from datetime import timedelta
 from functools import partial
 from time import process_time
 
@@ -16,6 +15,7 @@ from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from lightning.pytorch.plugins import MixedPrecision
 from lightning.pytorch.strategies import DDPStrategy
 from support.training import Regression, batches, trainer
+from support.waiting import HANG_TIMEOUT
 
 from lightning_sgd import MaSS, RankMonitor
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
@@ -223,6 +223,7 @@ def test_a_matrix_that_shrinks_to_nothing_is_named_dead_and_left_out(tmp_path, c
     assert "dead: net.0.weight" in caplog.text
 
 
+@pytest.mark.ranks
 def test_two_ranks_share_the_work_and_agree(tmp_path):
     class Save(Callback):
         def on_train_end(self, trainer, pl_module):
@@ -230,7 +231,7 @@ def test_two_ranks_share_the_work_and_agree(tmp_path):
             torch.save(table, tmp_path / f"{trainer.world_size}-{trainer.global_rank}.pt")
 
     for devices in (1, 2):
-        ddp = DDPStrategy(start_method="fork", timeout=timedelta(seconds=30))
+        ddp = DDPStrategy(start_method="fork", timeout=HANG_TIMEOUT)
         trainer(
             tmp_path,
             devices=devices,

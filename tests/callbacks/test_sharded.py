@@ -29,8 +29,6 @@ from torch.utils.data import DataLoader, DistributedSampler
 import lightning_sgd
 from lightning_sgd.catalogue import plugins
 
-pytestmark = pytest.mark.timeout(200)
-
 FSDP2 = "sharded parameters: FSDP2"
 FLAT = "sharded parameters: FSDP1, flat"
 ORIG = "sharded parameters: FSDP1, `use_orig_params`"
@@ -185,7 +183,7 @@ def start(folder):
         warnings.simplefilter("ignore")
         for module in ("checkpoint.state_dict", "fsdp", "tensor"):
             import_module(f"torch.distributed.{module}")
-    return run_ranks(partial(everything, folder, free_port()), 2, folder, seconds=150)
+    return run_ranks(partial(everything, folder, free_port()), 2, folder)
 
 
 def chosen(names):
@@ -201,6 +199,7 @@ def test_every_callback_is_tried():
     assert {*MEASURING, *UNAFFECTED, *REFUSED, *TRAINING, "PrioritySampling"} == set(CALLBACKS)
 
 
+@pytest.mark.ranks
 @pytest.mark.compatible(FSDP2)
 @chosen(MEASURING)
 def test_sharded_weights_and_gradients_are_measured_as_whole_ones(found, plugin, tmp_path):
@@ -209,6 +208,7 @@ def test_sharded_weights_and_gradients_are_measured_as_whole_ones(found, plugin,
         assert_same_training(of_rank[plugin.name], expected)
 
 
+@pytest.mark.ranks
 def test_weights_are_measured_while_they_are_gathered_for_a_validation(found, tmp_path):
     expected = fit(tmp_path, "RankMonitor", 1, **EACH_EPOCH)
     for of_rank in found:
@@ -223,6 +223,7 @@ def assert_same_training(ours, expected):
     assert_close(ours["weights"], expected["weights"])
 
 
+@pytest.mark.ranks
 @pytest.mark.compatible(FSDP2)
 @chosen(UNAFFECTED)
 def test_what_cannot_be_known_is_not_logged(found, plugin):
@@ -234,6 +235,7 @@ def test_what_cannot_be_known_is_not_logged(found, plugin):
             assert all("/blocked_" in key or "/work_" in key for key in known), values
 
 
+@pytest.mark.ranks
 @pytest.mark.compatible(FSDP2)
 @chosen(TRAINING)
 def test_training_is_changed_as_with_whole_parameters(found, plugin, tmp_path):
@@ -241,6 +243,7 @@ def test_training_is_changed_as_with_whole_parameters(found, plugin, tmp_path):
         assert_same_training(of_rank[plugin.name], fit(tmp_path, plugin.name, 1))
 
 
+@pytest.mark.ranks
 @pytest.mark.compatible(FSDP2)
 @chosen(["PrioritySampling"])
 @pytest.mark.parametrize("way", SAMPLING)
@@ -250,6 +253,7 @@ def test_priority_sampling_trains_as_with_whole_parameters(found, plugin, tmp_pa
         assert_close(of_rank[plugin.name, way]["weights"], expected["weights"])
 
 
+@pytest.mark.ranks
 @pytest.mark.compatible(FSDP2, "refused")
 @chosen(REFUSED)
 def test_what_needs_whole_gradients_is_refused_with_a_remedy(found, plugin):
@@ -260,6 +264,7 @@ def test_what_needs_whole_gradients_is_refused_with_a_remedy(found, plugin):
         assert "such as `ddp`" in message
 
 
+@pytest.mark.ranks
 @chosen([*MEASURING, *REFUSED])
 @pytest.mark.parametrize(
     "use_orig_params",

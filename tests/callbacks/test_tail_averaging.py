@@ -29,7 +29,6 @@ from lightning_sgd import (
 )
 
 pytestmark = [
-    pytest.mark.timeout(60),
     pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning"),
     pytest.mark.filterwarnings("ignore:Checkpoint directory .* is not empty:UserWarning"),
     # Of resumed trainings, whose loaders keep their position but not in every test.

@@ -172,6 +172,7 @@ def test_monitors_that_ask_for_the_same_pay_once(tmp_path):
     assert run(watch(**settings), watch(**settings, seed=1)) == 4 * 8
 
 
+@pytest.mark.ranks
 def test_rows_of_all_ranks_are_in_the_order_of_their_batches(tmp_path):
     found = run_ranks(
         lambda rank: gather_interleaved(torch.arange(3.0)[:, None] * 2 + rank, 2), 2, tmp_path

@@ -26,7 +26,6 @@ CHECKS = {name: check for name, check in PROMISES.items() if name.startswith("ch
 MISBEHAVIOUR = []
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.timeout(60),
     # A resumed run keeps its files apart on purpose.
     pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning"),
 ]
@@ -58,6 +57,7 @@ def test_a_monitor_that_behaves_passes(name, tmp_path):
     CHECKS[name](subject(SteadyMonitor), tmp_path)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("world_size", [2, 4])
 def test_a_monitor_that_behaves_resumes_on_several_ranks(world_size, tmp_path):
     interruptions.check_resume(subject(SteadyMonitor), tmp_path, world_size)
@@ -406,6 +406,7 @@ def test_misbehaviour_is_caught(name, monitor, match, tmp_path):
         CHECKS[name](subject(monitor), tmp_path)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("monitor", [WaitsForEverybodyOnOneRank, PlansByItsOwnClock])
 def test_a_deadlock_is_caught(monitor, tmp_path):
     # A collective on one rank alone would keep the others waiting for ever.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-from datetime import timedelta
 from functools import partial
 
 import pytest
@@ -19,6 +18,7 @@ from support.training import (
     loss_of,
     trainer,
 )
+from support.waiting import HANG_TIMEOUT
 from torch import nn
 from torch.optim.lr_scheduler import OneCycleLR, StepLR
 
@@ -40,7 +40,6 @@ from lightning_sgd import (
 
 DECAY = 0.1
 """Large, so that it shows."""
-WAIT = timedelta(seconds=30)
 NEVER = {"every_n_epochs": 1000}
 OPTIMIZERS = {
     "SGD": partial(torch.optim.SGD, lr=0.05, momentum=0.9, weight_decay=DECAY),
@@ -381,10 +380,10 @@ class Weights(Callback):
 
 
 STRATEGIES = {
-    "DDP": lambda: DDPStrategy(start_method="fork", timeout=WAIT),
-    "LocalSGD": lambda: LocalSGDStrategy(period=3, start_method="fork", timeout=WAIT),
-    "GossipPGA": lambda: GossipPGAStrategy(period=3, start_method="fork", timeout=WAIT),
-    "Byzantine": lambda: ByzantineStrategy("median", start_method="fork", timeout=WAIT),
+    "DDP": lambda: DDPStrategy(start_method="fork", timeout=HANG_TIMEOUT),
+    "LocalSGD": lambda: LocalSGDStrategy(period=3, start_method="fork", timeout=HANG_TIMEOUT),
+    "GossipPGA": lambda: GossipPGAStrategy(period=3, start_method="fork", timeout=HANG_TIMEOUT),
+    "Byzantine": lambda: ByzantineStrategy("median", start_method="fork", timeout=HANG_TIMEOUT),
 }
 
 
@@ -714,7 +713,7 @@ def test_what_does_not_go_together_is_refused(tmp_path, name):
 
 
 def test_slices_of_weights_are_refused(tmp_path):
-    strategy = ShardedStepStrategy(start_method="fork", timeout=WAIT)
+    strategy = ShardedStepStrategy(start_method="fork", timeout=HANG_TIMEOUT)
     with pytest.raises(Exception, match="WeightRescaling"):  # from another process
         fit(tmp_path, sgd, WeightRescaling(), strategy=strategy, devices=2)
 

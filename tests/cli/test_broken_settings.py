@@ -260,7 +260,6 @@ def parsers():
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)  # over a minute beside tests with ranks
 def test_broken_settings_are_answered_in_a_few_lines(
     parsers, command, tmp_path, capsys, monkeypatch
 ):

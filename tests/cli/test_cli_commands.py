@@ -52,6 +52,7 @@ def test_the_help_has_one_line_per_command(output):
         ]
 
 
+@pytest.mark.ranks
 def test_the_help_builds_no_parser_of_lightning(monkeypatch):
     # These take seconds on a slow machine.
     code = (
@@ -59,16 +60,16 @@ def test_the_help_builds_no_parser_of_lightning(monkeypatch):
         "new = set(sys.modules) - before; "
         "sys.exit(any(name.startswith(('jsonargparse', 'lightning_sgd.cli.training')) for name in new))"
     )
-    result = subprocess.run([sys.executable, "-c", code], capture_output=True, timeout=100)
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True)
     assert result.returncode == 0, result.stderr
 
 
+@pytest.mark.ranks
 def test_a_mistake_is_one_line_in_a_shell_too(tmp_path):
     result = subprocess.run(
         [sys.executable, "-m", "lightning_sgd", "fit", "--optimizer", "Mass"],
         capture_output=True,
         text=True,
-        timeout=100,
         cwd=tmp_path,
         check=False,
     )
@@ -106,7 +107,6 @@ def in_a_terminal(*words, encoding="utf-8", columns=80):
     done = subprocess.run(
         [Path(sysconfig.get_path("scripts"), "lightning-sgd"), *words],
         capture_output=True,
-        timeout=100,
         env=environment,
         check=False,
     )
@@ -115,6 +115,7 @@ def in_a_terminal(*words, encoding="utf-8", columns=80):
     return done.stdout.decode(encoding)
 
 
+@pytest.mark.ranks
 @pytest.mark.slow
 @pytest.mark.parametrize("columns", [80, 40])
 @pytest.mark.parametrize("encoding", ["ascii", "cp1252"])
@@ -132,6 +133,7 @@ def test_the_list_is_whole_in_terminals_of_other_encodings_and_widths(encoding, 
     assert all(method.summary in text for method in CATALOGUE)
 
 
+@pytest.mark.ranks
 @pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["ascii", "cp1252"])
 def test_a_card_is_spelt_in_other_encodings(encoding):

@@ -31,6 +31,7 @@ def complete(command, capsys, cache):
     return run
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(
     ("words", "expected"),
     [

@@ -126,7 +126,6 @@ def test_random_states_are_kept_unless_they_are_not_wanted(doctor, config):
     assert found["random states"][0] == "warning"
 
 
-@pytest.mark.timeout(60)
 def test_a_config_whose_aliases_expand_without_limit_is_refused(doctor, tmp_path):
     file = tmp_path / "config.yaml"
     levels = [f"a{i}: &a{i} [{', '.join([f'*a{i - 1}'] * 9)}]" for i in range(1, 10)]

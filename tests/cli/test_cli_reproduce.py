@@ -112,6 +112,7 @@ def test_a_quick_run_that_hangs_is_stopped(status, script, monkeypatch, capsys):
     assert "it took too long" in capsys.readouterr().out
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(("name", "expected"), [("SIGINT", 130), ("SIGKILL", -9)])
 def test_a_signal_leaves_no_process_and_no_half_result(command, status, script, name, expected):
     def in_a_terminal():

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
-
 import pytest
 import torch
 from lightning.pytorch import Callback, LightningModule
 from lightning.pytorch.strategies import DDPStrategy
 from support.training import trainer
+from support.waiting import HANG_TIMEOUT
 from torch.nn.functional import cross_entropy
 
 
@@ -69,7 +68,7 @@ def two_ranks():
     """Makes Trainer settings for two processes on the CPU that give up instead of hanging."""
 
     def settings():
-        timeout = timedelta(seconds=30)
+        timeout = HANG_TIMEOUT
         return {"devices": 2, "strategy": DDPStrategy(start_method="fork", timeout=timeout)}
 
     return settings

@@ -169,6 +169,7 @@ def bytes_of(batches):
     return [image.numpy().tobytes() for images, _ in batches for image in images]
 
 
+@pytest.mark.ranks
 def test_two_ranks_share_an_epoch(seen_by_two):
     data = ready(num_val=298, num_test=499)
     (train0, val0), (train1, val1) = seen_by_two(num_val=298, num_test=499)
@@ -178,6 +179,7 @@ def test_two_ranks_share_an_epoch(seen_by_two):
     assert len(bytes_of(val0)) == 149
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(("skew", "num_labels"), [(0.0, (10, 10)), (1.0, (5, 6))])
 def test_a_partition_stays_with_its_rank(seen_by_two, skew, num_labels):
     (train0, _), (train1, _) = seen_by_two(epochs=2, partition_skew=skew)
@@ -195,6 +197,7 @@ def test_a_partition_for_one_rank_is_told_to_have_no_effect():
         assert len(ready(partition_skew=0.5).train_dataloader()) == 16
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("ask_early", [False, True])
 @pytest.mark.parametrize("settings", [{}, {"ranks": 2}, {"accumulate_grad_batches": 2}])
 def test_a_resumed_run_continues_with_the_next_batch(assert_resumes, ask_early, settings):
@@ -211,6 +214,7 @@ def test_a_resumed_run_continues_with_the_next_batch(assert_resumes, ask_early, 
     )
 
 
+@pytest.mark.ranks
 def test_a_partitioned_run_resumes(assert_resumes):
     assert_resumes(
         11, lambda: DigitsDataModule(partition_skew=0.8), num_done=11, validate=True, ranks=2

@@ -80,6 +80,7 @@ def test_one_rank(tmp_path, loaders, accumulate):
     assert len(model.answers) == 7, "once before and after each of 6 batches"
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("accumulate", [1, 3])
 def test_two_ranks(tmp_path, two_ranks, accumulate):
     # The learning rate that follows from it must be the same everywhere.

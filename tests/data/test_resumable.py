@@ -51,6 +51,7 @@ def labels(batches):
     return [batch[1].tolist() for batch in batches]
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("step", [3, 10, 13, 29])
 @pytest.mark.parametrize("num_workers", [0, 2])
 def test_resumes_at_the_next_batch(assert_resumes, step, num_workers):
@@ -58,6 +59,7 @@ def test_resumes_at_the_next_batch(assert_resumes, step, num_workers):
     assert_resumes(step, lambda: numbers(num_workers=num_workers), num_done=step)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(
     ("settings", "step", "num_done"),
     [
@@ -79,6 +81,7 @@ def test_resumes_with_settings_of_the_trainer(assert_resumes, settings, step, nu
     assert_resumes(step, numbers, num_done, **settings)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(
     "settings",
     [
@@ -95,6 +98,7 @@ def test_resumes_with_settings_of_the_loader(assert_resumes, settings):
     assert_resumes(4, data, num_done=4)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("settings", [{}, {"accumulate_grad_batches": 2}])
 def test_resumes_on_every_rank(assert_resumes, settings):
     # Only the state of rank 0 is saved. Lightning gives a loader without shuffling its own sampler and rebuilds it.
@@ -106,6 +110,7 @@ def test_resumes_on_every_rank(assert_resumes, settings):
     assert_resumes(3, data, num_done, ranks=2, **settings)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_it_takes_the_place_of_a_loader_that_shuffles(assert_resumes, ranks):
     def data():
@@ -126,6 +131,7 @@ def test_the_order_is_that_of_a_distributed_sampler_and_changes_with_epoch_and_s
     assert orders[0] != orders[3]
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("in_hook", [False, True])
 def test_on_several_ranks_the_seed_holds_and_samples_are_dealt_out(
     tmp_path, recorded, two_ranks, in_hook
@@ -195,6 +201,7 @@ def test_resumes_twice(tmp_path, recorded, first, second):
     assert torch.equal(twice.net.weight, whole.net.weight)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(
     "settings",
     [

@@ -286,6 +286,7 @@ def test_a_test_sees_what_was_held_out_or_a_whole_new_table(tmp_path):
     assert len(diabetes.target) == 442
 
 
+@pytest.mark.ranks
 def test_a_run_resumes_with_the_next_batch(tmp_path, assert_resumes):
     columns = {
         f"x{n}": column for n, column in enumerate(np.random.default_rng(0).random((64, 120)))

@@ -37,6 +37,7 @@ def data(**settings):
     return TeacherStudentData(**{"dim": 4, "batch_size": 8, "num_batches": 5, **settings})
 
 
+@pytest.mark.ranks
 def test_no_batch_comes_twice_on_any_rank(tmp_path, two_ranks):
     trainer(tmp_path, max_epochs=3, **two_ranks()).fit(Sees(tmp_path / "seen"), datamodule=data())
     first, second = (torch.load(tmp_path / f"seen.{rank}") for rank in range(2))

@@ -38,6 +38,7 @@ def test_gradients_one_by_one_or_in_rows_are_the_same():
     assert metrics[0].result().verdict == "Gaussian"
 
 
+@pytest.mark.ranks
 def test_ranks_put_their_gradients_together(tmp_path):
     # Fifteen gradients are too few for a test; thirty are not.
     def work(rank):

@@ -46,6 +46,7 @@ def test_forward_gives_the_value_of_the_update():
         assert value == pytest.approx(by_hand([rows(seed)], 4), rel=1e-6)
 
 
+@pytest.mark.ranks
 def test_ranks_add_up(tmp_path):
     def work(rank):
         metric = GradientNoiseScale()

@@ -109,6 +109,7 @@ def uneven(rank):
     return metric.compute()
 
 
+@pytest.mark.ranks
 def test_processes_give_the_value_of_all_their_features(tmp_path):
     expected = oracle(features(90, 10, 10, mean=1.0), center=True)
     values = [value.item() for value in run_ranks(uneven, 2, tmp_path)]

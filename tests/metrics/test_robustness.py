@@ -61,6 +61,7 @@ def test_a_collection_attacks_once_for_both():
     assert model.num_calls == ATTACK.steps + 3
 
 
+@pytest.mark.ranks
 def test_ranks_add_up(tmp_path):
     def work(rank):
         metrics = MetricCollection([RobustAccuracy(ATTACK), RobustLoss(ATTACK)])

@@ -54,6 +54,7 @@ def test_forward_gives_the_value_of_the_batch_and_keeps_the_epoch():
     assert int(metric.num_samples) == 0
 
 
+@pytest.mark.ranks
 def test_ranks_add_up(tmp_path):
     # Seven samples on each rank fill no block; together they make one.
     def work(rank):

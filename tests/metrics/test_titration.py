@@ -41,6 +41,7 @@ def test_nothing_changed_is_zero_and_nothing_seen_is_none():
     assert metric.compute() == 0
 
 
+@pytest.mark.ranks
 def test_ranks_add_up(tmp_path):
     def work(rank):
         metric = TitrationScore()

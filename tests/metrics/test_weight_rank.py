@@ -140,6 +140,7 @@ def of_rank(rank):
     return metric.compute()
 
 
+@pytest.mark.ranks
 def test_processes_with_different_weights_are_averaged(tmp_path):
     for result in run_ranks(of_rank, 2, tmp_path):
         assert numbers(result) == pytest.approx({"stable_rank": 2.5, "stable_rank/a": 2.5})

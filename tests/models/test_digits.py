@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from copy import deepcopy
-from datetime import timedelta
 
 import pytest
 import torch
@@ -14,6 +13,7 @@ from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.strategies import DDPStrategy
 from sklearn.metrics import accuracy_score, log_loss
 from support.training import trainer
+from support.waiting import HANG_TIMEOUT
 from torch.utils.data import DataLoader
 
 from lightning_sgd.data.digits import DigitsDataModule
@@ -118,13 +118,14 @@ def test_metrics_are_means_over_all_samples(tmp_path, batch_format):
     assert (test["test/loss"], test["test/accuracy"]) == pytest.approx(expected, abs=1e-6)
 
 
+@pytest.mark.ranks
 def test_metrics_are_means_over_all_ranks(tmp_path):
     # 149 samples on each rank; the ranks see different ones, in batches of 100 and 49.
     data = DigitsDataModule(batch_size=100, num_val=298, num_test=499)
     model = Frozen()
     data.setup("fit")
     expected = expected_metrics(deepcopy(model), data.val_set)
-    strategy = DDPStrategy(start_method="fork", timeout=timedelta(seconds=30))
+    strategy = DDPStrategy(start_method="fork", timeout=HANG_TIMEOUT)
     fit = trainer(tmp_path, max_epochs=1, devices=2, strategy=strategy)
     fit.fit(model.train(), datamodule=data)
     metrics = fit.callback_metrics

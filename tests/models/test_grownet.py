@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -15,6 +14,7 @@ from lightning.pytorch.callbacks import EMAWeightAveraging, LearningRateMonitor,
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.strategies import DDPStrategy
 from support.training import trainer
+from support.waiting import HANG_TIMEOUT
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -471,6 +471,7 @@ class WriteWeights(Callback):
         torch.save(module.ensemble.state_dict(), self.folder / name)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("loss", ["squared_error", "pairwise_logistic"])
 def test_ranks_with_unequal_weights_and_groups_train_as_one(tmp_path, loss):
     group = torch.arange(96).sqrt().long()  # ten sizes; the first has no pair
@@ -479,11 +480,12 @@ def test_ranks_with_unequal_weights_and_groups_train_as_one(tmp_path, loss):
     groups = partial(DataLoader, TableGroups(rows), collate_fn=as_it_is)
     alone, together = (small(loss=loss, lr=0.01, **PLAIN) for _ in range(2))
     fit(tmp_path, alone, groups(10))
-    strategy = DDPStrategy(start_method="fork", timeout=timedelta(seconds=60))
+    strategy = DDPStrategy(start_method="fork", timeout=HANG_TIMEOUT)
     fit(tmp_path, together, groups(5), devices=2, strategy=strategy)
     torch.testing.assert_close(weights(together), weights(alone), rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("num_ranks", [2, 4])
 def test_ranks_train_the_model_of_one_rank(tmp_path, num_ranks):
     settings = PLAIN | {"norm": "layer", "boost_rate": "per_learner", "lr": 0.05}
@@ -496,7 +498,7 @@ def test_ranks_train_the_model_of_one_rank(tmp_path, num_ranks):
         loader(X, Y, batch_size=96 // num_ranks),  # Lightning shuffles on several ranks
         loader(X, Y),
         devices=num_ranks,
-        strategy=DDPStrategy(start_method="fork", timeout=timedelta(seconds=60)),
+        strategy=DDPStrategy(start_method="fork", timeout=HANG_TIMEOUT),
         callbacks=[WriteWeights(tmp_path)],
     )
     for epoch in range(alone.total_epochs):

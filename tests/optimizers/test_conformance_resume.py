@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
-
 import pytest
 import torch
 from lightning.pytorch import seed_everything
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.strategies import DDPStrategy
 from support.training import trainer
+from support.waiting import HANG_TIMEOUT
 
 from lightning_sgd import DigitsClassifier, DigitsDataModule
 
@@ -31,9 +30,7 @@ def fit(make, world_size, folder, resume_from=None):
     seed_everything(0 if resume_from is None else 1, verbose=False)
     # DDP rearranges its buckets after the first step of every start, which changes the order in which three and more
     # ranks are added up; it leaves them alone when it has to look for unused parameters.
-    ddp = DDPStrategy(
-        start_method="fork", timeout=timedelta(seconds=30), find_unused_parameters=True
-    )
+    ddp = DDPStrategy(start_method="fork", timeout=HANG_TIMEOUT, find_unused_parameters=True)
     checkpoints = ModelCheckpoint(folder, "{step}", every_n_train_steps=1, save_top_k=-1)
     data = DigitsDataModule(batch_size=64 // world_size, num_val=897, num_test=500)
     trainer(
@@ -76,6 +73,7 @@ def assert_equal(a, b, path="checkpoint"):
 @pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning")
 @pytest.mark.parametrize("world_size", [1, 2, 4])
 @pytest.mark.compatible("exact resume in mid-epoch (1, 2 and 4 ranks)")
+@pytest.mark.ranks
 def test_resume_in_the_middle_of_an_epoch_is_bit_exact(make, plugin, world_size, tmp_path):
     through = fit(make, world_size, tmp_path / "through")
     middle = through / f"step={INTERRUPTED_AT}.ckpt"

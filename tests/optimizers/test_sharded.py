@@ -44,7 +44,8 @@ import lightning_sgd
 from lightning_sgd import ResumableDataLoader
 from lightning_sgd.catalogue import plugins
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = pytest.mark.ranks
+
 
 OPTIMIZERS = {plugin.name: plugin for plugin in plugins("optimizer")}
 IMPLEMENTATIONS = {
@@ -385,7 +386,7 @@ def start(num_ranks, folder):
         warnings.simplefilter("ignore")
         for module in ("checkpoint.state_dict", "fsdp", "optim", "tensor"):
             import_module(f"torch.distributed.{module}")
-    return run_ranks(partial(everything, folder, free_port()), num_ranks, folder, seconds=250)
+    return run_ranks(partial(everything, folder, free_port()), num_ranks, folder)
 
 
 def found_by(num_ranks, tmp_path_factory):

@@ -237,9 +237,9 @@ frame.onload = () => {{
 </script></body></html>"""
 
 
+@pytest.mark.ranks
 @pytest.mark.skipif(BROWSER is None, reason="no chromium: `apt-get install chromium` brings it")
 @pytest.mark.parametrize("width", [390, 1200])
-@pytest.mark.timeout(120)
 def test_in_a_browser_all_is_visible_and_nothing_scrolls_sideways(run, page, tmp_path, width):
     harness = tmp_path / "harness.html"
     harness.write_text(HARNESS.format(page="a run/report.html", width=width))
@@ -249,7 +249,7 @@ def test_in_a_browser_all_is_visible_and_nothing_scrolls_sideways(run, page, tmp
         *("--enable-logging=stderr", "--virtual-time-budget=10000", "--window-size=1400,1000"),
         *("--hide-scrollbars", "--dump-dom", harness.as_uri()),
     ]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=True)
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
     assert "CONSOLE" not in done.stderr, done.stderr
     found = re.search(r'<pre id="seen">(.*)</pre>', done.stdout)
     assert found, done.stdout

@@ -21,6 +21,7 @@ def saved(root, digits):
     return [digits.Run(**run) for run in runs]
 
 
+@pytest.mark.ranks
 def test_every_rule_holds_but_for_adam(digits, saved):
     assert {run.method for run in saved} == set(digits.METHODS)
     for run in saved:

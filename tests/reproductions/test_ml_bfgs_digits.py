@@ -27,12 +27,14 @@ def losses(digits, saved, method, lr):
     return [run.loss for run in digits.at(saved, method, lr)]
 
 
+@pytest.mark.ranks
 def test_averages_keep_all_seeds_from_failing(digits, saved):
     for lr in (0.03, 0.1):
         assert losses(digits, saved, "mL-BFGS", lr)[-1] < 0.07
         assert not losses(digits, saved, "mL-BFGS without averages", lr)[-1] < 1e6
 
 
+@pytest.mark.ranks
 def test_the_gain_over_sgd_is_one_of_length(digits, saved):
     at_equal_lr = [
         median(losses(digits, saved, method, 0.1))
@@ -41,6 +43,7 @@ def test_the_gain_over_sgd_is_one_of_length(digits, saved):
     assert at_equal_lr == pytest.approx([0.017, 0.061, 0.070], abs=2e-3)
 
 
+@pytest.mark.ranks
 def test_a_run_is_repeated(digits, saved):
     (expected,) = [r for r in saved if (r.method, r.lr, r.seed) == ("SGD, momentum 0.9", 0.03, 0)]
     assert digits.train("SGD, momentum 0.9", 0.03, 0).loss == pytest.approx(expected.loss, rel=0.05)

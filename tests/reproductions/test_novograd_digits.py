@@ -7,6 +7,8 @@ import json
 import pytest
 from support.reproductions import load
 
+pytestmark = pytest.mark.ranks
+
 
 @pytest.fixture(scope="module")
 def digits(root):

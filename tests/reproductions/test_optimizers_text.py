@@ -25,6 +25,7 @@ def run_of(script, method, lr, losses, seed=0, update_ms=1.0):
     return script.Run(method, lr, seed, 3 * script.EVERY, "3.11", losses, 19.0, update_ms)
 
 
+@pytest.mark.ranks
 def test_table_by_hand(script):
     runs = [
         run_of(script, "slow", 0.1, [3.0, 2.5, 2.0]),
@@ -42,6 +43,7 @@ def test_table_by_hand(script):
     ]
 
 
+@pytest.mark.ranks
 def test_a_start_after_an_interruption_makes_only_what_is_missing(script, tmp_path, monkeypatch):
     made = []
 

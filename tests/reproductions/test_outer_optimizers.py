@@ -40,6 +40,7 @@ def test_before_the_first_boundary_arrives_all_methods_train_the_same():
         assert loss == pytest.approx(losses[0], rel=1e-6)
 
 
+@pytest.mark.ranks
 def test_the_published_table_is_made_of_the_numbers():
     runs = json.loads((ROOT / "docs/results/outer_optimizers.json").read_text())
     table = shared.markdown(outer.as_table([outer.Run(**run) for run in runs]), width=160)

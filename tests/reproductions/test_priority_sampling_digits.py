@@ -24,23 +24,27 @@ def saved(root, digits):
     return [digits.Run(**run) for run in runs]
 
 
+@pytest.mark.ranks
 def test_the_default_needs_two_thirds_of_the_steps(digits, saved):
     gain = digits.steps_to(saved, "uniform", 0.02) / digits.steps_to(saved, DEFAULT, 0.02)
     assert gain >= 1.5
     assert len(digits.of(saved, DEFAULT)) == 5
 
 
+@pytest.mark.ranks
 def test_unbiased_weights_gain_next_to_nothing(digits, saved):
     uniform = digits.steps_to(saved, "uniform", 0.01)
     for mix in ("0.5", "0.3"):
         assert uniform / digits.steps_to(saved, f"λ {mix}, β 1", 0.01) < 1.25
 
 
+@pytest.mark.ranks
 def test_unbiased_weights_with_few_uniform_draws_diverge(digits, saved):
     for mix in ("0", "0.1"):
         assert math.isinf(digits.steps_to(saved, f"λ {mix}, β 1", 0.1))
 
 
+@pytest.mark.ranks
 def test_with_wrong_labels_draws_without_weights_do_harm(digits, saved):
     def error(method):
         errors = [run.error for run in digits.of(saved, method, digits.NOISE, 0.3)]

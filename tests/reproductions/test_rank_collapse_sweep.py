@@ -34,6 +34,7 @@ def test_measures_are_numpys(sweep):
     assert measured["rank@0.04"] == pytest.approx(above, abs=1e-3)
 
 
+@pytest.mark.ranks
 def test_the_trends_of_the_documented_run(sweep, saved):
     runs = [
         sweep.Run(sweep.Setting(**run["setting"]), run["seed"], run["accuracy"], run["measures"])

@@ -151,7 +151,6 @@ def test_steps_against_batch_size():
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(240)
 def test_nesterov_breaks_where_mass_is_best_on_digits():
     # The reproduction in small: 8 epochs of the 20, no Adam. At this step size MaSS ends twice as high for one seed in
     # four or so, and which one depends on how a processor rounds: the median of nine shows the order.

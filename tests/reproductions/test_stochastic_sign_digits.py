@@ -8,6 +8,8 @@ from statistics import median
 import pytest
 from support.reproductions import load
 
+pytestmark = pytest.mark.ranks
+
 SORTED, EVEN = "sorted", "even"
 
 

@@ -32,6 +32,7 @@ def test_sgd_fails_where_trsgd_and_its_controls_train(digits):
         assert losses[control] < 1.5 * losses["TRSGD, lr 0.1"]
 
 
+@pytest.mark.ranks
 def test_the_control_at_the_average_step_explains_the_gain(digits, saved):
     accuracy = {method: digits.summary(saved, method)[2] for method in digits.METHODS}
     assert accuracy["SGD, lr 0.1"] < 30
@@ -41,6 +42,7 @@ def test_the_control_at_the_average_step_explains_the_gain(digits, saved):
     assert accuracy["pull only"] < accuracy["SGD, lr 0.0293"] - 2
 
 
+@pytest.mark.ranks
 def test_plain_adam_wins_where_the_card_says_so(digits, saved):
     accuracy = {method: digits.summary(saved, method)[2] for method in digits.METHODS}
     assert accuracy["Adam, lr 0.001"] > accuracy["TRAdam, lr 0.001"] + 5

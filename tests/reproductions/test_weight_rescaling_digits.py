@@ -21,6 +21,7 @@ def saved(root, digits):
     return {method: digits.summary(runs, method) for method in digits.METHODS}
 
 
+@pytest.mark.ranks
 def test_rescaling_is_ahead_of_no_decay_and_level_with_tuned_decay(saved):
     for ours, without, gain in (("unit", "SGD 0.05", 1.2), ("Adam, unit", "Adam 0.003", 1.2)):
         assert saved[ours][0] - saved[without][0] == pytest.approx(gain, abs=0.1)
@@ -28,11 +29,13 @@ def test_rescaling_is_ahead_of_no_decay_and_level_with_tuned_decay(saved):
     assert saved["unit"][0] == pytest.approx(tuned, abs=0.1)
 
 
+@pytest.mark.ranks
 def test_the_step_size_of_decay_is_too_large_for_norm_one_unless_it_is_divided(saved):
     assert saved["SGD 0.2, unit"][0] < 70
     assert saved["SGD 0.2 / 5.96², unit"][0] > saved["SGD 0.2, decay 0.005"][0]
 
 
+@pytest.mark.ranks
 def test_the_norm_of_the_equilibrium_is_as_good_as_the_decay_that_it_replaces(saved):
     pairs = {
         "equilibrium of 0.005": "decay 0.005",

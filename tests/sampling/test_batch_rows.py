@@ -312,6 +312,7 @@ def test_values_go_from_rows_to_samples_and_back():
     assert found.tolist() == [6.0, -1.0, 6.0, -1.0]
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("num_workers", [0, 2])
 def test_workers_send_rows_with_their_batches(num_workers):
     loader = DataLoader(

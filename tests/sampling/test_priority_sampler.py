@@ -197,6 +197,7 @@ def loaders(num_workers, persistent=False):
     return sampler, PriorityDataLoader(Numbers(40), sampler, **settings)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(("num_workers", "persistent"), [(0, False), (2, False), (2, True)])
 def test_every_batch_meets_its_draw(num_workers, persistent):
     # Prefetched batches, an epoch that is left early, workers that stay: index for index.
@@ -223,6 +224,7 @@ def test_every_batch_meets_its_draw(num_workers, persistent):
         del batch
 
 
+@pytest.mark.ranks
 def test_the_lag_is_what_workers_prefetch():
     sampler, loader = loaders(2)
     lags = []
@@ -255,6 +257,7 @@ def test_looking_through_a_running_loader_draws_nothing():
     assert next(running).tolist() == sampler.take().indices.tolist()
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("num_workers", [0, 2])
 @pytest.mark.parametrize("stop", [1, 2, 5, 6, 8, 10])
 @pytest.mark.slow

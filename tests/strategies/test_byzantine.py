@@ -30,11 +30,11 @@ from lightning_sgd import (
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
 
 pytestmark = [
-    pytest.mark.timeout(60),
     pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning"),
 ]
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("num_ranks", [2, 3, 4])
 def test_the_mean_is_what_ddp_does(tmp_path, num_ranks):
     ours = Run(tmp_path / "ours", byzantine(Mean()), ranks=num_ranks)
@@ -44,6 +44,7 @@ def test_the_mean_is_what_ddp_does(tmp_path, num_ranks):
         assert spread(mine) == 0.0
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("workers", ["rank", "both"])
 def test_accumulation_and_clipping_as_ddp_does(tmp_path, workers):
     # The last group of an epoch is incomplete; Lightning divides its loss by the full number all the same.
@@ -54,6 +55,7 @@ def test_accumulation_and_clipping_as_ddp_does(tmp_path, workers):
         torch.testing.assert_close(mine[0], expected[0], rtol=1e-6, atol=1e-6)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("attack", [NonFinite("nan"), NonFinite("inf"), ConstantAttack(1e30)])
 def test_a_rank_that_is_dropped_leaves_the_mean_of_the_others(tmp_path, attack):
     # The filter expects no further wrong rank then, and is the mean.
@@ -61,6 +63,7 @@ def test_a_rank_that_is_dropped_leaves_the_mean_of_the_others(tmp_path, attack):
     assert_follows(run, simulate(4, lambda rows: rows[[0, 1, 3]].mean(dim=0)))
 
 
+@pytest.mark.ranks
 def test_more_broken_ranks_than_expected_are_dropped_with_a_warning(tmp_path):
     def strategy():
         return byzantine("median", 0, attack=NonFinite(), byzantine_ranks=[1])
@@ -71,6 +74,7 @@ def test_more_broken_ranks_than_expected_are_dropped_with_a_warning(tmp_path):
     assert_follows(run, simulate(2, lambda rows: rows[0]))
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("settings", [{"nonfinite": "raise"}, {"byzantine_ranks": [0, 1]}])
 def test_what_cannot_be_gone_on_with_is_said_on_all_ranks_alike(tmp_path, settings):
     strategy = byzantine(attack=NonFinite(), **{"byzantine_ranks": [1], **settings})
@@ -78,6 +82,7 @@ def test_what_cannot_be_gone_on_with_is_said_on_all_ranks_alike(tmp_path, settin
         Run(tmp_path, strategy)
 
 
+@pytest.mark.ranks
 def test_bytes_are_counted(tmp_path):
     run = Run(tmp_path, byzantine("filter", 1), Classifier(), ranks=4, data=digits(4),
               max_epochs=1, log_every_n_steps=1, limit_val_batches=0)  # fmt: skip
@@ -125,6 +130,7 @@ def test_settings_are_checked(settings, message):
         byzantine(**settings)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(
     ("settings", "trainer_settings", "message"),
     [
@@ -151,6 +157,7 @@ def test_combinations_that_cannot_work_are_refused_with_the_remedy(
         )
 
 
+@pytest.mark.ranks
 def test_more_than_a_quarter_of_wrong_workers_is_outside_of_the_proofs(tmp_path):
     with pytest.raises(
         Exception, match=r"1 of 3 workers may be wrong\. The proofs of the spectral"

@@ -34,7 +34,7 @@ from lightning_sgd.strategies._base.checkpoint_format import (
 )
 
 pytestmark = [
-    pytest.mark.timeout(60),
+    pytest.mark.ranks,
     # The resumed run keeps its files apart on purpose.
     pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning"),
 ]

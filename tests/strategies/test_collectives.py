@@ -9,6 +9,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from support.processes import run_ranks
+from support.waiting import HANG_TIMEOUT
 
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
 from lightning_sgd.strategies._base.common_model import MeanModel
@@ -26,13 +27,12 @@ from lightning_sgd.strategies._comm.failures import (
     is_failed_exchange,
 )
 
-pytestmark = pytest.mark.timeout(60)
-
 
 def exchange():
-    return Collectives(timedelta(seconds=20))
+    return Collectives(HANG_TIMEOUT)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("num_ranks", [2, 3, 4])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
 def test_all_ranks_get_the_same_bits_of_the_mean(tmp_path, num_ranks, dtype):
@@ -54,6 +54,7 @@ def test_all_ranks_get_the_same_bits_of_the_mean(tmp_path, num_ranks, dtype):
     torch.testing.assert_close(results[0].double(), mean, rtol=2 * eps, atol=2 * eps)
 
 
+@pytest.mark.ranks
 def test_rank_0_gives_to_all(tmp_path):
     def work(rank):
         mine = torch.full((3,), float(rank + 7))
@@ -66,6 +67,7 @@ def test_rank_0_gives_to_all(tmp_path):
     assert all(torch.equal(r, torch.full((3,), 7.0)) for r in run_ranks(work, 3, tmp_path))
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(
     ("purposes", "steps", "expected"),
     [
@@ -105,6 +107,7 @@ def test_tags_are_equal_exactly_when_their_sums_say_so(num_ranks, dtype):
         assert not _is_stamped_alike(total([other] + [tag] * (num_ranks - 1)), num_ranks)
 
 
+@pytest.mark.ranks
 def test_ranks_agree_or_not(tmp_path):
     def work(rank):
         ours = exchange()
@@ -113,6 +116,7 @@ def test_ranks_agree_or_not(tmp_path):
     assert run_ranks(work, 2, tmp_path) == [(True, False)] * 2
 
 
+@pytest.mark.ranks
 def test_parts_numbers_and_texts_are_gathered(tmp_path):
     def work(rank):
         ours = exchange()
@@ -128,6 +132,7 @@ def test_parts_numbers_and_texts_are_gathered(tmp_path):
     assert second is None
 
 
+@pytest.mark.ranks
 def test_waiting_is_measured(tmp_path):
     def work(rank):
         ours = exchange()
@@ -147,6 +152,7 @@ WAYS = {
 }
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("way", WAYS)
 def test_the_rank_that_waits_gives_up_in_time_and_names_place_and_rank(tmp_path, way):
     def work(rank):
@@ -189,6 +195,7 @@ def test_only_failures_of_exchanges_count_as_such():
     assert not is_failed_exchange(ValueError("gloo"))
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("fails", [False, True])
 def test_own_weights_come_back_bit_by_bit_also_after_a_failure(tmp_path, fails):
     def work(rank):
@@ -222,6 +229,7 @@ def test_own_weights_come_back_bit_by_bit_also_after_a_failure(tmp_path, fails):
         torch.testing.assert_close(mean, (both[0] + both[1]) / 2)
 
 
+@pytest.mark.ranks
 def test_buffers_that_never_change_keep_every_bit(tmp_path):
     # Seven is the smallest number of ranks for which the mean of equal float32 numbers is not always that number.
     def work(rank):

@@ -16,7 +16,7 @@ from support.strategy_training import Run, flat, loader, samples, sgd, spread
 from support.training import Regression, TwoOptimizers, by_hand, loss_of, trainer
 from torch.utils.data import DataLoader, Sampler
 
-pytestmark = pytest.mark.timeout(60)
+pytestmark = pytest.mark.ranks
 
 
 class Validated(Regression):

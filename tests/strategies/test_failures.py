@@ -21,7 +21,8 @@ from torch.utils.data import DataLoader, IterableDataset
 from lightning_sgd import LocalSGDStrategy
 from lightning_sgd.strategies._base.checkpoint_format import KEY
 
-pytestmark = pytest.mark.timeout(90)
+pytestmark = pytest.mark.ranks
+
 TIMEOUT = 6.0
 
 

@@ -30,6 +30,7 @@ from support.strategy_training import (
     spread,
 )
 from support.training import Regression, loss_of, network, trainer
+from support.waiting import HANG_TIMEOUT
 
 from lightning_sgd import (
     Complete,
@@ -50,7 +51,6 @@ from lightning_sgd.functional.distributed.gossip_pga import (
 from lightning_sgd.strategies._comm.collectives import Collectives
 
 pytestmark = [
-    pytest.mark.timeout(90),
     # The resumed run keeps its files apart on purpose.
     pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning"),
 ]
@@ -123,6 +123,7 @@ MATRICES = {
 # --- the arithmetic
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("order", ["adapt_then_combine", "overlap"])
 @pytest.mark.parametrize("name", MATRICES)
 def test_gossip_is_the_product_with_a_dense_matrix(tmp_path, name, order):
@@ -134,6 +135,7 @@ def test_gossip_is_the_product_with_a_dense_matrix(tmp_path, name, order):
     close(run.trace, expected, 1e-12)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("n", [2, 3])
 def test_few_ranks_in_a_ring(tmp_path, n):
     # Two ranks are each other's neighbours on both sides.
@@ -144,10 +146,11 @@ def test_few_ranks_in_a_ring(tmp_path, n):
     assert max(map(spread, run.trace)) < 1e-14
 
 
+@pytest.mark.ranks
 def test_a_torus_of_nine_ranks(tmp_path):
     # More ranks than cores; each has a model and no batches of its own, so that the mixing alone is seen.
     def work(rank):
-        exchange = Collectives(timedelta(seconds=30))
+        exchange = Collectives(HANG_TIMEOUT)
         values = torch.arange(9.0).double()[rank : rank + 1] ** 2
         mixing = Torus().on(9)
         receive = {peer: [torch.zeros(3).double()] for peer in mixing.receive(rank, 0)}
@@ -164,6 +167,7 @@ def test_a_torus_of_nine_ranks(tmp_path):
     np.testing.assert_allclose(mixed.numpy(), grid @ (np.arange(9.0) ** 2) / 5, rtol=1e-14)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("order", ["adapt_then_combine", "overlap"])
 @pytest.mark.parametrize("period", [2, 3, 5])
 def test_periodic_global_averages(tmp_path, period, order):
@@ -178,6 +182,7 @@ def test_periodic_global_averages(tmp_path, period, order):
     assert [s == 0.0 for s in spreads] == [step % period == 0 for step in range(1, STEPS + 1)]
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("topology", ["ring", Complete()])
 def test_period_one_and_the_complete_graph_are_parallel_sgd(tmp_path, topology):
     period = 1 if topology == "ring" else None
@@ -185,6 +190,7 @@ def test_period_one_and_the_complete_graph_are_parallel_sgd(tmp_path, topology):
     close([weights[:1] for weights in run.trace], simulate(sgd, 1, lambda _: False), 1e-12)
 
 
+@pytest.mark.ranks
 def test_a_graph_without_edges_is_local_sgd(tmp_path):
     lonely = FromGraph(nx.empty_graph(4))
     run = Run(tmp_path, gossip(lonely, 3), ranks=4, precision="64-true")
@@ -216,6 +222,7 @@ def mix_alone(tmp_path, strategy, ranks=4, **settings):
     return run, [torch.stack(weights) for weights in run.trace]
 
 
+@pytest.mark.ranks
 def test_two_one_peer_rounds_average_four_ranks_exactly(tmp_path):
     run, models = mix_alone(tmp_path, gossip(), limit_train_batches=4, max_epochs=1)
     assert spread(run.trace[0]) > 0.1
@@ -224,6 +231,7 @@ def test_two_one_peer_rounds_average_four_ranks_exactly(tmp_path):
         torch.testing.assert_close(torch.stack(weights), mean.expand(4, -1), rtol=1e-6, atol=1e-6)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("topology", ["ring", "exponential", "hypercube"])
 def test_rounds_contract_by_beta_squared_and_keep_the_mean(tmp_path, topology):
     strategy = gossip(topology)
@@ -236,6 +244,7 @@ def test_rounds_contract_by_beta_squared_and_keep_the_mean(tmp_path, topology):
         torch.testing.assert_close(x.mean(dim=0), models[0].mean(dim=0), rtol=1e-13, atol=1e-13)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("order", ["adapt_then_combine", "overlap"])
 def test_numbers_of_16_bits_keep_the_mean_and_stay_within_the_stated_error(tmp_path, order):
     strategy = gossip("ring", wire_dtype="bfloat16", order=order)
@@ -328,6 +337,7 @@ class Falling(Still):
         torch.save(self.seen, f"{self.folder}/periods.{self.global_rank}")
 
 
+@pytest.mark.ranks
 def test_all_ranks_have_the_same_period(tmp_path):
     # Two ranks, period 2: mean losses 1.5 (after step 2), then 1.5/256 after step 4 with loss_smoothing=0, so that
     # ⌈2·(256)^¼⌉ = 8, kept at 6; the third average comes after step 10, the loss is lower still.
@@ -343,6 +353,7 @@ def test_all_ranks_have_the_same_period(tmp_path):
     assert periods[0][-1] == 6
 
 
+@pytest.mark.ranks
 def test_losses_that_nobody_returns_are_said(tmp_path):
     class Manual(Regression):
         def __init__(self):
@@ -366,6 +377,7 @@ def test_losses_that_nobody_returns_are_said(tmp_path):
 # --- what is sent
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("order", ["adapt_then_combine", "overlap"])
 @pytest.mark.parametrize(
     ("topology", "messages"),
@@ -398,11 +410,13 @@ def test_messages_and_bytes(tmp_path, monkeypatch, topology, messages, order):
     assert num_bytes == SIZE * (rounds * messages + 4 * 1.5)
 
 
+@pytest.mark.ranks
 def test_16_bits_are_half_the_bytes(tmp_path):
     run = Run(tmp_path, gossip(wire_dtype="bfloat16"), log_every_n_steps=2)
     assert run.ranks[0]["metrics"][1]["comm/bytes_per_step"] == SIZE / 2
 
 
+@pytest.mark.ranks
 def test_the_consensus_distance_is_logged_at_global_averages(tmp_path):
     # The models do not train, so that the third round leaves them as the average after step 4 finds them.
     run, models = mix_alone(tmp_path, gossip("ring", 4), log_every_n_steps=1, precision="64-true")
@@ -415,6 +429,7 @@ def test_the_consensus_distance_is_logged_at_global_averages(tmp_path):
         assert "gossip/period" not in record["metrics"][7]
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("name", ["ring", "one_peer_exponential"])
 def test_parameters_keep_their_storage(tmp_path, name):
     class Pointed(Regression):
@@ -465,6 +480,7 @@ def fit(folder, ranks, resume=None, **settings):
     )
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_resume_is_exact_in_the_middle_of_a_cycle_and_in_flight(tmp_path, variant):
     at, ranks, settings = VARIANTS[variant]
@@ -477,6 +493,7 @@ def test_resume_is_exact_in_the_middle_of_a_cycle_and_in_flight(tmp_path, varian
         assert torch.equal(ours["final"], expected["final"])
 
 
+@pytest.mark.ranks
 def test_checkpoints_and_validation_leave_no_trace_of_what_is_in_flight(tmp_path):
     settings = {"topology": "ring", "period": 6, "order": "overlap"}
     saved = fit(tmp_path / "saved", 2, **settings)
@@ -505,6 +522,7 @@ class Ahead(Regression):
             replica.num_steps += 1
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("order", ["adapt_then_combine", "overlap"])
 def test_a_message_of_another_round_is_found_out(tmp_path, order):
     def work(rank):
@@ -529,6 +547,7 @@ class Killed(Regression):
         return super().training_step(batch, batch_idx)
 
 
+@pytest.mark.ranks
 def test_a_rank_that_is_killed_with_messages_in_flight_is_named(tmp_path):
     def work(rank):
         settings = {"start_method": "popen", "timeout": timedelta(seconds=6)}
@@ -564,6 +583,7 @@ def test_settings_out_of_range_are_refused(settings, message):
         GossipPGAStrategy(**settings)
 
 
+@pytest.mark.ranks
 def test_graphs_that_do_not_exist_are_refused_before_training(tmp_path):
     with pytest.raises(Exception, match=r"got Hypercube\(\)\. It needs a power of two, such as 2"):
         Run(tmp_path, gossip("hypercube"), ranks=3)

@@ -25,8 +25,6 @@ from torch.utils.data import DataLoader, Sampler, TensorDataset
 
 from lightning_sgd import DiminishingLR, HogwildStrategy
 
-pytestmark = pytest.mark.timeout(60)
-
 
 def hogwild(**settings):
     return HogwildStrategy(**{**FORK, **settings})
@@ -65,6 +63,7 @@ OPTIMIZERS = {
 }
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("num_ranks", [2, 4])
 def test_in_lockstep_every_rank_steps_on_gradients_of_the_same_weights(tmp_path, num_ranks):
     run = Run(tmp_path, hogwild(lockstep=True), Regression(sgd), ranks=num_ranks)
@@ -73,6 +72,7 @@ def test_in_lockstep_every_rank_steps_on_gradients_of_the_same_weights(tmp_path,
         assert all(map(torch.equal, record["trace"], expected))
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_a_shared_state_is_that_of_one_optimizer(tmp_path, name):
     # `step` included: bias corrections of Adam count the updates of all ranks.
@@ -115,6 +115,7 @@ class Memory(Callback):
         assert not any(param.is_shared() for param in pl_module.parameters())
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("start_method", ["fork", "forkserver"])
 def test_all_ranks_see_one_model_and_keep_their_gradients(tmp_path, start_method):
     strategy = hogwild(start_method=start_method)
@@ -138,6 +139,7 @@ class Constant(Regression):
         return torch.optim.SGD(self.parameters(), lr=0.5)
 
 
+@pytest.mark.ranks
 def test_hardly_any_update_is_lost_and_none_counts_twice(tmp_path):
     data = DataLoader(TensorDataset(torch.zeros(2000, 1)), batch_size=2)
     run = Run(tmp_path, hogwild(), Constant(sgd), data=data, max_epochs=1)
@@ -178,6 +180,7 @@ class OwnRows(Sampler):
         return 200
 
 
+@pytest.mark.ranks
 def test_updates_of_different_rows_are_exact_in_any_order(tmp_path):
     data = DataLoader(TensorDataset(torch.arange(400)), batch_size=4, sampler=OwnRows())
     settings = {"max_epochs": 3, "use_distributed_sampler": False}
@@ -205,6 +208,7 @@ class Slow(Callback):
         torch.save(record, f"{self.folder}/times.{trainer.global_rank}")
 
 
+@pytest.mark.ranks
 def test_within_an_epoch_nobody_waits_and_nothing_is_sent(tmp_path):
     data = DataLoader(TensorDataset(torch.arange(320)), batch_size=4)
     settings = {"data": data, "max_epochs": 1, "callbacks": [Slow(tmp_path)]}
@@ -228,6 +232,7 @@ class Validated(Regression):
         self.log("val_loss", loss_of(self.net, batch), sync_dist=True)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("share_buffers", [False, True])
 def test_validation_and_the_end_have_one_model(tmp_path, share_buffers):
     strategy = hogwild(share_buffers=share_buffers)
@@ -243,6 +248,7 @@ def test_validation_and_the_end_have_one_model(tmp_path, share_buffers):
     assert (num_batches > 20) == share_buffers
 
 
+@pytest.mark.ranks
 def test_averages_of_callbacks_end_as_one_model(tmp_path):
     """Each rank has an average of its own, and puts it in place when others may still train."""
     averages = EMAWeightAveraging(decay=0.5)
@@ -260,6 +266,7 @@ class Searched(Validated):
         return torch.optim.SGD(self.parameters(), lr=self.lr)
 
 
+@pytest.mark.ranks
 def test_a_finder_may_train_before(tmp_path):
     finder = LearningRateFinder(num_training_steps=5, early_stop_threshold=None, update_attr=False)
     settings = {"callbacks": [finder], "val": loader(2), "enable_checkpointing": True}
@@ -269,6 +276,7 @@ def test_a_finder_may_train_before(tmp_path):
     assert torch.equal(*(record["buffers"][0] for record in run.ranks))
 
 
+@pytest.mark.ranks
 @pytest.mark.filterwarnings("ignore::lightning_sgd.OutsideIntendedUseWarning")
 def test_a_filter_writes_one_part_of_each_gradient(tmp_path):
     num_weights = flat(Constant(sgd)).numel()
@@ -292,6 +300,7 @@ class Scheduled(Regression):
         return [optimizer], [{"scheduler": schedule, "interval": "step"}]
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
@@ -309,6 +318,7 @@ def test_a_schedule_for_other_delays_is_named(tmp_path, settings, message):
         Run(tmp_path, hogwild(), Scheduled(**settings), callbacks=[SlowFirst()])
 
 
+@pytest.mark.ranks
 def test_the_number_of_processes_can_be_that_of_the_strategy(tmp_path):
     run = trainer(tmp_path, strategy=hogwild(num_processes=3))
     assert run.num_devices == run.world_size == 3
@@ -339,6 +349,7 @@ class Unfreezing(Regression):
             self.optimizers().add_param_group({"params": list(self.net[2].parameters())})
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(
     ("settings", "module", "callbacks", "message"),
     [
@@ -380,6 +391,7 @@ def test_shared_buffers_in_lockstep_are_refused():
         hogwild(lockstep=True, share_buffers=True)
 
 
+@pytest.mark.ranks
 def test_too_little_memory_is_told_with_the_bytes(tmp_path, monkeypatch):
     from lightning_sgd.strategies.hogwild import shared_memory
 

@@ -112,6 +112,7 @@ def lie(rank, liar, monkeypatch, content):
             monkeypatch.setattr(module, "to_bytes", lambda _: content)
 
 
+@pytest.mark.ranks
 def test_a_part_that_holds_code_is_left_out_and_named(tmp_path, monkeypatch):
     def work(rank):
         lie(rank, 2, monkeypatch, to_bytes({"state": Bomb(tmp_path / "ran")}))
@@ -123,6 +124,7 @@ def test_a_part_that_holds_code_is_left_out_and_named(tmp_path, monkeypatch):
     assert not (tmp_path / "ran").exists()
 
 
+@pytest.mark.ranks
 def test_a_part_of_another_length_than_its_kind_is_not_received(tmp_path, monkeypatch):
     def work(rank):
         lie(rank, 1, monkeypatch, torch.zeros(10_000, dtype=torch.uint8))
@@ -135,6 +137,7 @@ def test_a_part_of_another_length_than_its_kind_is_not_received(tmp_path, monkey
     assert parts[2] == "{'rank': 2}"
 
 
+@pytest.mark.ranks
 def test_a_broadcast_of_code_is_refused(tmp_path, monkeypatch):
     def work(rank):
         lie(rank, 0, monkeypatch, to_bytes(Bomb(tmp_path / "ran")))
@@ -152,6 +155,7 @@ def test_a_broadcast_of_code_is_refused(tmp_path, monkeypatch):
     assert not (tmp_path / "ran").exists()
 
 
+@pytest.mark.ranks
 def test_weights_from_the_majority_are_data_alone(tmp_path, monkeypatch):
     """Ranks 0 and 1 agree, so that rank 0 sends its weights to rank 2, and code with them."""
 
@@ -170,6 +174,7 @@ def test_weights_from_the_majority_are_data_alone(tmp_path, monkeypatch):
     assert not (tmp_path / "ran").exists()
 
 
+@pytest.mark.ranks
 def test_fingerprints_are_numbers(tmp_path):
     """A rank with other weights, layers or names is found by numbers and texts."""
 
@@ -194,6 +199,7 @@ def test_fingerprints_are_numbers(tmp_path):
         )
 
 
+@pytest.mark.ranks
 def test_texts_have_a_limit(tmp_path):
     def work(rank):
         cpu = torch.device("cpu")
@@ -209,6 +215,7 @@ def test_texts_have_a_limit(tmp_path):
         )
 
 
+@pytest.mark.ranks
 def test_texts_are_not_read_as_anything_else(tmp_path):
     def work(rank):
         trainer = SimpleNamespace(

@@ -22,8 +22,6 @@ from lightning_sgd.catalogue import plugins
 SCRIPT = Path(__file__).resolve().parent.parent / "support" / "train_script.py"
 SECONDS = 200
 
-pytestmark = pytest.mark.timeout(SECONDS + 5)
-
 
 def start(*arguments, **variables):
     """Start a process as a shell would, in an environment without traces of earlier launches."""
@@ -87,6 +85,7 @@ def one_script(tmp_path_factory):
     return once(tmp_path_factory, "one_script.output", lambda: finish(start(*script))), folder
 
 
+@pytest.mark.ranks
 @pytest.mark.compatible("a script with Lightning's launcher; fit twice, then test")
 def test_a_script_that_fits_twice(plugin, one_script):
     assert_trained(plugin.name, *one_script)
@@ -122,6 +121,7 @@ def two_nodes(tmp_path_factory):
     return once(tmp_path_factory, "two_nodes.output", lambda: trained_on_two_nodes(folder)), folder
 
 
+@pytest.mark.ranks
 @pytest.mark.compatible("torchrun on two nodes")
 def test_torchrun_on_two_nodes(plugin, two_nodes):
     assert_trained(plugin.name, *two_nodes)
@@ -133,6 +133,7 @@ def test_two_nodes_are_refused_by_the_constructor_of_the_trainer(make, tmp_path)
         trainer(tmp_path, strategy=make(), num_nodes=2)
 
 
+@pytest.mark.ranks
 @pytest.mark.compatible("torchrun --max-restarts")
 def test_torchrun_restarts_after_a_rank_was_killed_as_if_nothing_had_happened(
     plugin, request, tmp_path
@@ -149,6 +150,7 @@ def test_torchrun_restarts_after_a_rank_was_killed_as_if_nothing_had_happened(
     assert_equal_weights(tmp_path / plugin.name, undisturbed / plugin.name)
 
 
+@pytest.mark.ranks
 @pytest.mark.compatible("spawned processes")
 def test_spawned_processes(make, tmp_path):
     run = Run(tmp_path, make(start_method="spawn"))

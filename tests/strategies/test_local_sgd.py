@@ -33,7 +33,6 @@ from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
 from lightning_sgd.functional.optim.averaging import RunningMean
 
-pytestmark = pytest.mark.timeout(90)
 NUM_PARAMS = 4 * 8 + 8 + 8 + 1
 HEADER_BYTES = 2 * 4
 
@@ -51,6 +50,7 @@ def close(ours, expected, rtol):
 # --- the arithmetic
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("num_ranks", [2, 4])
 @pytest.mark.parametrize("period", [1, 3])
 def test_every_step_of_every_rank_is_that_of_plain_loops(tmp_path, num_ranks, period):
@@ -58,6 +58,7 @@ def test_every_step_of_every_rank_is_that_of_plain_loops(tmp_path, num_ranks, pe
     close(run.trace, simulate(sgd, num_ranks, lambda step: step % period == 0), 1e-13)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_period_one_is_parallel_sgd(tmp_path, nesterov):
     # The case with a known answer: averaging models is averaging gradients, for every linear optimizer.
@@ -68,12 +69,14 @@ def test_period_one_is_parallel_sgd(tmp_path, nesterov):
     close([[w] for w, _ in run.trace], simulate(make, 1, lambda _: False), 1e-12)
 
 
+@pytest.mark.ranks
 def test_period_one_is_what_ddp_does(tmp_path):
     ours = Run(tmp_path / "ours", local_sgd(period=1))
     theirs = Run(tmp_path / "ddp", ddp())
     close(ours.trace, theirs.trace, 1e-6)
 
 
+@pytest.mark.ranks
 def test_torchs_own_averager_agrees(tmp_path):
     period, steps = 3, 2 * NUM_BATCHES
 
@@ -96,6 +99,7 @@ def test_torchs_own_averager_agrees(tmp_path):
     close(ours.trace[-1:], [theirs], 1e-6)
 
 
+@pytest.mark.ranks
 def test_ranks_have_the_same_bits_after_an_average_and_not_before(tmp_path):
     run = Run(tmp_path, local_sgd(period=4), ranks=4)
     spreads = [spread(weights) for weights in run.trace]
@@ -103,6 +107,7 @@ def test_ranks_have_the_same_bits_after_an_average_and_not_before(tmp_path):
     assert spread([record["final"] for record in run.ranks]) == 0.0
 
 
+@pytest.mark.ranks
 def test_averages_keep_the_mean(tmp_path):
     run = Run(tmp_path, local_sgd(period=None), ranks=4, precision="64-true")
     mean = torch.stack(run.trace[-1]).mean(dim=0)
@@ -124,6 +129,7 @@ def reference_schedule(table, num_steps):
     return due
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("table", [{0: 1}, {0: 5}, {0: 1, 4: 3}, {0: 4, 6: 2, 10: 1}])
 def test_a_table_of_periods(tmp_path, table):
     run = Run(tmp_path, local_sgd(period=table))
@@ -141,6 +147,7 @@ def test_the_number_of_averages_is_steps_over_period(period):
     assert num_averages == 100 // period
 
 
+@pytest.mark.ranks
 def test_the_warm_up_is_ddp_for_any_optimizer(tmp_path):
     # Averaging models would not be: Adam divides by each rank's own second moments.
     module = partial(Regression, partial(torch.optim.Adam, lr=0.1))
@@ -166,6 +173,7 @@ class Unused(Regression):
         return torch.nn.functional.mse_loss(self.extra[self.global_rank](self.net(x)), y)
 
 
+@pytest.mark.ranks
 def test_parameters_without_a_gradient(tmp_path):
     # During the warm-up as in DDP: zero counts where one rank has no gradient; none is none where no rank has.
     ours = Run(tmp_path / "ours", local_sgd(period=2, warmup_steps=5), Unused(sgd))
@@ -181,6 +189,7 @@ def test_parameters_without_a_gradient(tmp_path):
 # --- one-shot averaging
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("average", ["last", "tail"])
 def test_one_shot_averaging(tmp_path, average):
     run = Run(tmp_path, local_sgd(period=None, average=average, tail_start=5), precision="64-true")
@@ -192,6 +201,7 @@ def test_one_shot_averaging(tmp_path, average):
         torch.testing.assert_close(record["final"], expected, rtol=1e-12, atol=1e-12)
 
 
+@pytest.mark.ranks
 def test_a_tail_does_not_come_back_after_training(tmp_path):
     def work(rank):
         strategy = local_sgd(start_method="popen", period=None, average="tail", tail_start=2)
@@ -209,12 +219,14 @@ def test_a_tail_does_not_come_back_after_training(tmp_path):
     assert [outcome.result for outcome in outcomes] == [True, True], outcomes[0].error
 
 
+@pytest.mark.ranks
 def test_a_tail_as_a_share_of_all_steps(tmp_path):
     share = Run(tmp_path / "a", local_sgd(period=None, average="tail", tail_start=0.5))
     step = Run(tmp_path / "b", local_sgd(period=None, average="tail", tail_start=NUM_BATCHES))
     assert torch.equal(share.ranks[0]["final"], step.ranks[0]["final"])
 
 
+@pytest.mark.ranks
 def test_a_share_of_unknown_length_is_refused(tmp_path):
     strategy = local_sgd(period=None, average="tail")
     with pytest.raises(Exception, match=r"Expected `tail_start` to be a step where .* got 0\.5"):
@@ -264,6 +276,7 @@ class Counted(Regression):
         torch.save(counted, f"{self.folder}/counted.{self.global_rank}")
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(
     ("settings", "num_collectives"),
     [
@@ -295,6 +308,7 @@ def test_bytes_of_a_ring_all_reduce():
     assert all_reduce_traffic(1200, 1) == (0, 0)
 
 
+@pytest.mark.ranks
 def test_traffic_is_logged_per_step(tmp_path):
     run = Run(tmp_path, local_sgd(period=2), log_every_n_steps=4)
     size = NUM_PARAMS * 4 + HEADER_BYTES
@@ -337,6 +351,7 @@ def statistics(num_ranks):
     return means
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("policy", ["average", "local", "rank0"])
 def test_buffers(tmp_path, policy):
     run = Run(tmp_path, local_sgd(period=None, buffers=policy), Normalised(), ranks=2)
@@ -353,6 +368,7 @@ def momenta(record):
     return torch.cat([state[index]["momentum_buffer"].reshape(-1) for index in sorted(state)])
 
 
+@pytest.mark.ranks
 def test_optimizer_state_is_kept_reset_or_averaged(tmp_path):
     kept, averaged = (
         Run(tmp_path / policy, local_sgd(period=7, optimizer_state=policy))
@@ -364,6 +380,7 @@ def test_optimizer_state_is_kept_reset_or_averaged(tmp_path):
     assert all(record["optimizers"][0]["state"] == {} for record in reset.ranks)
 
 
+@pytest.mark.ranks
 def test_averaged_momentum_makes_local_sgd_shared_between_rounds(tmp_path):
     # One round, then one step: with state averaged, that step differs between ranks by the new gradient alone.
     run = Run(
@@ -375,6 +392,7 @@ def test_averaged_momentum_makes_local_sgd_shared_between_rounds(tmp_path):
     assert torch.allclose(momenta(run.ranks[0]), means, rtol=1e-13)
 
 
+@pytest.mark.ranks
 def test_state_that_one_rank_lacks_is_left_alone_and_said(tmp_path):
     strategy = local_sgd(period=2, optimizer_state="average")
 
@@ -419,11 +437,13 @@ def test_settings_out_of_range_are_refused(settings, message):
         LocalSGDStrategy(**settings)
 
 
+@pytest.mark.ranks
 def test_synchronised_batch_norm_is_refused(tmp_path):
     with pytest.raises(Exception, match=r"Expected `sync_batchnorm` to be False with LocalSGD"):
         Run(tmp_path, local_sgd(), Normalised(), sync_batchnorm=True)
 
 
+@pytest.mark.ranks
 def test_wrapped_modules_are_refused(tmp_path):
     class FullyShardedDataParallel(torch.nn.Linear):
         pass
@@ -434,6 +454,7 @@ def test_wrapped_modules_are_refused(tmp_path):
         Run(tmp_path, local_sgd(), module, ranks=1)
 
 
+@pytest.mark.ranks
 def test_sparse_gradients_are_refused_in_the_warm_up(tmp_path):
     class Sparse(Regression):
         def __init__(self):
@@ -455,11 +476,13 @@ class Unseeded(Regression):
         torch.nn.init.constant_(self.net[0].weight, float(self.global_rank))
 
 
+@pytest.mark.ranks
 def test_weights_of_rank_0_are_broadcast(tmp_path):
     run = Run(tmp_path, local_sgd(period=1, warmup_steps=1), Unseeded(sgd))
     assert spread(run.trace[0]) == 0.0
 
 
+@pytest.mark.ranks
 def test_different_weights_are_found_out(tmp_path):
     strategy = local_sgd(initial_weights="verify")
     with pytest.raises(Exception, match=r"`initial_weights` to be the same on all ranks, got .*1"):
@@ -485,6 +508,7 @@ def test_strategy_strings(name, expected):
     assert expected.items() <= vars(trainer.strategy).items()
 
 
+@pytest.mark.ranks
 def test_steps_that_the_strategy_cannot_see_are_said(tmp_path):
     # `optimizer.step()` of the bare torch optimizer goes past every strategy, and nothing would ever be averaged.
     class Bare(Regression):
@@ -502,6 +526,7 @@ def test_steps_that_the_strategy_cannot_see_are_said(tmp_path):
         Run(tmp_path, local_sgd(), Bare())
 
 
+@pytest.mark.ranks
 def test_the_period_goes_over_the_end_of_an_epoch(tmp_path):
     run = Run(tmp_path, local_sgd(period=5))
     due = [step for step, weights in enumerate(run.trace, start=1) if spread(weights) == 0.0]

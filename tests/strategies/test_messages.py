@@ -21,8 +21,6 @@ from lightning_sgd import GossipPGAStrategy, SpectralFilter
 from lightning_sgd._protocols import CountsTraffic, HasReplicas, ReportsAggregation
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
 
-pytestmark = pytest.mark.timeout(60)
-
 
 def run_with_csv(tmp_path, strategy, module=None, ranks=2, **settings):
     """The start line, the rows of metrics by step, and the run."""
@@ -34,6 +32,7 @@ def run_with_csv(tmp_path, strategy, module=None, ranks=2, **settings):
     return said[type(strategy).__name__]["start"], rows, run
 
 
+@pytest.mark.ranks
 def test_the_start_message_names_every_key_that_is_logged(make, tmp_path):
     strategy = make()
     start, rows, _ = run_with_csv(tmp_path, strategy, log_every_n_steps=1)
@@ -45,6 +44,7 @@ def test_the_start_message_names_every_key_that_is_logged(make, tmp_path):
         assert key in strategy.metric_keys
 
 
+@pytest.mark.ranks
 def test_the_start_message_of_the_byzantine_strategy(tmp_path):
     # 40 weights and biases of the first layer, 9 of the second, in float32.
     num_weights = flat(Regression(sgd)).numel()
@@ -67,6 +67,7 @@ def test_one_rank_is_told_only_what_happens_there(tmp_path, caplog, strategy, ou
     assert ("averaged every 2 steps" in start) == (outer == "nesterov")
 
 
+@pytest.mark.ranks
 def test_two_optimizers_in_one_batch_count_once(tmp_path):
     # Lightning's `log_every_n_steps` counts batches; the second optimizer steps in every other batch.
     strategy = lightning_sgd.LocalSGDStrategy(period=1, **FORK)
@@ -89,6 +90,7 @@ def lbfgs(params):
     return torch.optim.LBFGS(params, max_iter=4, line_search_fn="strong_wolfe")
 
 
+@pytest.mark.ranks
 def test_lbfgs_is_refused_before_training(make, tmp_path):
     # Ranks would evaluate it unequally often, and wait for each other until the timeout.
     with pytest.raises(Exception, match=r"once per step with .*, got LBFGS\. Ranks that evaluate"):
@@ -105,6 +107,7 @@ class Twice(torch.optim.SGD):
         return super().step(closure)
 
 
+@pytest.mark.ranks
 def test_an_optimizer_that_evaluates_its_closure_twice_is_refused(make, tmp_path):
     def optimizer(params):
         return Twice(params, lr=0.1)
@@ -152,6 +155,7 @@ def test_a_resumed_training_compares_the_bytes_of_this_run(tmp_path):
     assert megabytes == pytest.approx(2 * 4 * flat(run.module).numel() / 1e6, rel=0.01)
 
 
+@pytest.mark.ranks
 def test_adaptive_periods_are_logged(tmp_path):
     strategy = GossipPGAStrategy("ring", period=2, adaptive=True, **FORK)
     _, rows, _ = run_with_csv(tmp_path, strategy, log_every_n_steps=1)

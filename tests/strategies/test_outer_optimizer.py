@@ -23,7 +23,6 @@ from support.watching import assert_equal
 from lightning_sgd import LocalSGDStrategy, NoEffectWarning
 from lightning_sgd.strategies._base.checkpoint_format import KEY
 
-pytestmark = pytest.mark.timeout(90)
 NESTEROV = partial(torch.optim.SGD, lr=0.7, momentum=0.9, nesterov=True)
 ADAM = partial(torch.optim.Adam, lr=0.01, betas=(0.9, 0.99), eps=1e-3)
 PLAIN = partial(torch.optim.SGD, lr=1.0)
@@ -55,6 +54,7 @@ class Outer:
             net.load_state_dict(self.net.state_dict())
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("num_ranks", [1, 2, 4])
 @pytest.mark.parametrize(("name", "make"), [("nesterov", NESTEROV), ("adam", ADAM)])
 def test_every_step_is_that_of_plain_loops(tmp_path, num_ranks, name, make):
@@ -63,11 +63,13 @@ def test_every_step_is_that_of_plain_loops(tmp_path, num_ranks, name, make):
     close(run, simulate(sgd, num_ranks, lambda step: step % 3 == 0, average=Outer(make)))
 
 
+@pytest.mark.ranks
 def test_a_plain_step_of_size_one_is_an_average(tmp_path):
     run = Run(tmp_path, local_sgd(period=4, outer_optimizer=PLAIN), precision="64-true")
     close(run, simulate(sgd, 2, lambda step: step % 4 == 0))
 
 
+@pytest.mark.ranks
 def test_the_warm_up_comes_before_the_first_round(tmp_path):
     strategy = local_sgd(period=3, warmup_steps=2, outer_optimizer="nesterov")
     # Without momentum, so that averages of models and of gradients are the same.
@@ -121,6 +123,7 @@ class Fragments:
                 param.copy_(weight)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(("name", "make"), [("average", PLAIN), ("nesterov", NESTEROV)])
 def test_fragments_have_rounds_of_their_own(tmp_path, name, make):
     strategy = local_sgd(period=4, outer_optimizer=name, fragments=2)
@@ -151,6 +154,7 @@ def test_resume_in_the_middle_of_a_round_is_bit_exact(tmp_path, settings):
         assert_equal(ours["final"], expected["final"], "the end")
 
 
+@pytest.mark.ranks
 def test_the_outer_state_moves_to_another_number_of_ranks(tmp_path):
     make = partial(local_sgd, period=3, outer_optimizer="nesterov")
     run = partial(Run, data=loader(1), use_distributed_sampler=False)
@@ -184,6 +188,7 @@ def test_an_outer_optimizer_begins_at_the_mean_of_a_round_that_began_without(tmp
 # --- what is sent
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("fragments", [1, 4])
 def test_the_peak_is_a_fragment(tmp_path, fragments):
     strategy = local_sgd(period=4, fragments=fragments, sigterm_every_n_batches=0)

@@ -37,7 +37,6 @@ from lightning_sgd.functional.distributed.overlap_local_sgd import (
 )
 
 pytestmark = [
-    pytest.mark.timeout(90),
     # The resumed run keeps its files apart on purpose.
     pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning"),
 ]
@@ -203,6 +202,7 @@ def test_velocities_keep_their_proportion_to_positive_step_sizes():
 # --- on processes
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("num_ranks", [2, 4])
 @pytest.mark.parametrize(("period", "beta"), [(1, 0.7), (2, 0.7), (3, 0.0)])
 def test_every_step_of_every_rank_is_that_of_the_recursion(tmp_path, num_ranks, period, beta):
@@ -215,6 +215,7 @@ def test_every_step_of_every_rank_is_that_of_the_recursion(tmp_path, num_ranks, 
     assert spread([run.trace[-1][0], staler[-1][0]]) > 1e-4
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("period", [1, 2])
 def test_the_warm_up_is_parallel_sgd_and_the_anchor_starts_from_it(tmp_path, period):
     settings = {"warmup_steps": 5, "lr_compensation": True}
@@ -226,6 +227,7 @@ def test_the_warm_up_is_parallel_sgd_and_the_anchor_starts_from_it(tmp_path, per
     assert [s == 0.0 for s in spreads] == [True] * 5 + [False] * (STEPS - 5)
 
 
+@pytest.mark.ranks
 def test_the_warm_up_is_ddp_for_any_optimizer(tmp_path):
     module = partial(Regression, partial(torch.optim.Adam, lr=0.1))
     ours = Run(tmp_path / "ours", overlap(warmup_steps=6), module())
@@ -246,6 +248,7 @@ class InFlight(Regression):
         torch.save(self.seen, f"{self.trainer.default_root_dir}/seen")
 
 
+@pytest.mark.ranks
 def test_without_overlap_every_rank_waits_and_the_training_is_the_same(tmp_path):
     runs, seen = {}, {}
     for overlaps in (True, False):
@@ -286,6 +289,7 @@ class Anchored(Regression):
         torch.save(views, f"{self.folder}/anchor.{self.global_rank}")
 
 
+@pytest.mark.ranks
 def test_anchors_are_the_same_bits_on_all_ranks_and_the_last_mean_arrives(tmp_path):
     Run(tmp_path, overlap(), Anchored(sgd, tmp_path), ranks=4, precision="64-true")
     saved = [torch.load(tmp_path / f"anchor.{rank}") for rank in range(4)]
@@ -296,6 +300,7 @@ def test_anchors_are_the_same_bits_on_all_ranks_and_the_last_mean_arrives(tmp_pa
     torch.testing.assert_close(saved[0][0], torch.from_numpy(anchors[-1]), rtol=1e-12, atol=1e-12)
 
 
+@pytest.mark.ranks
 def test_compensated_steps_are_larger_and_nobody_else_sees_it(tmp_path):
     class Watched(Regression):
         def on_train_batch_end(self, *_):
@@ -307,6 +312,7 @@ def test_compensated_steps_are_larger_and_nobody_else_sees_it(tmp_path):
     close(run.trace, trace, 1e-12)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("scales", [True, False])
 def test_the_velocity_after_a_drop_of_the_step_size(tmp_path, scales):
     def schedule(optimizer):
@@ -326,6 +332,7 @@ def test_the_velocity_after_a_drop_of_the_step_size(tmp_path, scales):
         assert spread([run.trace[-1][0], trace[-1][0]]) > 1e-4
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(
     ("settings", "num_means"), [({"period": 4}, 3), ({"period": 7}, 2), ({"period": 15}, 0)]
 )
@@ -369,6 +376,7 @@ class Late(Regression):
         torch.save(self.waited, f"{self.folder}/waited.{self.global_rank}")
 
 
+@pytest.mark.ranks
 def test_nobody_waits_for_a_rank_that_is_late_once(tmp_path):
     # Rank 0 is at the first boundary 0.8 s early, and at the second one when the mean has long arrived.
     settings = {"period": 4, "sigterm_every_n_batches": 0, "max_steps": 9}
@@ -385,6 +393,7 @@ def local(**settings):
     return LocalSGDStrategy(**{**FORK, **settings})
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("model", ["mean", "anchor", "local"])
 def test_what_is_evaluated(tmp_path, model):
     # Validation after steps 3, 6, … of each epoch: with period 2 something has been in flight.
@@ -445,6 +454,7 @@ def fit(folder, ranks, resume=None, saves=True, **settings):
     )
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(
     ("at", "ranks", "warmup"), [(4, 4, 0), (5, 2, 0), (1, 2, 0), (2, 2, 3), (6, 2, 3)]
 )
@@ -461,6 +471,7 @@ def test_resume_is_exact_in_flight_and_in_the_middle_of_a_round(tmp_path, at, ra
         assert torch.equal(ours["final"], expected["final"])
 
 
+@pytest.mark.ranks
 def test_anchors_are_written_once_for_all_ranks(tmp_path):
     fit(tmp_path, 2)
     ranks = torch.load(tmp_path / "5.ckpt", weights_only=True)["lightning_sgd"]["ranks"]
@@ -469,6 +480,7 @@ def test_anchors_are_written_once_for_all_ranks(tmp_path):
     assert second.keys() == {"lr", "has_anchor"}
 
 
+@pytest.mark.ranks
 def test_the_anchor_distance_is_logged(tmp_path):
     run = Run(tmp_path, overlap(), log_every_n_steps=1, precision="64-true")
     trace, anchors = by_recursion(2, 2, 0.6, 0.7)
@@ -512,6 +524,7 @@ def fail(tmp_path, failures, ranks, every, meanwhile=None):
     return run_as_torchrun(work, ranks, tmp_path, meanwhile=meanwhile)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("every", [0, 1])
 @pytest.mark.parametrize("step", [3, 5])
 def test_a_rank_that_is_killed_is_named_at_once(tmp_path, step, every):
@@ -528,6 +541,7 @@ def bury(processes):
     os.kill(processes[2].pid, signal.SIGKILL)
 
 
+@pytest.mark.ranks
 def test_a_rank_that_raises_does_not_wait_for_a_mean_that_never_arrives(tmp_path):
     # Rank 2 stands still before the boundary, rank 1 raises after it: what it has in flight stays there.
     failures = {(2, 3): signal.SIGSTOP, (1, 4): None}
@@ -546,6 +560,7 @@ class Ahead(Regression):
             replica.num_steps += 2
 
 
+@pytest.mark.ranks
 def test_a_mean_of_another_step_is_found_out(tmp_path):
     def work(rank):
         strategy = overlap(start_method="popen", timeout=timedelta(seconds=6))

@@ -17,7 +17,6 @@ from support.watching import assert_equal
 from lightning_sgd import NoEffectWarning, OverlapLocalSGDStrategy
 from lightning_sgd.strategies._base.checkpoint_format import KEY
 
-pytestmark = pytest.mark.timeout(90)
 NESTEROV = partial(torch.optim.SGD, lr=0.7, momentum=0.9, nesterov=True)
 ADAM = partial(torch.optim.Adam, lr=0.01, betas=(0.9, 0.99), eps=1e-3)
 PLAIN = partial(torch.optim.SGD, lr=1.0)
@@ -97,6 +96,7 @@ class Pulled(Boundaries):
         self.means[fragment] = models[:, rows].mean(dim=0)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(
     ("name", "make", "num_ranks", "fragments"),
     [
@@ -115,6 +115,7 @@ def test_every_step_is_that_of_plain_loops(tmp_path, name, make, num_ranks, frag
     close(run.trace, expected(average=OuterSteps(make, fragments)))
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("fragments", [1, 2])
 def test_fragments_have_anchors_of_their_own(tmp_path, fragments):
     run = Run(tmp_path, overlap(period=4, fragments=fragments), precision="64-true")
@@ -122,6 +123,7 @@ def test_fragments_have_anchors_of_their_own(tmp_path, fragments):
     close(run.trace, simulate(sgd, 2, lambda step: step % between == 0, average=Pulled(fragments)))
 
 
+@pytest.mark.ranks
 def test_without_overlap_the_training_is_the_same(tmp_path):
     settings = {"period": 4, "outer_optimizer": "nesterov", "fragments": 2}
     runs = [Run(tmp_path / str(x), overlap(overlap=x, **settings)) for x in (True, False)]
@@ -129,6 +131,7 @@ def test_without_overlap_the_training_is_the_same(tmp_path):
         assert all(map(torch.equal, ours["trace"], theirs["trace"]))
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("model", ["mean", "anchor"])
 def test_what_is_left_at_the_end(tmp_path, model):
     strategy = overlap(period=4, outer_optimizer="nesterov", fragments=2, eval_model=model)
@@ -166,6 +169,7 @@ def test_resume_in_flight_is_bit_exact(tmp_path, settings):
         assert_equal(ours["final"], expected["final"], "the end")
 
 
+@pytest.mark.ranks
 def test_what_is_in_flight_arrives_on_another_number_of_ranks(tmp_path):
     make = partial(overlap, period=3, outer_optimizer="nesterov")
     run = partial(Run, use_distributed_sampler=False)
@@ -197,6 +201,7 @@ class SeeFirst(Callback):
         torch.save(flat(pl_module), f"{self.folder}/first.{trainer.global_rank}")
 
 
+@pytest.mark.ranks
 @pytest.mark.filterwarnings("ignore::UserWarning")  # that it is of another strategy
 @pytest.mark.parametrize("settings", [{"outer_optimizer": "nesterov"}, {"fragments": 2}])
 def test_from_anchors_of_other_fragments_all_ranks_start_at_their_mean(tmp_path, settings):
@@ -212,6 +217,7 @@ def test_from_anchors_of_other_fragments_all_ranks_start_at_their_mean(tmp_path,
 # --- what is sent
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("settings", [{}, {"outer_optimizer": "nesterov"}])
 def test_the_peak_is_a_fragment(tmp_path, settings):
     strategy = overlap(period=4, fragments=4, sigterm_every_n_batches=0, **settings)

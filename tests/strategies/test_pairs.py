@@ -18,7 +18,7 @@ import lightning_sgd
 from lightning_sgd.catalogue import plugins
 
 pytestmark = [
-    pytest.mark.timeout(120),
+    pytest.mark.ranks,
     # An optimizer that normalises what signs have normalised before is no good choice, but it does what it says.
     pytest.mark.filterwarnings("ignore::lightning_sgd.OutsideIntendedUseWarning"),
 ]

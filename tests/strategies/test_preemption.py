@@ -19,7 +19,7 @@ from support.training import trainer
 from lightning_sgd.strategies._base.checkpoint_format import KEY
 
 pytestmark = [
-    pytest.mark.timeout(90),
+    pytest.mark.ranks,
     # Lightning looks for an earlier checkpoint of this kind.
     pytest.mark.filterwarnings("ignore:.*was called without a model:UserWarning"),
     pytest.mark.filterwarnings("ignore:.*there is no last checkpoint available:UserWarning"),

@@ -12,8 +12,6 @@ from support.sharding import torchrun
 from support.strategy_training import sgd
 from support.training import Regression, batches, trainer
 
-pytestmark = pytest.mark.timeout(60)
-
 
 def refusal(make, folder, port, rank):
     """What a training says in a process group of one rank, which suffices: what part it has makes no difference."""
@@ -31,6 +29,7 @@ def refusal(make, folder, port, rank):
     return "not refused"
 
 
+@pytest.mark.ranks
 @pytest.mark.compatible("sharded parameters: FSDP2", "refused")
 def test_sharded_parameters_are_refused(make, tmp_path):
     (said,) = run_ranks(partial(refusal, make, tmp_path, free_port()), 1, tmp_path)

@@ -35,7 +35,6 @@ import lightning_sgd
 from lightning_sgd.catalogue import plugins
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
 
-pytestmark = pytest.mark.timeout(300)
 ROUNDED_BY_TORCH = {"NAdam": 1e-6}
 """It keeps a number in float32 that torch reads as float64 from a checkpoint of such parameters."""
 CLIPS = {
@@ -53,7 +52,7 @@ def found(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp(f"{num_ranks}_ranks")
     start = partial(everything, folder, free_port())
     name = f"sharded_step_{num_ranks}"
-    return once(tmp_path_factory, name, lambda: run_ranks(start, num_ranks, folder, seconds=250))
+    return once(tmp_path_factory, name, lambda: run_ranks(start, num_ranks, folder))
 
 
 def assert_follows(found, key, module):
@@ -65,6 +64,7 @@ def assert_follows(found, key, module):
             assert torch.equal(ours, found[0][key]["weights"][name])
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_the_steps_are_those_of_whole_parameters(found, name):
     module, optimizer = by_hand(OPTIMIZERS[name])
@@ -79,6 +79,7 @@ def test_the_steps_are_those_of_whole_parameters(found, name):
     torch.testing.assert_close(found[0][name]["after"], found[0][name]["state"], rtol=0, atol=0)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_resume_is_exact_on_as_many_ranks_and_possible_without_us(found, name):
     for of_rank in found:
@@ -89,12 +90,14 @@ def test_resume_is_exact_on_as_many_ranks_and_possible_without_us(found, name):
     assert_follows(found, (name, "resumed"), module)
 
 
+@pytest.mark.ranks
 def test_the_checks_find_norms_of_slices_that_are_taken_for_those_of_layers(found):
     module, _ = by_hand(OPTIMIZERS["NovoGrad"])
     with pytest.raises(AssertionError, match="broken"):
         assert_follows(found, "broken", module)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("name", ["Adam", "MaSS", "NovoGrad", "MLBFGS"])
 def test_every_rank_has_its_share_of_the_state(found, name):
     _, optimizer = by_hand(OPTIMIZERS[name])
@@ -107,14 +110,17 @@ def test_every_rank_has_its_share_of_the_state(found, name):
     assert whole <= sum(held) <= whole + slack
 
 
+@pytest.mark.ranks
 def test_no_gradient_is_left_after_the_exchange(found):
     assert all(of_rank[name]["gradients"] == 0 for of_rank in found for name in OPTIMIZERS)
 
 
+@pytest.mark.ranks
 def test_between_steps_the_optimizer_has_the_parameters_of_the_module(found):
     assert all(of_rank[name]["listed"] for of_rank in found for name in OPTIMIZERS)
 
 
+@pytest.mark.ranks
 def test_bytes_are_those_of_data_parallelism(found):
     n, sizes = len(found), (1, 3, 4 * 999, 999, 999, 1)
     # By hand: a slice of each trained parameter to each rank, in both exchanges, and five numbers for the check.
@@ -124,6 +130,7 @@ def test_bytes_are_those_of_data_parallelism(found):
     assert sent <= 1.02 * all_reduce_traffic(8 * sum(sizes), n)[0]
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("algorithm", CLIPPING)
 def test_clipping_is_that_of_the_whole_gradient(found, algorithm):
     module, _ = by_hand(OPTIMIZERS["SGD"], clip=CLIPS[algorithm])
@@ -133,17 +140,20 @@ def test_clipping_is_that_of_the_whole_gradient(found, algorithm):
     assert not found[0][algorithm]["patched"]
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("name", ["Adam", "AdamW"])
 def test_an_overflow_in_the_slices_of_one_rank_skips_the_step_on_all(found, name):
     module, _ = by_hand(OPTIMIZERS[name], skip=OVERFLOW_AT)
     assert_follows(found, (name, "overflow"), module)
 
 
+@pytest.mark.ranks
 def test_a_rank_without_a_loss_counts_as_one_with_a_gradient_of_zeros(found):
     module, _ = by_hand(OPTIMIZERS["SGD"], missing=len(found))
     assert_follows(found, "missing", module)
 
 
+@pytest.mark.ranks
 def test_manual_optimization_clips_within_the_step_and_survives_errors(found):
     module, _ = by_hand(OPTIMIZERS["SGD"], clip=CLIPS["norm"], skip=FAILED_AT)
     early, middle = found[0]["manual"]["said"]
@@ -198,6 +208,7 @@ def test_complex_parameters_are_refused(tmp_path):
 LOOKING_FOR_LAYERS = {"GradientErrorMonitor", "TrajectoryRegularization"}
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(
     "plugin",
     [plugin for plugin in plugins("callback") if plugin.name in LOOKING_FOR_LAYERS],
@@ -227,6 +238,7 @@ class Failing(Regression):
         return super().training_step(batch, batch_idx)
 
 
+@pytest.mark.ranks
 @pytest.mark.filterwarnings("ignore:.*was called without a model:UserWarning")
 @pytest.mark.filterwarnings("ignore:.*there is no last checkpoint available:UserWarning")
 def test_a_checkpoint_of_a_failure_says_that_it_has_no_state_of_the_optimizer(tmp_path):
@@ -249,6 +261,7 @@ def test_a_checkpoint_of_a_failure_says_that_it_has_no_state_of_the_optimizer(tm
     optimizer.load_state_dict(saved["optimizer_states"][0])
 
 
+@pytest.mark.ranks
 def test_the_curvature_monitor_sees_the_curvature_of_whole_blocks(tmp_path):
     metrics = []
     for num_ranks in (1, 2):

@@ -25,7 +25,6 @@ from support.training import Regression, loss_of
 import lightning_sgd
 from lightning_sgd import DPSign, NoEffectWarning, ProxSign, Sign, SignCompressor, StoSign, prox_l1
 
-pytestmark = pytest.mark.timeout(60)
 LR = 2.0**-7
 
 
@@ -47,6 +46,7 @@ def steps(run):
     return (torch.stack(points[:-1]) - torch.stack(points[1:])) / LR
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("num_ranks", [1, 2, 3])
 def test_every_weight_moves_by_one_step_size(tmp_path, num_ranks):
     moved = steps(Run(tmp_path, strategy("sto"), Regression(plain), ranks=num_ranks))
@@ -66,6 +66,7 @@ def gradients(net, num_ranks, batch):
     return torch.stack(found)
 
 
+@pytest.mark.ranks
 def test_plain_signs_of_three_ranks_are_the_majority_by_hand(tmp_path):
     run = Run(tmp_path, strategy("sign"), Regression(plain), ranks=3, max_epochs=1)
     module = Regression(plain)
@@ -82,6 +83,7 @@ class Halves(SignCompressor):
         return gradient > 0
 
 
+@pytest.mark.ranks
 def test_error_feedback_by_hand(tmp_path):
     # u = mean vote + e; a step of ‖u‖₁/d in each shard, and e ← u − s. 49 weights are one word: all in rank 0's shard.
     run = Run(
@@ -101,6 +103,7 @@ def test_error_feedback_by_hand(tmp_path):
         torch.nn.utils.vector_to_parameters(run.trace[step][0], module.parameters())
 
 
+@pytest.mark.ranks
 def test_micro_batches_vote_on_one_device(tmp_path):
     run = Run(
         tmp_path,
@@ -115,6 +118,7 @@ def test_micro_batches_vote_on_one_device(tmp_path):
     assert torch.equal(steps(run)[-1].round(), votes)
 
 
+@pytest.mark.ranks
 def test_micro_batches_of_all_ranks_vote_together(tmp_path):
     # 2 ranks with 7 micro-batches each: counts of up to 7 travel as three digits.
     settings = {"accumulate_grad_batches": 7, "max_epochs": 1}
@@ -152,6 +156,7 @@ class Traffic(Callback):
         trainer.callbacks[0].write(trainer)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("error_feedback", [False, True])
 def test_one_bit_travels_each_way(tmp_path, error_feedback):
     of = strategy("sto", error_feedback=error_feedback)
@@ -182,6 +187,7 @@ class Found(Callback):
         trainer.callbacks[0].write(trainer)
 
 
+@pytest.mark.ranks
 def test_every_rank_has_noise_of_its_own(tmp_path):
     # Two coins are equal in half of the cases. With equal noise the votes of all ranks would be one vote.
     run = Run(tmp_path, strategy("sto"), Still(), callbacks=[Found()], max_steps=2)
@@ -189,6 +195,7 @@ def test_every_rank_has_noise_of_its_own(tmp_path):
         assert record["found"]["stochastic_sign/tied"] == pytest.approx(0.5, abs=0.005)
 
 
+@pytest.mark.ranks
 def test_the_noise_is_as_wide_as_it_should_be(tmp_path):
     # Of a normal gradient 0.27 % are beyond three times its root mean square.
     class Normal(Large):
@@ -216,6 +223,7 @@ class Unfreezing(Regression):
             self.optimizers().add_param_group({"params": list(self.net[2].parameters())})
 
 
+@pytest.mark.ranks
 def test_the_residual_survives_a_layer_that_joins_later(tmp_path):
     run = Run(tmp_path, strategy("sto", error_feedback=True), Unfreezing(plain), ranks=3)
     assert all(spread(of_ranks) == 0.0 for of_ranks in run.trace)
@@ -230,11 +238,13 @@ class Broken(Regression):
         return loss * (math.nan if self.global_rank == 1 else 1.0)
 
 
+@pytest.mark.ranks
 def test_a_rank_without_finite_gradients_has_no_vote(tmp_path):
     with pytest.raises(Exception, match=r"Gradients of ranks \[1\] are not finite after step 0"):
         Run(tmp_path, strategy("sign"), Broken(plain), ranks=3, max_epochs=1)
 
 
+@pytest.mark.ranks
 def test_without_any_finite_gradient_training_stops(tmp_path):
     class Lost(Regression):
         def training_step(self, batch, batch_idx):
@@ -244,6 +254,7 @@ def test_without_any_finite_gradient_training_stops(tmp_path):
         Run(tmp_path, strategy("sto"), Lost(plain))
 
 
+@pytest.mark.ranks
 def test_proximal_signs_make_weights_zero_on_all_ranks(tmp_path):
     compressor = ProxSign("l1", strength=100.0, clamp_at_zero=True)
     run = Run(tmp_path, strategy(compressor), Regression(plain), ranks=3, max_epochs=10)
@@ -257,6 +268,7 @@ def test_proximal_signs_make_weights_zero_on_all_ranks(tmp_path):
     assert (run.trace[-1][0] == 0).any()
 
 
+@pytest.mark.ranks
 def test_private_signs_say_how_private_they_are(tmp_path):
     of = strategy(DPSign(epsilon=0.5, delta=1e-5, clip=1.0))
     run = Run(tmp_path, of, Regression(plain), max_epochs=1, log_every_n_steps=1)
@@ -273,6 +285,7 @@ def test_private_signs_say_how_private_they_are(tmp_path):
     assert logged[-1]["stochastic_sign/epsilon"] == pytest.approx(epsilon, rel=0.01)
 
 
+@pytest.mark.ranks
 def test_micro_batches_are_clipped_one_by_one(tmp_path):
     # With next to no noise the vote is the sign of the sum of the clipped gradients of a rank.
     of = strategy(DPSign(1e6, 1e-5, clip=1e-3, unit="micro_batch"), workers="both")
@@ -289,12 +302,14 @@ def test_micro_batches_are_clipped_one_by_one(tmp_path):
     assert "private for each micro-batch." in of.compressor.conclude(1)
 
 
+@pytest.mark.ranks
 def test_clipping_one_by_one_needs_micro_batches(tmp_path):
     compressor = "dp(epsilon=0.5, delta=1e-5, clip=1.0, unit='micro_batch')"
     with pytest.raises(Exception, match="`workers` to be 'both'"):
         Run(tmp_path, strategy(compressor), Regression(plain))
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(
     ("compressor", "optimizer", "settings", "message"),
     [
@@ -318,6 +333,7 @@ def test_what_is_made_for_gradients_is_named(tmp_path, compressor, optimizer, se
         Run(tmp_path, strategy(compressor, workers=workers), module, ranks=1, **settings)
 
 
+@pytest.mark.ranks
 def test_statistics_of_batches_must_not_leave_a_private_rank(tmp_path):
     class Normalised(Regression):
         def __init__(self):

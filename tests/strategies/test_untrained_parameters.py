@@ -12,7 +12,8 @@ from support.training import Regression, loss_of
 
 from lightning_sgd import GossipPGAStrategy, LocalSGDStrategy, OverlapLocalSGDStrategy
 
-pytestmark = pytest.mark.timeout(60)
+pytestmark = pytest.mark.ranks
+
 AVERAGING = pytest.mark.parametrize(
     "strategy", [LocalSGDStrategy, GossipPGAStrategy, OverlapLocalSGDStrategy]
 )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import warnings
-from datetime import timedelta
 
 import torch
 from lightning.pytorch import Callback
@@ -22,6 +21,7 @@ from support.strategy_training import (
     spread,
 )
 from support.training import loss_of, network
+from support.waiting import HANG_TIMEOUT
 
 
 def byzantine(*args, **settings):
@@ -79,7 +79,7 @@ class SaveEvery(Callback):
 
 
 def exchange():
-    return AllToAll(timedelta(seconds=20))
+    return AllToAll(HANG_TIMEOUT)
 
 
 def row(rank, d, dtype=torch.float32):

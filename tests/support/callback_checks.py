@@ -28,6 +28,7 @@ from support.callback_training import (
     Training,
     UnevenClock,
 )
+from support.waiting import HANG_SECONDS
 from support.watching import assert_equal, assert_same_trace, num_hooks
 
 
@@ -225,7 +226,7 @@ def check_compiled_modules(subject, folder):
         assert keys == keys_of(subject, folder), sorted(keys)
 
 
-def check_two_ranks(subject, folder, timeout=30):
+def check_two_ranks(subject, folder, timeout=HANG_SECONDS):
     """Training is unchanged on both, only the first one speaks, and clocks that disagree do not end in a deadlock."""
     with_it, without = compare(subject, folder, ranks=2, timeout=timeout, clock=UnevenClock())
     usual = without if subject.observes else plain(ranks=2, timeout=timeout)

@@ -15,7 +15,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from support.callback_checks import plain
 from support.callback_training import Classifier, Training
-from support.watching import assert_equal, assert_same_trace, num_hooks, snapshot
+from support.waiting import HANG_SECONDS
+from support.watching import Record, Watcher, assert_equal, assert_same_trace, num_hooks, snapshot
 
 STEPS, INTERRUPTED_AT = 10, 5
 FAILURE = "the measurement failed"
@@ -34,18 +35,19 @@ def check_failure_inside(subject, folder):
     whole = plain().record.trace if subject.observes else None
     for share in (0.0, 0.25, 0.5, 0.75, 1.0):
         callback = failing(subject.make(), share)
-        training = Training(folder, callback)
+        ahead = Watcher(Record())
+        training = Training(folder, ahead, callback)
         with pytest.raises(RuntimeError, match=FAILURE):
             training.run()
         if subject.observes:
             now = snapshot(training.module, training.trainer.optimizers)
-            _, before = training.before.trace[-1]
+            _, before = ahead.record.trace[-1]
             assert_equal(now, {**before, "loss and batch": []}, "after the failure, the training")
             assert_same_trace(training.record.trace, whole, complete=False)
             assert_no_hooks(training.module)
 
 
-def check_failure_inside_on_one_of_two_ranks(subject, folder, timeout=30):
+def check_failure_inside_on_one_of_two_ranks(subject, folder, timeout=HANG_SECONDS):
     """The other rank does not wait for ever, and the message arrives."""
     training = Training(folder, failing(subject.make(), 0.5, rank=1), ranks=2, timeout=timeout)
     with pytest.raises(Exception, match=FAILURE):
@@ -75,7 +77,7 @@ def _fail_outside_alone():
         return _fail_outside(Path(folder))
 
 
-def check_failure_outside_on_one_of_two_ranks(subject, folder, timeout=30):
+def check_failure_outside_on_one_of_two_ranks(subject, folder, timeout=HANG_SECONDS):
     """The other rank does not wait for ever, and the message arrives."""
     module = Classifier(failing_step=3, failing_rank=1)
     training = Training(folder, subject.make(), module=module, ranks=2, timeout=timeout)
@@ -165,7 +167,7 @@ class _State(Callback):
         torch.save(self.callback.state_dict(), f"{self.file}.{trainer.global_rank}")
 
 
-def check_resume(subject, folder, world_size=1, timeout=30):
+def check_resume(subject, folder, world_size=1, timeout=HANG_SECONDS):
     """After an interruption in mid-epoch, weights, optimizer and the callback's own state go on bit by bit."""
     through = _fit(subject, folder / "through", world_size, timeout)
     middle = through / f"step={INTERRUPTED_AT}.ckpt"

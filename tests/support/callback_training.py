@@ -8,7 +8,6 @@ import time
 from datetime import timedelta
 from unittest import mock
 
-import sklearn.datasets  # noqa: F401  # here, or every forked rank would import it before it loads the digits
 import torch
 import torch.distributed as dist
 from lightning.pytorch import seed_everything
@@ -16,6 +15,7 @@ from lightning.pytorch.strategies import DDPStrategy
 
 from lightning_sgd import DigitsClassifier, DigitsDataModule
 from support.training import trainer
+from support.waiting import HANG_SECONDS
 from support.watching import Journal, Lines, Record, Watcher, read
 
 NUM_BATCHES, NUM_EPOCHS = 7, 2
@@ -113,7 +113,7 @@ class Training:
         *callbacks,
         module=None,
         ranks=1,
-        timeout=30,
+        timeout=HANG_SECONDS,
         clock=stopped_clock,
         others=(),
         **settings,
@@ -122,8 +122,6 @@ class Training:
         self.record, self.ranks, self.clock = Record(), ranks, clock
         self.records = [self.record]  # one per rank
         self.file = folder / "record"
-        self.before = Record()
-        watchers = Watcher(self.before), Watcher(self.record, self.file)
         journal = Journal(self.record)
         if ranks > 1:
             settings |= {"devices": ranks, "strategy": gloo(timeout)}
@@ -135,7 +133,7 @@ class Training:
             "num_sanity_val_steps": 0,
             "logger": journal,
             "log_every_n_steps": 1,
-            "callbacks": [watchers[0], *callbacks, watchers[1], *others],
+            "callbacks": [*callbacks, Watcher(self.record, self.file), *others],
         }
         self.trainer = journal.trainer = trainer(folder, **{**defaults, **settings})
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from datetime import timedelta
 
 import torch
 from lightning.pytorch import Callback, LightningModule
@@ -14,6 +13,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from lightning_sgd import PrioritySampling, priority_mean
 from support.training import trainer
+from support.waiting import HANG_TIMEOUT
 
 N, B, D, C = 50, 8, 5, 3
 BATCHES = math.ceil(N / B)
@@ -125,7 +125,7 @@ def quiet(**settings):
 
 
 def gloo():
-    return DDPStrategy(start_method="fork", timeout=timedelta(seconds=30))
+    return DDPStrategy(start_method="fork", timeout=HANG_TIMEOUT)
 
 
 class Keep(Callback):

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import time
-from datetime import timedelta
 
 import pytest
 import torch
 import torch.distributed as dist
 import torch.multiprocessing as mp
 
+from support.waiting import HANG_TIMEOUT, PROCESS_SECONDS
 
-def run_ranks(function, num_ranks, folder, seconds=30.0):
+
+def run_ranks(function, num_ranks, folder, seconds=PROCESS_SECONDS):
     """Call ``function(rank)`` in forked processes that form a gloo group; what it returns, by rank."""
     context = mp.start_processes(
         _work,
@@ -36,7 +37,7 @@ def _work(rank, function, num_ranks, folder):
         init_method=f"file://{folder}/rendezvous",
         rank=rank,
         world_size=num_ranks,
-        timeout=timedelta(seconds=20),
+        timeout=HANG_TIMEOUT,
     )
     torch.save(function(rank), folder / f"{rank}.pt")
     dist.destroy_process_group()

@@ -12,6 +12,8 @@ from dataclasses import dataclass
 
 import torch
 
+from support.waiting import PROCESS_SECONDS
+
 
 @dataclass
 class Outcome:
@@ -30,7 +32,7 @@ class Outcome:
     exit_code: int
 
 
-def run_as_torchrun(function, num_ranks, folder, *, seconds=45.0, meanwhile=None):
+def run_as_torchrun(function, num_ranks, folder, *, seconds=PROCESS_SECONDS, meanwhile=None):
     """Call ``function(rank)`` in forked processes with the environment of ``torchrun``; the outcome of every rank.
 
     Args:

@@ -10,13 +10,13 @@ from __future__ import annotations
 import csv
 import re
 from collections.abc import Callable, Sequence
-from datetime import timedelta
 from functools import partial
 
 import torch
 
 import lightning_sgd
 from lightning_sgd import LpAttack, SignFlip
+from support.waiting import HANG_TIMEOUT
 
 NUMBER = r"([-+\d.e]+)"
 NOTHING_TO_SAY = re.compile(r"too few|[Nn]o |nothing|before the first")
@@ -248,7 +248,7 @@ def trainings():
     With ``optimizer`` where it has to be another than SGD. Two monitors count in every step, and have no budget here,
     so that the last of it is logged.
     """
-    processes = {"start_method": "fork", "timeout": timedelta(seconds=30)}
+    processes = {"start_method": "fork", "timeout": HANG_TIMEOUT}
     alone = {
         "RankMonitor": {},
         "TailIndexMonitor": {},

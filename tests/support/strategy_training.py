@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import multiprocessing
-from datetime import timedelta
 
 import torch
 import torch.distributed as dist
@@ -12,10 +11,11 @@ from lightning.pytorch.strategies import DDPStrategy
 from torch.utils.data import DataLoader, Sampler, TensorDataset
 
 from support.training import Regression, loss_of, network, trainer
+from support.waiting import HANG_TIMEOUT
 
 NUM_SAMPLES, GLOBAL_BATCH = 56, 8
 NUM_BATCHES = NUM_SAMPLES // GLOBAL_BATCH
-FORK = {"start_method": "fork", "timeout": timedelta(seconds=20)}
+FORK = {"start_method": "fork", "timeout": HANG_TIMEOUT}
 
 
 def samples():

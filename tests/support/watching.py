@@ -77,7 +77,7 @@ def random_states():
     return {
         "torch": torch.get_rng_state(),
         "numpy": (numbers.tobytes(), position),
-        "python": random.getstate(),
+        "python": pickle.dumps(random.getstate()),  # one value to compare instead of 625
     }
 
 
@@ -223,6 +223,8 @@ def _equal(a, b):
 
 
 def _alike(a, b):
+    if isinstance(a, (bytes, int, str)):
+        return a == b
     return repr(a) == repr(b)  # NaN equals NaN
 
 

@@ -42,6 +42,7 @@ def test_batches_and_loaders_of_every_kind(tmp_path, batch_format, place):
         assert "train_dataloader" not in vars(data or module)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(
     "settings",
     [

@@ -65,6 +65,7 @@ def run_beta(trainer):
     return trainer.callbacks[0].beta
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("num_workers", [0, 2])
 @pytest.mark.parametrize("batch_format", ["tuple", "dict"])
 @pytest.mark.parametrize("collate", [by_norm, without_class_two])
@@ -104,6 +105,7 @@ class KeepTrue(Watched):
         torch.save((self.true, scores), self.folder / f"{self.global_rank}.pt")
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("collate", [by_norm, some_in_reverse])
 def test_two_ranks_exchange_scores_by_sample(tmp_path, collate):
     callback = quiet(score="loss", half_life=None)
@@ -170,6 +172,7 @@ def mixed_up(items):
     return index, 0.7 * x + 0.3 * x.roll(1, 0), y
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("num_workers", [0, 2])
 def test_rows_of_several_samples_are_refused(tmp_path, num_workers):
     data = loader(collate_fn=mixed_up, num_workers=num_workers)

@@ -41,6 +41,7 @@ def test_presampling_is_on_where_it_pays(tmp_path):
     assert module.seen[0] == draws[0].indices.tolist()
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("num_workers", [0, 1])
 def test_presampling_stays_off_where_it_does_not(tmp_path, num_workers):
     rule = Presampling(factor=3.0, threshold=9.0)
@@ -152,6 +153,7 @@ def test_looking_leaves_no_trace(tmp_path):
     assert running.callback_metrics["size"] == 6 * (B // 2)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("rule", ["presampling", "quantile"])
 def test_selection_on_two_ranks(tmp_path, rule):
     selection = (

@@ -338,6 +338,7 @@ def sharded(rank):
     return {name: matrix.read() for name, matrix in matrices.items()}
 
 
+@pytest.mark.ranks
 def test_sharded_weights_are_gathered(tmp_path):
     for found in run_ranks(sharded, 2, tmp_path):
         assert (

@@ -17,13 +17,15 @@ from support.processes import run_ranks
 from support.rank_processes import run_as_torchrun
 from support.strategy_training import NUM_BATCHES, Run, flat, loader, sgd
 from support.training import Regression, trainer
+from support.waiting import HANG_TIMEOUT
 
 from lightning_sgd._validation import NoEffectWarning
 from lightning_sgd.strategies._comm import connections
 from lightning_sgd.strategies._comm.agreed_rows import AgreedRows
 from lightning_sgd.strategies._comm.collectives import Purpose
 
-pytestmark = pytest.mark.timeout(90)
+pytestmark = pytest.mark.ranks
+
 NUM_RANKS, LIAR, TIMEOUT = 4, 3, 6.0
 SHARE = TIMEOUT / 3
 """Of the timeout, for each of the three rounds of one liar."""
@@ -192,7 +194,7 @@ def outcomes(tmp_path_factory):
         return found
 
     def drill():
-        ranks = run_as_torchrun(work, NUM_RANKS, folder, seconds=80)
+        ranks = run_as_torchrun(work, NUM_RANKS, folder)
         assert [rank.error for rank in ranks] == [""] * NUM_RANKS
         return [rank.result for rank in ranks]
 
@@ -228,7 +230,7 @@ def test_every_rank_sends_its_row_to_all_and_one_vote(tmp_path):
     d, digest = 10_000, 32
 
     def work(rank):
-        ours = AgreedRows(timedelta(seconds=20), 1)
+        ours = AgreedRows(HANG_TIMEOUT, 1)
         rows = ours.gather_rows(torch.full((d,), float(rank)), Purpose.GRADIENTS, 0, 0)
         hashes = ours.gather_hashes(rank + 5, Purpose.WEIGHTS, 0)
         return rows[:, -1].tolist(), hashes, ours.traffic.num_bytes

@@ -28,7 +28,6 @@ from lightning_sgd import (
 )
 
 pytestmark = [
-    pytest.mark.timeout(60),
     pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning"),
 ]
 
@@ -40,6 +39,7 @@ class Alone(Callback):
         assert not dist.is_initialized()
 
 
+@pytest.mark.ranks
 def test_micro_batches_of_one_device_need_no_process_group(tmp_path):
     # With the mean it is ordinary accumulation, also for the incomplete group at the end of an epoch.
     run = Run(
@@ -75,6 +75,7 @@ class BrokenBatches(Regression):
         return loss * (math.nan if batch_idx % 3 == 1 else 1.0)
 
 
+@pytest.mark.ranks
 def test_a_broken_micro_batch_is_left_out(tmp_path):
     run = Run(
         tmp_path,
@@ -96,6 +97,7 @@ def test_a_broken_micro_batch_is_left_out(tmp_path):
     torch.testing.assert_close(finals(run)[0], flat(net), rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.ranks
 def test_an_incomplete_group_that_the_rule_cannot_judge_is_refused(tmp_path):
     strategy = byzantine("median", 1, workers="micro_batch")
     with pytest.raises(Exception, match="Set limit_train_batches to a multiple of 5"):

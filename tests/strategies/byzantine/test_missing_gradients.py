@@ -29,7 +29,7 @@ from lightning_sgd import (
 )
 
 pytestmark = [
-    pytest.mark.timeout(60),
+    pytest.mark.ranks,
     pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning"),
 ]
 

@@ -18,6 +18,7 @@ from support.once import once
 from support.rank_processes import run_as_torchrun
 from support.strategy_training import NUM_BATCHES, flat, loader, sgd
 from support.training import Regression, loss_of, trainer
+from support.waiting import HANG_TIMEOUT
 from torch.utils.checkpoint import checkpoint
 
 from lightning_sgd import ALIE, ByzantineStrategy, SignFlip
@@ -26,7 +27,8 @@ from lightning_sgd.strategies._base.replica import GradientReplica
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies.byzantine import bucket_scatter
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = pytest.mark.ranks
+
 
 # The 49 parameters make 3 buckets of 4 pieces of 5 numbers; the last bucket holds the last layer.
 NUM_RANKS, PIECE, PIECE_BYTES = 4, 4, 4 * 5
@@ -178,7 +180,7 @@ def fit(folder, kind, *, accumulate=1, scale=None, epochs=1, resume=None, hosts=
         module.sends += [(op.peer, op.tag, op.tensor.nbytes) for op in ops if op.op is dist.isend]
         return post(ops)
 
-    defaults = {"num_byzantine": 1, "overlap": True, "timeout": timedelta(seconds=20)}
+    defaults = {"num_byzantine": 1, "overlap": True, "timeout": HANG_TIMEOUT}
     scalers = [torch.amp.GradScaler("cpu", scale, growth_interval=2)] if scale else []
     with (
         patch.object(bucket_scatter, "PIECE", PIECE),
@@ -220,7 +222,7 @@ def ranks(tmp_path_factory):
         return seen
 
     def run():
-        outcomes = run_as_torchrun(work, NUM_RANKS, folder, seconds=100)
+        outcomes = run_as_torchrun(work, NUM_RANKS, folder)
         assert [(each.error, each.exit_code) for each in outcomes] == [("", 0)] * NUM_RANKS
         return [each.result for each in outcomes]
 

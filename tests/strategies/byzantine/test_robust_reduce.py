@@ -23,7 +23,7 @@ from support.training import Regression
 from support.watching import assert_equal
 
 pytestmark = [
-    pytest.mark.timeout(60),
+    pytest.mark.ranks,
     pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning"),
 ]
 

@@ -30,7 +30,6 @@ from lightning_sgd import (
 from lightning_sgd.strategies.byzantine.shard_audit import ShardAudit, pair
 
 pytestmark = [
-    pytest.mark.timeout(60),
     pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning"),
 ]
 
@@ -54,6 +53,7 @@ class Validated(Regression):
         return loss_of(self.net, batch)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(
     ("exchange", "audit_every"), [("sharded", 0), ("sharded", 3), ("gathered", 0)]
 )
@@ -68,6 +68,7 @@ def test_a_rank_that_has_strayed_gets_the_weights_of_the_majority(tmp_path, exch
     assert spread(finals(run)) == 0.0
 
 
+@pytest.mark.ranks
 def test_weights_without_a_majority_end_the_training(tmp_path):
     with pytest.raises(
         Exception, match=r"none are those of a majority\. Start again from the last"
@@ -94,6 +95,7 @@ class Verdicts(Callback):
         torch.save(wrong, f"{self.folder}/verdicts.{trainer.global_rank}")
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("audit_every", [0, 1, 3])
 def test_a_rank_that_returns_wrong_parts_is_found_out_in_audits(tmp_path, audit_every):
     callbacks = [Silent("Rank 2 returned a wrong part"), Verdicts(tmp_path)]
@@ -105,6 +107,7 @@ def test_a_rank_that_returns_wrong_parts_is_found_out_in_audits(tmp_path, audit_
         assert torch.load(tmp_path / f"verdicts.{rank}") == [0, 0, found, 0]
 
 
+@pytest.mark.ranks
 def test_audits_change_nothing_where_all_is_well(tmp_path):
     settings = {"aggregator": "nnm+trmean", "num_byzantine": 1}
     attack = {"attack": GaussianAttack(), "byzantine_ranks": [3]}
@@ -124,6 +127,7 @@ def mean_of(index, columns):
     return columns.mean(dim=0)
 
 
+@pytest.mark.ranks
 @pytest.mark.filterwarnings("ignore:Rank . returned a wrong part:UserWarning")
 @pytest.mark.filterwarnings("ignore:Rank . audited wrongly:UserWarning")
 @pytest.mark.parametrize(("liar", "num_buckets"), [("owner", 1), ("owner", 2), ("auditor", 1)])
@@ -153,6 +157,7 @@ def test_a_wrong_part_is_found_out_and_put_right_and_the_liar_is_named(tmp_path,
         assert num_wrong == [int(rank == wrong) for rank in range(n)]
 
 
+@pytest.mark.ranks
 def test_an_audit_without_a_finding_changes_nothing(tmp_path):
     def work(rank):
         ours = exchange()

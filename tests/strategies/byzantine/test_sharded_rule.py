@@ -22,9 +22,6 @@ from lightning_sgd.strategies.byzantine.sharded_rule import (
     squared_distances_from,
 )
 
-pytestmark = pytest.mark.timeout(60)
-
-
 COORDINATE = ("mean", "median", "trmean", "meamed", "phocas")
 
 
@@ -59,6 +56,7 @@ def rules(num_ranks):
                 yield name, rule
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("num_ranks", [2, 3, 5])
 def test_what_ranks_compute_together_is_what_one_computes_alone(tmp_path, num_ranks):
     lengths = 1, num_ranks - 1, num_ranks, 10, 1003
@@ -88,6 +86,7 @@ def test_what_ranks_compute_together_is_what_one_computes_alone(tmp_path, num_ra
                 )
 
 
+@pytest.mark.ranks
 def test_rules_that_go_on_from_their_last_result(tmp_path):
     steps, d = 4, 11
 
@@ -102,6 +101,7 @@ def test_rules_that_go_on_from_their_last_result(tmp_path):
         torch.testing.assert_close(results[0][step], rule(rows), rtol=1e-6, atol=1e-6)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("broken", [math.nan, math.inf, 1e38])
 @pytest.mark.parametrize("name", ["filter", "median", "krum", "cge", "nnm+trmean"])
 def test_a_row_that_nobody_can_compute_with_is_left_out(tmp_path, name, broken):
@@ -127,6 +127,7 @@ def test_a_row_that_nobody_can_compute_with_is_left_out(tmp_path, name, broken):
         torch.testing.assert_close(result, expected, rtol=1e-6, atol=1e-6)
 
 
+@pytest.mark.ranks
 def test_rules_in_double_precision(tmp_path):
     def work(rank):
         sharded = ShardedRule(get_aggregator("filter", 1))
@@ -140,6 +141,7 @@ def test_rules_in_double_precision(tmp_path):
     )
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("num_ranks", [2, 4])
 @pytest.mark.parametrize("name", ["filter", "trmean"])
 def test_as_many_bytes_as_a_ring_all_reduce(tmp_path, name, num_ranks):
@@ -168,6 +170,7 @@ def test_distances_add_up_over_the_parts():
     )
 
 
+@pytest.mark.ranks
 def test_sums_are_the_same_bits_on_all_ranks_whichever_way_they_go(tmp_path):
     lengths = 3, DIRECT_BYTES  # many go round in a ring
 
@@ -189,6 +192,7 @@ def test_sums_are_the_same_bits_on_all_ranks_whichever_way_they_go(tmp_path):
         assert all(torch.equal(result[index], results[0][index]) for result in results)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(
     ("purposes", "layouts", "expected"),
     [

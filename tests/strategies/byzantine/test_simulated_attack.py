@@ -25,11 +25,11 @@ from lightning_sgd import (
 from lightning_sgd.strategies.byzantine.simulated_attack import SimulatedAttack
 
 pytestmark = [
-    pytest.mark.timeout(60),
     pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning"),
 ]
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("rule", ["filter", "nnm+trmean", "cclip"])
 @pytest.mark.parametrize(
     "attack",

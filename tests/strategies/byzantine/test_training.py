@@ -15,7 +15,7 @@ import lightning_sgd
 from lightning_sgd import ALIE, IPM, BitFlip, GaussianAttack, LabelFlip, Mean, Mimic
 
 pytestmark = [
-    pytest.mark.timeout(90),
+    pytest.mark.ranks,
     pytest.mark.filterwarnings(
         "ignore:You defined a `validation_step` but have no `val_dataloader`"
     ),

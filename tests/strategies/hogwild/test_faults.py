@@ -19,6 +19,7 @@ from support.failing import Failing, killed, raises, stopped
 from support.rank_processes import run_as_torchrun
 from support.strategy_training import FORK, flat, loader
 from support.training import trainer
+from support.waiting import HANG_TIMEOUT
 from torch.multiprocessing import ProcessExitedException, ProcessRaisedException
 
 from lightning_sgd import HogwildStrategy
@@ -26,7 +27,7 @@ from lightning_sgd.strategies._base.checkpoint_format import KEY
 from lightning_sgd.strategies.hogwild import shared_memory
 
 pytestmark = [
-    pytest.mark.timeout(90),
+    pytest.mark.ranks,
     # Lightning looks for an earlier checkpoint of this kind.
     pytest.mark.filterwarnings("ignore:.*was called without a model:UserWarning"),
     pytest.mark.filterwarnings("ignore:.*there is no last checkpoint available:UserWarning"),
@@ -161,7 +162,7 @@ def test_all_stop_after_the_same_step_and_can_go_on(tmp_path, memory, number, ra
     assert 40 < saved["global_step"] < 100
 
     def go_on(rank_):
-        strategy = HogwildStrategy(timeout=timedelta(seconds=30))
+        strategy = HogwildStrategy(timeout=HANG_TIMEOUT)
         settings = {"max_epochs": -1, "max_steps": saved["global_step"] + 5}
         quiet = trainer(tmp_path, devices=2, strategy=strategy, **settings)
         module = Failing(raises, rank=None)

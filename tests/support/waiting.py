@@ -1,0 +1,24 @@
+"""Hang guards, and waiting for an event instead of a time.
+
+No passing test reaches these limits, so they are far above what a slow, loaded machine needs. Each is below the next
+(collective, process, ``timeout`` in ``pyproject.toml``), so that the innermost one reports a hang.
+"""
+
+from __future__ import annotations
+
+import time
+from datetime import timedelta
+
+HANG_SECONDS = 120
+HANG_TIMEOUT = timedelta(seconds=HANG_SECONDS)
+"""Timeout of one collective."""
+PROCESS_SECONDS = 600
+"""Lifetime of the processes that a test starts."""
+
+
+def wait_until(condition, interval=0.02):
+    """Poll until ``condition()`` is true."""
+    end = time.monotonic() + PROCESS_SECONDS
+    while not condition():
+        assert time.monotonic() < end, f"still waiting after {PROCESS_SECONDS} s"
+        time.sleep(interval)
