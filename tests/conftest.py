@@ -6,6 +6,7 @@ import gc
 import importlib.util
 import json
 import os
+import signal
 from contextlib import nullcontext
 from functools import cache
 from pathlib import Path
@@ -56,6 +57,8 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
+    # A shell starts background jobs with SIGINT ignored, which the Ctrl-C drills would inherit.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     config.addinivalue_line(
         "markers",
         "compatible(feature, status='works'): the test shows that a plug-in and a feature go together, "
