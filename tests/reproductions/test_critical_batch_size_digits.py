@@ -88,7 +88,7 @@ def test_what_the_card_says_of_the_documented_run(numbers):
     assert risks[50]["tail"] > risks[50]["last"]
 
 
-def test_the_card_says_the_noise_scale_with_its_interval(root, numbers):
-    card = (root / "docs/methods/critical_batch_size.md").read_text()
+def test_the_results_page_gives_the_noise_scale_with_its_interval(root, numbers):
+    card = (root / "docs/experiments/critical_batch_size.md").read_text()
     scale = numbers["noise_scale"]
     assert f"{scale['value']:.1f} samples ({scale['low']:.1f} to {scale['high']:.1f})" in card
