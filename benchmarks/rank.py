@@ -184,8 +184,8 @@ def share_of_full_looks(
     while len(taken) < num_looks:
         rung = schedule.choose(epoch, epoch * epoch_seconds) if schedule.is_due(epoch) else None
         if rung is not None:
-            schedule.record(rung, epoch, costs[rung])
-            taken.append(rung)
+            schedule.record(rung.kind, epoch, costs[rung.kind])
+            taken.append(rung.kind)
         epoch += 1
     return taken.count("look") / num_looks
 

@@ -78,6 +78,7 @@ class ByzantineMonitor(Monitor):
         "byzantine/rejected/*",
         "byzantine/num_rejected",
     )
+    measures_weights = False
 
     def __init__(
         self,
@@ -120,7 +121,7 @@ class ByzantineMonitor(Monitor):
         """Request distances in a step that is followed by a look."""
         strategy = trainer.strategy
         is_due = self.schedule.is_due(self._count(trainer) + 1)
-        wanted = is_due and (self.unit == "step" or trainer.is_last_batch)
+        wanted = self.is_due(trainer, ahead=1) or (is_due and trainer.is_last_batch)
         # Never withdrawn here: another monitor may have requested them for the same step.
         if wanted and isinstance(strategy, ReportsAggregation):
             strategy.request_distances(True)

@@ -63,6 +63,7 @@ class CurvatureMonitor(Monitor):
         "ml_bfgs/norm_ratio",
         "ml_bfgs/cosine",
     )
+    measures_weights = False
 
     def __init__(
         self,

@@ -88,6 +88,7 @@ class GradientErrorMonitor(Monitor):
         "gradient_error/c",
         "gradient_error/floor",
     )
+    measures_weights = False
 
     def __init__(
         self,

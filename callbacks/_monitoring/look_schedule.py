@@ -1,67 +1,92 @@
-"""Decide when a monitor looks, and whether in full or cheaply, so that looking stays within its budget."""
+"""Decide when a monitor measures, and how much, so that it stays within its time budget."""
 
 from __future__ import annotations
 
 import math
-from dataclasses import asdict, dataclass
-from typing import Any, Literal, TypeAlias
+from dataclasses import dataclass, fields
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 from lightning_sgd._validation import expect
 
 LookKind: TypeAlias = Literal["look", "glance"]
-"""A full look, or a cheap one; checkpoints hold these words."""
+"""A measurement of all quantities, or of the cheap ones only. Checkpoints store these words."""
 
 QUICK = 0.1
-"""Seconds; a look that takes less than this is always a full one."""
+"""Seconds below which a measurement is not replaced by a cheap one."""
+NEGLIGIBLE = 0.5
+"""Seconds below which the first and the final measurement are not shrunk."""
 PLANNED = 0.8
-"""Share of the budget that is planned for. The rest pays for hooks at every batch and for unusually slow looks."""
+"""Fraction of the budget that is planned. The rest covers per-batch hooks and timing noise."""
+NUM_PARTS = 4
+"""A run is divided into this many parts, and the schedule tries to measure at the end of each."""
+
+SETTINGS = "every", "max_overhead", "full_every", "has_cheap_look", "is_cheap_look_free", "sizes"
+"""Attributes that are not saved in checkpoints."""
 
 
-SETTINGS = "every", "max_overhead", "full_every", "has_cheap_look", "is_cheap_look_free"
-"""Attributes that are no part of the state."""
+class Sizes(NamedTuple):
+    """How far a measurement can shrink, in units of equal cost such as batches or layers.
+
+    Attributes:
+        full: The size that the user asked for.
+        smallest: The smallest size that gives a point on a curve.
+        final: The smallest size that supports a conclusion about the final model.
+        multiple: Shrunk sizes are rounded down to a multiple of this.
+    """
+
+    full: int = 1
+    smallest: int = 1
+    final: int = 1
+    multiple: int = 1
+
+
+class Choice(NamedTuple):
+    """The kind and the size of the next measurement."""
+
+    kind: LookKind
+    size: int
 
 
 @dataclass(slots=True)
 class LookSchedule:
-    """Schedule looks at a regular interval, as far as the budget allows.
+    """Spread a budget of ``max_overhead`` times the training time over a run.
 
-    The budget is a share of the training time so far. The seconds spent on all looks, plus the expected cost of the
-    next one, must stay within four fifths of it. The expected cost is that of the last look of the same kind. After
-    each interval there is
+    The first and the final measurement are always made. Their cost is spread over the run if its length is known. At
+    each interval in between, the first of these that the budget allows is chosen:
 
-    - a full look, if it can be paid, and if the last one was ``full_every`` intervals ago or full looks take less than
-      0.1 s;
-    - else a cheap look, if it can be paid, and if cheap looks have used at most half of the budget;
-    - else none.
+    1. A full measurement. Slow ones are ``full_every`` intervals apart if the monitor has a cheap alternative.
+    2. A shrunk measurement, if there have been fewer intermediate ones than completed quarters of the run.
+    3. A cheap measurement. These get at most half of the budget.
 
-    The first look is always full. If it took less than 0.1 s, the second one is made without an estimate. Without a
-    budget there is a full look after every interval.
+    So that a short run still gets a curve, the smallest measurement of each quarter is not held back by the cost of the
+    first and the final one. The total is thus at most the budget plus those two.
 
     Attributes:
         every: Interval, in steps or epochs.
-        max_overhead: Largest share of the training time for looking; ``None`` sets no limit.
-        full_every: Intervals between full looks that take 0.1 s or more.
-        has_cheap_look: Whether the monitor has a cheap look.
-        is_cheap_look_free: Whether cheap looks cost so little that there is one after every interval without a full
-            look, whatever the budget.
+        max_overhead: Budget, as a fraction of the training time. ``None`` measures in full at every interval.
+        full_every: Intervals between full measurements that take 0.1 s or more.
+        has_cheap_look: Whether the monitor has a cheap measurement.
+        is_cheap_look_free: Whether cheap measurements are made regardless of the budget.
+        sizes: How far a measurement can shrink.
         next_tick: Count of steps or epochs at which to decide again.
-        begin: Count at the first look; ``None`` before it.
-        last_full: Count at the last full look.
-        spent: Seconds of all looks, full and cheap.
-        spent_on_glances: Seconds of all cheap looks. This name and the next but one are keys in checkpoints.
-        look_cost: Seconds of the last full look.
-        glance_cost: Seconds of the last cheap look; 0 before the first one, which is made without an estimate.
-        first_calls: Seconds of looks that do not come again, such as compilation. They are not charged, or the next
-            look would come hours later.
+        begin: Count at the first measurement; ``None`` before it.
+        last_full: Count at the last measurement that was not a cheap one.
+        spent: Seconds of all measurements.
+        spent_on_glances: Seconds of all cheap measurements.
+        spent_on_first: Seconds of the first measurement.
+        num_later: Measurements after the first one, not counting cheap ones.
+        look_cost: Expected seconds of a full measurement, extrapolated from the last one.
+        glance_cost: Seconds of the last cheap measurement; 0 before the first one.
+        first_calls: Seconds of one-time work such as compilation, which is not charged.
 
     Example:
-        >>> schedule = LookSchedule(every=10, max_overhead=0.01)
-        >>> schedule.choose(now=0, seconds=0.0)
-        'look'
-        >>> schedule.record("look", now=0, cost=0.5)
-        >>> schedule.choose(now=10, seconds=10.0)  # of which 0.08 s may be spent
-        >>> schedule.next_tick  # 0.5 s for the first look and 0.5 s for the next are there after 125 s
-        130
+        >>> schedule = LookSchedule(every=10, max_overhead=0.02, sizes=Sizes(64, 4, 16))
+        >>> schedule.record("look", now=0, cost=4.0, size=4)
+        >>> schedule.choose(now=10, seconds=10.0, progress=0.01)
+        >>> schedule.next_tick
+        250
+        >>> schedule.choose(now=250, seconds=250.0, progress=0.25)
+        Choice(kind='look', size=4)
     """
 
     every: int
@@ -69,11 +94,14 @@ class LookSchedule:
     full_every: int = 1
     has_cheap_look: bool = False
     is_cheap_look_free: bool = False
+    sizes: Sizes = Sizes()  # noqa: RUF009  # immutable
     next_tick: int = 0
     begin: int | None = None
     last_full: int = 0
     spent: float = 0.0
     spent_on_glances: float = 0.0
+    spent_on_first: float = 0.0
+    num_later: int = 0
     look_cost: float = 0.0
     glance_cost: float = 0.0
     first_calls: float = 0.0
@@ -82,7 +110,7 @@ class LookSchedule:
         remedy = "Give a number of steps or epochs."
         expect(self.every >= 1, "every_n_steps or every_n_epochs", "at least 1", self.every, remedy)
         share = self.max_overhead
-        remedy = "0.01 is one percent; None keeps the interval whatever it costs."
+        remedy = "0.01 is one percent; None measures at every interval regardless of the cost."
         expect(share is None or 0 < share <= 1, "max_overhead", "in (0, 1]", share, remedy)
 
     def is_due(self, now: int) -> bool:
@@ -96,103 +124,168 @@ class LookSchedule:
 
     @property
     def alternates(self) -> bool:
-        """Whether full looks are so slow that there are cheap ones between them."""
+        """Whether full measurements are so slow that there are cheap ones between them."""
         slow = self.look_cost > QUICK and self.full_every > 1
         return self.has_cheap_look and self.max_overhead is not None and slow
 
     @property
     def enough_after(self) -> float:
-        """Training time, in seconds, after which the budget pays for a look of some kind."""
-        look = self._seconds_for_look()
-        return min(look, self._seconds_for_cheap_look()) if self.has_cheap_look else look
+        """Training seconds after which the next measurement is affordable, in a run of unknown length."""
+        if self.max_overhead is None:
+            return 0.0
+        return self._budget_needed(self.spent, is_behind=False) / self._budget(1.0)
+
+    def cost_of(self, size: int) -> float:
+        """Return the expected seconds of a measurement of this size."""
+        return self.look_cost * min(size / self.sizes.full, 1.0)
 
     def share_for(self, num_looks: int, seconds: float) -> float | None:
-        """Return the budget that would have paid for so many full looks; ``None`` if this one would have.
-
-        Args:
-            num_looks: Number of looks.
-            seconds: Training time, without looks.
-        """
+        """Return the ``max_overhead`` that allows this many measurements; ``None`` if the present one does."""
         if self.max_overhead is None or self.look_cost <= 0:
             return None
-        needed = num_looks * self.look_cost / (PLANNED * seconds) if seconds > 0 else math.inf
+        cost = num_looks * self.cost_of(self.sizes.smallest)
+        needed = cost / (PLANNED * seconds) if seconds > 0 else math.inf
         return needed if needed > self.max_overhead else None
 
-    def choose(self, now: int, seconds: float, *, last: bool = False) -> LookKind | None:
-        """Choose the kind of look; if none can be paid, return ``None`` and postpone the next decision.
+    def first_size(self, run_seconds: float) -> int:
+        """Size the first measurement, given ``look_cost`` and the expected training time (0 if unknown)."""
+        return self._mandatory_size(
+            self._budget(run_seconds) / (2 * NUM_PARTS), self.sizes.smallest
+        )
+
+    def final_size(self, seconds: float) -> int:
+        """Size the final measurement to what is left of the budget."""
+        return self._mandatory_size(self._budget(seconds) - self.spent, self.sizes.final)
+
+    def choose(self, now: int, seconds: float, progress: float = 0.0) -> Choice | None:
+        """Choose a measurement; if none is affordable, return ``None`` and postpone the next decision.
 
         Args:
             now: Steps or epochs so far.
-            seconds: Training time so far, without looks.
-            last: Whether training has ended, so that a full look is due.
+            seconds: Training time so far, without measurements.
+            progress: Completed fraction of the run: 1 when training has ended, 0 if its length is unknown.
         """
+        full = self.sizes.full
         if self.max_overhead is None or self.begin is None:
-            return "look"
-        full = last or not self.has_cheap_look or self.look_cost <= QUICK
-        full = full or now >= self.last_full + self.full_every * self.every
-        if full and self._seconds_for_look() <= seconds:
-            return "look"
-        if self.has_cheap_look and self._seconds_for_cheap_look() <= seconds:
-            return "glance"
-        self._postpone(now, seconds)
+            return Choice("look", full)
+        if progress >= 1:
+            return Choice("look", self.final_size(seconds))
+        budget, charged = self._budget(seconds), self._charged(seconds, progress)
+        is_wanted = not self.alternates or now >= self.last_full + self.full_every * self.every
+        if is_wanted and charged + self._full_estimate <= budget:
+            return Choice("look", full)
+
+        is_behind = self._is_behind(progress)
+        limit, used = budget, charged
+        if is_behind and progress:
+            # All of the budget is available by the beginning of the last quarter.
+            ahead = min(NUM_PARTS / (NUM_PARTS - 1), 1 / progress)
+            limit, used = self.max_overhead * seconds * ahead, self.spent - self.spent_on_first
+        if is_behind and used + self.cost_of(self.sizes.smallest) <= limit:
+            return Choice("look", self._size_within(budget - charged, self.sizes.smallest))
+        if self._budget_for_glance(used) <= limit:
+            return Choice("glance", full)
+        self._postpone(now, budget, self._budget_needed(charged, is_behind), progress)
         return None
 
-    def record(self, kind: LookKind, now: int, cost: float, first_calls: float = 0.0) -> None:
-        """Charge ``cost`` seconds for a look, and plan the next decision one interval later.
+    def record(
+        self,
+        kind: LookKind,
+        now: int,
+        cost: float,
+        first_calls: float = 0.0,
+        size: int | None = None,
+    ) -> None:
+        """Charge a measurement, and schedule the next decision one interval later.
 
         Args:
-            kind: Of the look.
+            kind: Kind of the measurement.
             now: Steps or epochs so far.
-            cost: Seconds that such a look takes.
-            first_calls: Seconds that it took beside, once.
+            cost: Seconds that it took, without ``first_calls``.
+            first_calls: Seconds of one-time work.
+            size: Its size; full by default.
         """
+        if self.begin is None:
+            self.begin, self.spent_on_first = now, cost
+        elif kind == "look":
+            self.num_later += 1
         self.first_calls += first_calls
-        self.begin = now if self.begin is None else self.begin
-        self.next_tick = now + self.every
         self.spent += cost
+        self.skip(now)
         if kind == "look":
-            self.look_cost, self.last_full = cost, now
+            self.look_cost = cost if size is None else cost * self.sizes.full / size
+            self.last_full = now
         else:
             self.glance_cost = cost
             self.spent_on_glances += cost
 
+    def skip(self, now: int) -> None:
+        """Decide again one interval later."""
+        self.next_tick = now + self.every
+
     def state_dict(self) -> dict[str, Any]:
         """Return what has been spent, and when to decide again."""
-        left_out = {*SETTINGS}
-        if not self.first_calls:  # then the state is that of earlier versions
-            left_out.add("first_calls")
-        return {key: value for key, value in asdict(self).items() if key not in left_out}
+        return {f.name: getattr(self, f.name) for f in fields(self) if f.name not in SETTINGS}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restore :meth:`state_dict`."""
-        self.first_calls = 0.0
-        for key, value in state_dict.items():
-            setattr(self, key, value)
+        """Restore :meth:`state_dict`; keys that an older checkpoint lacks get their defaults."""
+        for field in fields(self):
+            if field.name not in SETTINGS:
+                setattr(self, field.name, state_dict.get(field.name, field.default))
 
     def reset(self) -> None:
-        """Restore the state before the first look."""
-        fresh = LookSchedule(*(getattr(self, name) for name in SETTINGS))
-        self.load_state_dict(fresh.state_dict())
+        """Restore the state before the first measurement."""
+        self.load_state_dict({})
 
-    def _seconds_for_look(self) -> float:
-        """Training time, in seconds, after which the budget pays for a full look."""
-        if self.max_overhead is None:
+    def _budget(self, seconds: float) -> float:
+        return math.inf if self.max_overhead is None else PLANNED * self.max_overhead * seconds
+
+    def _charged(self, seconds: float, progress: float) -> float:
+        """Return the seconds charged so far, with the first and the final measurement spread over the run."""
+        if not progress:
+            return self.spent
+        final = self._mandatory_size(self._budget(seconds / progress) / 2, self.sizes.final)
+        mandatory = self.spent_on_first + self.cost_of(final)
+        return self.spent - self.spent_on_first + progress * mandatory
+
+    def _is_behind(self, progress: float) -> bool:
+        """Return whether the curve has so few points that a shrunk measurement is better than none."""
+        if progress:
+            return self.num_later < math.floor(NUM_PARTS * progress)
+        return self.sizes.smallest < self.sizes.full and self.num_later < NUM_PARTS - 1
+
+    @property
+    def _full_estimate(self) -> float:
+        # A quick first measurement is mostly one-time work, such as imports and allocations.
+        return 0.0 if not self.num_later and self.look_cost <= QUICK else self.look_cost
+
+    def _mandatory_size(self, seconds: float, smallest: int) -> int:
+        return self._size_within(math.inf if self.look_cost <= NEGLIGIBLE else seconds, smallest)
+
+    def _size_within(self, seconds: float, smallest: int) -> int:
+        full, multiple = self.sizes.full, self.sizes.multiple
+        if self.look_cost <= max(seconds, 0.0):
+            return full
+        size = int(full * seconds / self.look_cost) // multiple * multiple
+        return min(max(size, smallest), full)
+
+    def _budget_for_glance(self, charged: float) -> float:
+        if not self.has_cheap_look:
+            return math.inf
+        if self.is_cheap_look_free:
             return 0.0
-        # Most of a quick first look is work that happens once: loading libraries, allocating memory.
-        knows_only_the_first = self.last_full == self.begin and self.look_cost <= QUICK
-        estimate = 0.0 if knows_only_the_first else self.look_cost
-        return (self.spent + estimate) / (PLANNED * self.max_overhead)
+        return max(charged + self.glance_cost, 2 * (self.spent_on_glances + self.glance_cost))
 
-    def _seconds_for_cheap_look(self) -> float:
-        """Training time, in seconds, after which the budget pays for a cheap look and leaves half to full ones."""
-        if self.max_overhead is None or self.is_cheap_look_free:
-            return 0.0
-        twice = 2 * (self.spent_on_glances + self.glance_cost)
-        return max(self.spent + self.glance_cost, twice) / (PLANNED * self.max_overhead)
+    def _budget_needed(self, charged: float, is_behind: bool) -> float:
+        """Return the budget, in seconds, at which some measurement becomes affordable."""
+        shrunk = self.cost_of(self.sizes.smallest) if is_behind else math.inf
+        return min(charged + min(self._full_estimate, shrunk), self._budget_for_glance(charged))
 
-    def _postpone(self, now: int, seconds: float) -> None:
-        """Decide again when the budget will suffice, by the pace so far; after one interval if that is not known."""
-        assert self.begin is not None  # the first look is always made
-        missing = (self.enough_after - seconds) * (now - self.begin)
-        intervals = math.ceil(missing / (seconds * self.every)) if seconds > 0 else 1
-        self.next_tick = now + self.every * max(1, intervals)
+    def _postpone(self, now: int, budget: float, needed: float, progress: float) -> None:
+        """Skip the decisions that would fail at the present pace: each one synchronizes the ranks."""
+        assert self.begin is not None  # the first measurement is always made
+        wait = (needed - budget) * (now - self.begin) / budget if budget > 0 else 0.0
+        if progress:
+            next_part = (math.floor(NUM_PARTS * progress) + 1) / NUM_PARTS
+            wait = min(wait, now * (next_part / progress - 1))
+        self.next_tick = now + self.every * max(1, math.ceil(round(wait / self.every, 6)))

@@ -5,39 +5,50 @@ from __future__ import annotations
 import math
 import time
 from abc import abstractmethod
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, ClassVar
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
+from lightning.pytorch.callbacks import Timer
+from lightning.pytorch.utilities import rank_zero_info
 
 from lightning_sgd._distributed import reduce_max
 from lightning_sgd._preflight import ENOUGH_LOOKS, preflight
 from lightning_sgd._run_log import announce, keep_metrics, log_metrics, logger_names
+from lightning_sgd._training_length import num_training_steps
 from lightning_sgd._validation import expect, expect_lightning
+from lightning_sgd.callbacks._monitoring import messages
 from lightning_sgd.callbacks._monitoring.figures import Logged, draw_logged
-from lightning_sgd.callbacks._monitoring.look_schedule import LookKind, LookSchedule
+from lightning_sgd.callbacks._monitoring.look_schedule import NUM_PARTS, LookKind, LookSchedule
 from lightning_sgd.callbacks._monitoring.module_state import random_states_kept
+from lightning_sgd.callbacks._monitoring.replicas import common_weights
 from lightning_sgd.callbacks._monitoring.worker_results import WorkerResults
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
+
+T = TypeVar("T")
 
 
 class Monitor(Callback):
     """Measure training at intervals, without changing it.
 
     A subclass measures in :meth:`look`, describes itself in :meth:`describe_start` and :meth:`describe_end`, and clears
-    what it measured in :meth:`reset`. One with expensive looks may have a :meth:`cheap_look` too. There is a look
-    before the first step, after every ``every_n_steps`` optimizer steps or ``every_n_epochs`` epochs, and at the end,
-    as far as ``max_overhead`` allows. All ranks look at the same time.
+    its results in :meth:`reset`. All ranks measure together: before the first step, at intervals as far as
+    ``max_overhead`` allows, and always at the end. A default interval is shortened to a quarter of a short run.
+
+    An expensive measurement can shrink in two ways: through :meth:`cheap_look`, or by setting ``self.schedule.sizes``
+    and processing only ``self.size`` units in :meth:`look`. If training stops right after such a measurement,
+    :meth:`look` is called again at the same step, and should replace its result.
 
     Args:
         every_n_steps: Interval in optimizer steps; give this or ``every_n_epochs``.
         every_n_epochs: Interval in epochs.
-        max_overhead: Largest share of the training time for looks, the first one included; ``None`` sets no limit.
-        full_every: Intervals between full looks, where there is a cheap look.
-        default_every_n_steps: Interval if none is given; ``None`` looks after every epoch.
+        max_overhead: Time budget as a fraction of the training time; ``None`` sets no limit.
+        full_every: Intervals between full measurements, if there is a cheap one.
+        default_every_n_steps: Interval if none is given; ``None`` measures after every epoch.
 
     Raises:
         ValueError: If an argument is out of range, or both intervals are given.
@@ -47,6 +58,8 @@ class Monitor(Callback):
     """Keys of the values that it logs; ``*`` stands for a name that depends on the training, such as a layer's."""
     has_history: ClassVar[bool] = False
     """Whether it keeps what :meth:`plot` draws itself; otherwise the values are kept that it logs."""
+    measures_weights: ClassVar[bool] = True
+    """Whether the final measurement needs the model that training returns, such as the average of Local SGD."""
 
     def __init__(
         self,
@@ -63,17 +76,24 @@ class Monitor(Callback):
             every_n_epochs,
             "Choose one interval.",
         )
-        if every_n_steps is None and every_n_epochs is None:
+        self._has_default_interval = every_n_steps is None and every_n_epochs is None
+        if self._has_default_interval:
             every_n_steps = default_every_n_steps
         self._interval = [every_n_steps, every_n_epochs]
         self.unit = "epoch" if every_n_steps is None else "step"
         every = every_n_epochs if every_n_steps is None else every_n_steps
         self.schedule = LookSchedule(1 if every is None else every, max_overhead, full_every)
+        self.size = 1  # of the measurement in progress, or else of the last one
+        self._run_length = math.inf  # in optimizer steps
+        self._decided_at = 0  # optimizer step
+        self._measured_at: int | None = None
+        self._is_final = False
+        self._num_bytes = 0.0
         self._last_count: int | None = None
         self._last_kind: LookKind | None = None
         self._last_keys: set[str] = set()
         self._last_values: dict[str, float] = {}
-        self._seconds_before = 0.0  # training time until the clock started, less all looks since
+        self._seconds_before = 0.0  # training time until the clock started, less measurements since
         self._clock_start: float | None = None
         self._restored = False
         self._logged: Logged = {}
@@ -95,14 +115,59 @@ class Monitor(Callback):
 
     @abstractmethod
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return what was found, as the end message; the last look may have been some time ago."""
+        """Return the end message: the finding first, then what to do about it, if anything."""
+
+    def can_measure(self, trainer: Trainer, pl_module: LightningModule) -> bool:
+        """Return whether a measurement could give a result now, the same on all ranks; if not, it is skipped."""
+        return True
+
+    def expect_cost(
+        self, trainer: Trainer, seconds: float, num_bytes: float, step_seconds: float = 0.0
+    ) -> int:
+        """Size and announce the first measurement, and return ``self.size``; later ones are left as they are.
+
+        Call it on all ranks from :meth:`look`, before most of the work: for example after timing one unit.
+
+        Args:
+            trainer: The trainer.
+            seconds: Expected time of a measurement of full size; 0 if unknown.
+            num_bytes: Its peak memory on this rank.
+            step_seconds: Expected time of an optimizer step; 0 if unknown.
+        """
+        schedule = self.schedule
+        if schedule.begin is not None:
+            return self.size
+        costs = reduce_max(trainer, [seconds, num_bytes, step_seconds])
+        schedule.look_cost, self._num_bytes, step_seconds = costs
+        run_seconds = step_seconds * self._run_length if math.isfinite(self._run_length) else 0.0
+        self.size = (schedule.final_size if self._is_final else schedule.first_size)(run_seconds)
+        seconds = schedule.cost_of(self.size)
+        if seconds >= messages.NOTICEABLE_SECONDS or self._num_bytes >= messages.NOTICEABLE_BYTES:
+            cost = messages.describe_cost(seconds, self._num_bytes)
+            rank_zero_info(f"{type(self).__name__}: expect about {cost} for the first measurement.")
+        return self.size
+
+    def progress(self, items: Iterable[T], total: int, unit: str = "batches") -> Iterator[T]:
+        """Wrap a loop over ``total`` items, to print its progress if it takes seconds."""
+        return messages.with_progress(items, total, type(self).__name__, unit)
+
+    def is_due(self, trainer: Trainer, ahead: int = 0) -> bool:
+        """Return whether a measurement is due at the end of a batch, ``ahead`` optimizer steps from now."""
+        step = trainer.global_step + ahead
+        if self.unit == "step" and self.schedule.is_due(step):
+            return True
+        if not self._is_short(trainer) or step >= self._run_length:
+            return False
+        return (
+            NUM_PARTS * step // self._run_length > NUM_PARTS * self._decided_at // self._run_length
+        )
 
     def publish(self, trainer: Trainer) -> str:
         """Save a figure or a table at the end, and return the sentence that says where; called on all ranks."""
         return ""
 
     def take_first_calls(self) -> float:
-        """Return the seconds of the last look that do not come again, such as compilation."""
+        """Return the seconds of the last measurement that were one-time work, such as compilation."""
         return 0.0
 
     def reset(self) -> None:
@@ -121,7 +186,7 @@ class Monitor(Callback):
         """
         self.fetch_results()
         if not self._logged:
-            raise RuntimeError("Expected a value to be logged, got none. Plot after training.")
+            raise RuntimeError("No measurements recorded. Call `plot()` after `Trainer.fit()`.")
         return draw_logged(self._logged)
 
     # Hooks of Lightning.
@@ -141,34 +206,36 @@ class Monitor(Callback):
         if not self._restored:
             self.schedule.reset()
             self._last_count, self._last_kind, self._seconds_before = None, None, 0.0
-            self._logged, self._last_values = {}, {}
+            self._logged, self._last_values, self._measured_at = {}, {}, None
             self.reset()
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Look for the first time, unless that was done before an interruption, and announce."""
+        """Make the first measurement, unless the run is resumed, and print the start message."""
         preflight(trainer, self)
-        # After an interruption the next look may be far away, and EarlyStopping fails without a value.
+        self._run_length, self._decided_at = num_training_steps(trainer), trainer.global_step
+        # After resuming, the next measurement may be far away, and EarlyStopping fails without a value.
         keep_metrics(trainer, self._last_values)
         self._clock_start = time.perf_counter()
         if self._last_count is None:
             self._look_if_affordable(trainer, pl_module)
         sentence = brief = self.describe_start(trainer, pl_module)
         if not sentence.endswith("."):  # a whole one says why there is nothing to measure
-            what = f"{sentence}, {self._describe_interval()}"
-            sentence = f"{what}{self._describe_cost()}; values go to {logger_names(trainer)}."
+            what = f"{sentence}, {self._describe_interval(trainer)}"
+            cost = messages.describe_budget(self.schedule, self._num_bytes)
+            sentence = f"{what}{cost}; values go to {logger_names(trainer)}."
             brief = f"{what}."
         announce(trainer, type(self).__name__, "start", sentence, brief=brief)
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, *args: Any, **kwargs: Any
     ) -> None:
-        """Look, if it is time to, after the last batch of an optimizer step."""
-        if self.unit == "step" and self.schedule.is_due(self._count(trainer)):
+        """Measure if it is due, after the last batch of an optimizer step."""
+        if self.is_due(trainer):
             # Lightning counts this batch only after this hook.
             self._look_if_affordable(trainer, pl_module, num_uncounted=1)
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Look, if it is time to."""
+        """Measure if it is due."""
         if self.unit == "epoch" and self.schedule.is_due(self._count(trainer)):
             self._look_if_affordable(trainer, pl_module)
 
@@ -192,20 +259,23 @@ class Monitor(Callback):
         self._logged = results["logged"]
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Look once more, if that can be afforded, and announce what was found."""
-        if self._last_count != self._count(trainer) or self._last_kind == "glance":
-            self._look_if_affordable(trainer, pl_module, last=True)
+        """Measure the final model, and print the end message."""
+        self._look_if_affordable(trainer, pl_module, last=True)
         self._seconds_before, self._clock_start = self._seconds(), None
-        found, time_taken = self.describe_end(trainer, pl_module), self._describe_time()
+        found, time_taken = self.describe_end(trainer, pl_module), ""
+        if self._last_keys:
+            time_taken = messages.describe_overhead(self.schedule, self._seconds_before)
         files = self.publish(trainer)
         sentence = f"{found}{time_taken}{files}"
         announce(trainer, type(self).__name__, "end", sentence, brief=f"{found}{files}")
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what the next look depends on."""
+        """Return what the next measurement depends on."""
         return {
             "last_count": self._last_count,
             "last_rung": self._last_kind,
+            "measured_at": self._measured_at,
+            "measured_size": self.size,
             "seconds": self._seconds(),
             "schedule": self.schedule.state_dict(),
             "last_values": dict(self._last_values),
@@ -216,6 +286,9 @@ class Monitor(Callback):
         self._restored = True
         self._last_count = state_dict["last_count"]
         self._last_kind = state_dict["last_rung"]
+        step = self._last_count if self.unit == "step" else None
+        self._measured_at = state_dict.get("measured_at", step)
+        self.size = state_dict.get("measured_size", self.schedule.sizes.full)
         self._seconds_before = state_dict["seconds"]
         self.schedule.load_state_dict(state_dict["schedule"])
         self._last_values = dict(state_dict.get("last_values", {}))
@@ -224,62 +297,66 @@ class Monitor(Callback):
 
     def steps_between_looks(self, trainer: Trainer) -> float:
         """Return the interval in optimizer steps."""
-        if self.unit == "step":
-            return self.schedule.every
-        batches = self.schedule.every * trainer.num_training_batches
-        return batches * len(trainer.optimizers) / trainer.accumulate_grad_batches
+        steps = self._interval_in_steps(trainer)
+        if not self._has_default_interval:
+            return steps
+        length = num_training_steps(trainer)
+        return min(steps, max(length // NUM_PARTS, 1)) if math.isfinite(length) else steps
 
     def too_few(
         self, trainer: Trainer, num_looks: int, enough: int = ENOUGH_LOOKS, at: str = ""
     ) -> str:
-        """Return a sentence on why there were so few looks, and what to change; empty if there were enough.
+        """Return a sentence on why there were so few measurements, and what to change; empty if there were enough.
 
         Args:
             trainer: The trainer, at the end of the training.
-            num_looks: Looks that found something.
+            num_looks: Measurements that gave a result.
             enough: How many there should have been.
-            at: What these looks were at, where others found something.
+            at: Words that follow "measurements", if only some of them count.
         """
         if num_looks >= enough:
             return ""
         begin = (self.schedule.begin or 0) if self.unit == "step" else 0
         steps = trainer.global_step - begin
-        looks = f"One look{at} is" if num_looks == 1 else f"{num_looks} looks{at} are"
+        looks = f"One measurement{at} is" if num_looks == 1 else f"{num_looks} measurements{at} are"
         # An interval in epochs may be longer than the run, too.
         done = steps if self.unit == "step" else self._count(trainer)
-        short = f"{looks} too few to say more" if num_looks else f"There was no look{at}"
+        short = f"{looks} too few to show a trend" if num_looks else f"There was no measurement{at}"
         said = f" {short}: the run had {steps} step{'' if steps == 1 else 's'}"
         if steps < enough:
             return f"{said}."
         remedies = []
-        if self.schedule.every * enough > done:
-            said += f", with a look {self._describe_interval()}"
+        if self.schedule.every * enough > done and not self._is_short(trainer):
+            said += f", with a measurement {self._describe_interval(trainer)}"
             remedies.append(f"`every_n_steps` to {steps // enough}")
         share = self.schedule.share_for(enough, self._seconds_before)
         if share is not None:
             if share > 1:
-                return f"{said}, which took less time than {enough} looks."
+                return f"{said}, which took less time than {enough} measurements."
             unit = 10.0 ** math.floor(math.log10(share))
             remedies.append(f"`max_overhead` to {math.ceil(share / unit) * unit:g}")
         return f"{said}; set {' and '.join(remedies)}." if remedies else f"{said}."
 
-    def _describe_interval(self) -> str:
+    def _describe_interval(self, trainer: Trainer) -> str:
+        if self._is_short(trainer):
+            return "every quarter of the run"
         every = self.schedule.every
         return f"every {self.unit}" if every == 1 else f"every {every} {self.unit}s"
 
-    def _describe_time(self) -> str:
-        """Say what share of the time all looks took, the first one and first calls included."""
-        schedule = self.schedule
-        looks = schedule.spent + schedule.first_calls
-        total = self._seconds_before + looks
-        if total <= 0 or not self._last_keys:  # nothing was measured
-            return ""
-        once = ""
-        if schedule.first_calls > looks / 2:
-            once = f", {schedule.first_calls:.1f} s of it once, for compilation and first calls"
-        return f" Looks took {100 * looks / total:.2g} % of the time{once}."
-
     # Mechanism.
+
+    def _interval_in_steps(self, trainer: Trainer) -> float:
+        if self.unit == "step":
+            return self.schedule.every
+        batches = self.schedule.every * trainer.num_training_batches
+        return batches * len(trainer.optimizers) / trainer.accumulate_grad_batches
+
+    def _is_short(self, trainer: Trainer) -> bool:
+        """Return whether the default interval is longer than a quarter of the run."""
+        return (
+            self._has_default_interval
+            and NUM_PARTS * self._interval_in_steps(trainer) > self._run_length
+        )
 
     def _count(self, trainer: Trainer) -> int:
         """Return the number of optimizer steps or epochs that are done."""
@@ -288,7 +365,7 @@ class Monitor(Callback):
         return int(trainer.fit_loop.epoch_progress.current.processed)  # type: ignore[attr-defined]  # typed as its base
 
     def _seconds(self) -> float:
-        """Return the training time so far, without looks, by the clock of this rank."""
+        """Return the training time so far, without measurements, by the clock of this rank."""
         if self._clock_start is None:
             return self._seconds_before
         return self._seconds_before + time.perf_counter() - self._clock_start
@@ -302,56 +379,79 @@ class Monitor(Callback):
         count: int | None = None,
         spent: float = 0.0,
     ) -> None:
-        """Choose the kind of look, make it, log its values and charge its time.
+        """Let the schedule choose a measurement, then make it, log its values and charge its time.
 
         Args:
             trainer: The trainer.
             pl_module: The module.
             num_uncounted: Batches with a step that Lightning has not counted yet.
             last: Whether training has ended.
-            count: Steps or epochs at which the look is charged; by default those that are done.
-            spent: Seconds that preparing this look took before.
+            count: Steps or epochs at which the measurement is charged; by default those that are done.
+            spent: Seconds already spent on preparing it.
         """
         count = self._count(trainer) if count is None else count
-        kind = self.schedule.choose(count, self._agreed_seconds(trainer), last=last)
-        if kind is None or (kind == "glance" and count == self._last_count):
-            return  # a second cheap look at the same weights would find nothing new
+        self._decided_at = step = trainer.global_step
+        self._is_final = last or step >= self._run_length
+        seconds, progress = self._agreed_progress(trainer)
+        choice = self.schedule.choose(count, seconds, 1.0 if self._is_final else progress)
+        if choice is None:
+            return
+        is_repeat = step == self._measured_at
+        adds_nothing = is_repeat and not (last and self._was_partial())
+        if adds_nothing or not self.can_measure(trainer, pl_module):
+            self.schedule.skip(count)
+            self._last_count = count
+            return
+
+        kind, self.size = choice
         begin = time.perf_counter() - spent
-        with random_states_kept(), torch.no_grad():
+        # Strategies merge their replicas only after the callbacks' `on_train_end`.
+        merged = self._is_final and self.measures_weights
+        with (
+            random_states_kept(),
+            torch.no_grad(),
+            common_weights(trainer) if merged else nullcontext(),
+        ):
             values = (self.look if kind == "look" else self.cheap_look)(trainer, pl_module)
-        if count == self._last_count:
-            values = {key: values[key] for key in values.keys() - self._last_keys}
+        if is_repeat and self._last_kind == "glance":
+            values = {key: value for key, value in values.items() if key not in self._last_keys}
+        self._log(trainer, values, num_uncounted)
+        self._charge(trainer, kind, count, time.perf_counter() - begin)
+        self._measured_at, self._last_count, self._last_kind = step, count, kind
+
+    def _was_partial(self) -> bool:
+        """Return whether the last measurement was too small to stand as the final one."""
+        sizes = self.schedule.sizes
+        return self._last_kind == "glance" or self.size < min(sizes.final, sizes.full)
+
+    def _log(self, trainer: Trainer, values: Mapping[str, float], num_uncounted: int) -> None:
         log_metrics(trainer, values, num_uncounted)
+        self._last_keys = set(values)
         self._last_values.update({key: float(value) for key, value in values.items()})
         if not self.has_history:
             for key, value in values.items():
                 self._logged.setdefault(key, []).append([trainer.global_step, value])
-        taken = time.perf_counter() - begin
-        self._seconds_before -= taken
+
+    def _charge(self, trainer: Trainer, kind: LookKind, count: int, seconds: float) -> None:
+        self._seconds_before -= seconds
         is_first, first_calls = self.schedule.begin is None, self.take_first_calls()
-        once = min(first_calls, taken) if is_first else 0.0
-        # By the slowest rank: the schedules of all ranks must stay equal, or one would look without the others.
-        cost, once = reduce_max(trainer, [taken - once, once])
-        self.schedule.record(kind, count, cost, once)
-        self._last_count, self._last_kind, self._last_keys = count, kind, set(values)
+        once = min(first_calls, seconds) if is_first else 0.0
+        # The slowest rank counts: all schedules must stay equal, or one rank would measure without the others.
+        cost, once = reduce_max(trainer, [seconds - once, once])
+        self.schedule.record(kind, count, cost, once, self.size)
 
-    def _agreed_seconds(self, trainer: Trainer) -> float:
-        """Return the training time of the fastest rank, so that all ranks decide alike; 0 where it does not matter."""
+    def _agreed_progress(self, trainer: Trainer) -> tuple[float, float]:
+        """Return the training time and the completed fraction of the run (0 if unknown), equal on all ranks."""
         if not self.schedule.needs_time:
-            return 0.0
-        (negative,) = reduce_max(trainer, [-self._seconds()])
-        return -negative
+            return 0.0, 0.0
+        negative, by_time = reduce_max(trainer, [-self._seconds(), _fraction_of_max_time(trainer)])
+        return -negative, max(by_time, trainer.global_step / max(self._run_length, 1))
 
-    def _describe_cost(self) -> str:
-        schedule = self.schedule
-        share = schedule.max_overhead
-        parts = [""]
-        if schedule.look_cost:
-            parts.append(f"{1e3 * schedule.look_cost:.1f} ms for a full look")
-        if share is not None:
-            wait = schedule.enough_after - self._seconds()
-            after = f", the next one after {wait:.0f} s" if wait >= 1 else ""
-            parts.append(
-                f"further looks as soon as all take at most {share:.1%} of the time{after}"
-            )
-        return ", ".join(parts)
+
+def _fraction_of_max_time(trainer: Trainer) -> float:
+    """Return the elapsed fraction of ``max_time``; 0 without one, or if ``min_steps`` prolongs the run beyond it."""
+    for callback in trainer.callbacks:  # type: ignore[attr-defined]  # set by a connector
+        if isinstance(callback, Timer) and (left := callback.time_remaining() or 0.0) > 0:
+            elapsed = callback.time_elapsed()
+            return elapsed / (elapsed + left)
+    return 0.0

@@ -14,9 +14,9 @@ from lightning.pytorch.callbacks import GradientAccumulationScheduler
 from torch import Tensor, nn
 
 from lightning_sgd._distributed import gather
-from lightning_sgd._protocols import HasReplicas
 from lightning_sgd._validation import expect
 from lightning_sgd.callbacks._monitoring.extra_batches import num_samples
+from lightning_sgd.callbacks._monitoring.replicas import ranks_agree
 from lightning_sgd.functional.noise.gradient_sample import Columns, GradientSample, wide_dtype
 
 StepSource: TypeAlias = Literal["microbatches", "ranks"]
@@ -77,7 +77,7 @@ class StepGradients:
     def can_begin(self, trainer: Trainer, batch_idx: int) -> bool:
         """Return whether a step of several gradients begins with this batch, at the same weights on all ranks."""
         begins = batch_idx % trainer.accumulate_grad_batches == 0
-        return begins and self.num_gradients(trainer) > 1 and _ranks_agree(trainer)
+        return begins and self.num_gradients(trainer) > 1 and ranks_agree(trainer)
 
     def num_gradients(self, trainer: Trainer) -> int:
         """Return the number of gradients of a step, on all ranks together."""
@@ -211,14 +211,6 @@ def _mean_of_batches(rows: Tensor, sizes: Tensor) -> tuple[Tensor, Tensor, int]:
     is_even = bool((sizes[:num_batches] == sizes[0]).all())
     mean = rows[:num_batches].mean(dim=0, keepdim=True)
     return mean if is_even else mean * torch.nan, sizes[:1], num_batches
-
-
-def _ranks_agree(trainer: Trainer) -> bool:
-    """Return whether all ranks have the same weights; without other evidence, as under DDP, they have."""
-    strategy = trainer.strategy
-    if trainer.world_size == 1 or not isinstance(strategy, HasReplicas):
-        return True
-    return all(replica.is_shared for replica in strategy.replicas)
 
 
 def _loss_scale(trainer: Trainer) -> float:

@@ -125,6 +125,7 @@ class CommunicationMonitor(Monitor):
         "communication/blocked_share",
         "communication/consensus_distance",
     )
+    measures_weights = False
 
     def __init__(
         self,

@@ -168,7 +168,7 @@ def test_gradients_that_are_gone_are_told(tmp_path, caplog):
         trainer(tmp_path, callbacks=[monitor]).fit(Tidy(SGD), batches())
     assert monitor.error_model() is None
     assert (
-        "GradientErrorMonitor: no gradient was measured. There was no look: the run had"
+        "GradientErrorMonitor: no gradient was measured. There was no measurement: the run had"
         in caplog.messages[-1]
     )
 
@@ -210,7 +210,7 @@ def test_it_looks_every_50_steps_by_default(tmp_path):
     assert GradientErrorMonitor(every_n_epochs=2).unit == "epoch"
     monitor = GradientErrorMonitor(max_overhead=None)
     trainer(tmp_path, callbacks=[monitor], max_epochs=15).fit(Regression(SGD), batches())
-    assert len(monitor.grad_sq) == 3  # after 50 and 100 steps, and at the end, 105
+    assert len(monitor.grad_sq) == 5  # at 50, 100, 150, 200 and the end
 
 
 def test_votes_are_not_taken_for_gradients(tmp_path):

@@ -193,7 +193,9 @@ def test_nothing_is_recommended_without_a_bound():
 def test_two_looks_recommend_nothing(tmp_path, caplog):
     # The noise scale grows in the first steps, so that a look at the start recommends far too small a batch.
     _, last = lines_of(tmp_path, caplog, watch(every_n_steps=7))
-    assert "over steps 0 to 7. 2 looks are too few to say more: the run had 7 steps" in last
+    assert (
+        "over steps 0 to 7. 2 measurements are too few to show a trend: the run had 7 steps" in last
+    )
     assert "set `every_n_steps` to 2." in last
     assert "of a step" not in last
 

@@ -17,10 +17,10 @@ def simulate(schedule, num_ticks, seconds_per_count=1.0, look=0.5, cheap=0.125):
     costs, counts = {"look": look, "glance": cheap}, {"look": [], "glance": []}
     for now in range(num_ticks):
         if schedule.is_due(now):
-            kind = schedule.choose(now, now * seconds_per_count)
-            if kind is not None:
-                schedule.record(kind, now, costs[kind])
-                counts[kind].append(now)
+            choice = schedule.choose(now, now * seconds_per_count)
+            if choice is not None:
+                schedule.record(choice.kind, now, costs[choice.kind])
+                counts[choice.kind].append(now)
     return counts["look"], counts["glance"]
 
 
@@ -62,13 +62,11 @@ def test_affordable_but_slow_looks_are_full_every_so_often():
     assert schedule.alternates
 
 
-def test_the_last_look_is_full_where_there_is_enough():
+def test_the_last_look_is_full_whatever_the_budget():
     schedule = LookSchedule(every=1, max_overhead=EIGHTH, full_every=10, has_cheap_look=True)
     schedule.record("look", 0, 0.5)
-    assert schedule.choose(8, 8.0, last=False) == "glance"
-    assert schedule.choose(8, 8.0, last=True) == "look"
-    assert schedule.choose(8, 7.9, last=True) == "glance"
-    assert schedule.choose(8, 3.9, last=True) is None
+    assert schedule.choose(8, 8.0).kind == "glance"
+    assert schedule.choose(8, 0.1, progress=1.0).kind == "look"
 
 
 @given(
@@ -135,22 +133,22 @@ def test_a_quick_first_look_is_no_estimate_of_the_next():
     schedule = LookSchedule(every=1, max_overhead=0.01)
     schedule.record("look", now=0, cost=0.02)
     assert schedule.choose(now=1, seconds=2.49) is None  # 0.02 s are paid for after 2.5 s
-    assert schedule.choose(now=2, seconds=2.5) == "look"
+    assert schedule.choose(now=2, seconds=2.5).kind == "look"
     schedule.record("look", now=2, cost=0.02)
     assert (
         schedule.choose(now=3, seconds=7.49) is None
     )  # now the next one is expected to cost as much
-    assert schedule.choose(now=4, seconds=7.5) == "look"
+    assert schedule.choose(now=4, seconds=7.5).kind == "look"
 
 
 def test_a_slow_first_look_is_an_estimate_of_the_next():
     schedule = LookSchedule(every=1, max_overhead=0.01)
     schedule.record("look", now=0, cost=0.2)
     assert schedule.choose(now=1, seconds=49.0) is None
-    assert schedule.choose(now=2, seconds=50.0) == "look"
+    assert schedule.choose(now=2, seconds=50.0).kind == "look"
 
 
-@pytest.mark.parametrize(("is_free", "kind"), [(True, "glance"), (False, None)])
+@pytest.mark.parametrize(("is_free", "kind"), [(True, ("glance", 1)), (False, None)])
 def test_free_cheap_looks_come_after_every_interval_whatever_the_budget(is_free, kind):
     schedule = LookSchedule(10, 0.01, has_cheap_look=True, is_cheap_look_free=is_free)
     schedule.record("look", now=0, cost=5.0)

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 from lightning.pytorch import Callback
-from lightning.pytorch.callbacks import EarlyStopping
+from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback
 from lightning.pytorch.loggers import CSVLogger
 from support.training import Regression, batches, trainer
 
@@ -147,11 +147,15 @@ class Slow(Monitor):
         return "slow."
 
 
-def fit(tmp_path, monitor, max_steps, **settings):
-    run = trainer(
-        tmp_path, callbacks=[monitor.clock, monitor], max_steps=max_steps, max_epochs=-1, **settings
-    )
-    run.fit(Regression(partial(torch.optim.SGD, lr=0.1)), batches())
+def fit(tmp_path, monitor, num_steps, ckpt_path=None, **settings):
+    """Train for a number of steps that the monitor cannot know in advance."""
+
+    def stop(run, *args):
+        run.should_stop = run.global_step == num_steps
+
+    callbacks = [monitor.clock, monitor, LambdaCallback(on_train_batch_end=stop)]
+    run = trainer(tmp_path, callbacks=callbacks, max_epochs=-1, **settings)
+    run.fit(Regression(partial(torch.optim.SGD, lr=0.1)), batches(), ckpt_path=ckpt_path)
     return run
 
 
@@ -160,20 +164,20 @@ def test_the_first_look_is_paid_back_before_the_next(tmp_path, monkeypatch, capl
     monitor = Slow(Clock(monkeypatch))
     with caplog.at_level(logging.INFO):
         fit(tmp_path, monitor, 25)
-    assert monitor.looks == [0, 14, 24]
+    assert monitor.looks == [0, 14, 24, 25]
     assert monitor.cheap_looks == [4, 6, 7, 8, 10, 12, 15, 16, 18, 20, 22, 25]
     assert monitor.state_dict()["seconds"] == 25.0
-    cost = "500.0 ms for a full look, further looks as soon as all take at most 15.6% of the time"
-    expected = f"Slow: slow, every step, {cost}, the next one after 4 s; values go to no logger."
+    cost = "about 500.0 ms per full measurement, with a budget of 15.6% of the training time"
+    expected = f"Slow: slow, every step, {cost}; values go to no logger."
     assert expected in caplog.text
-    # Three looks of 1/2 s and twelve of 1/8 s, beside 25 steps of 1 s.
-    assert "Slow: slow. Looks took 11 % of the time." in caplog.text
+    # Four measurements of 1/2 s and twelve of 1/8 s, beside 25 steps of 1 s.
+    assert "Slow: slow. Measurements took 12 % of the time." in caplog.text
 
 
 def test_without_cheap_looks_only_full_looks_are_made(tmp_path, monkeypatch):
     monitor = Slow(Clock(monkeypatch), has_cheap_look=False)
     fit(tmp_path, monitor, 25)
-    assert (monitor.looks, monitor.cheap_looks) == ([0, 8, 12, 16, 20, 24], [])
+    assert (monitor.looks, monitor.cheap_looks) == ([0, 8, 12, 16, 20, 24, 25], [])
 
 
 def test_without_a_limit_every_look_is_full(tmp_path, monkeypatch):
@@ -182,7 +186,7 @@ def test_without_a_limit_every_look_is_full(tmp_path, monkeypatch):
     assert (monitor.looks, monitor.cheap_looks) == (list(range(10)), [])
 
 
-def test_the_last_look_is_full_if_there_is_enough_and_logs_only_what_is_new(tmp_path, monkeypatch):
+def test_the_last_look_is_full_and_logs_only_what_is_new(tmp_path, monkeypatch):
     # The cheap look after the last step says nothing of what the full look is made for.
     logger = CSVLogger(tmp_path, name="", version="")
     clock = Clock(monkeypatch)
@@ -202,8 +206,6 @@ def test_what_has_been_spent_is_in_the_checkpoint(tmp_path, monkeypatch):
     run = fit(tmp_path, first, 14)
     run.save_checkpoint(tmp_path / "middle.ckpt")
     second = Slow(clock)
-    run = trainer(tmp_path, callbacks=[clock, second], max_steps=25, max_epochs=-1)
-    module = Regression(partial(torch.optim.SGD, lr=0.1))
-    run.fit(module, batches(), ckpt_path=tmp_path / "middle.ckpt")
-    assert second.looks == [24]
+    fit(tmp_path, second, 25, tmp_path / "middle.ckpt")
+    assert second.looks == [24, 25]
     assert second.cheap_looks == [15, 16, 18, 20, 22, 25]

@@ -64,5 +64,5 @@ def test_every_monitor_plots_the_same_after_a_fit_in_another_process(tmp_path, m
 
 @pytest.mark.parametrize("name", ["RankMonitor", "ByzantineMonitor"])
 def test_before_a_training_there_is_nothing_to_plot(name):
-    with pytest.raises(RuntimeError, match="Plot after training"):
+    with pytest.raises(RuntimeError, match=r"Plot after training|No measurements recorded"):
         getattr(lightning_sgd, name)().plot()

@@ -11,7 +11,7 @@ from lightning.pytorch.utilities import rank_zero_info
 from lightning_sgd._preflight import HEADING
 from lightning_sgd.cli.console import END_HEADING, quiet_console
 
-NOISE = "available: False", "Tip:", "Seed set", "values go to", "  ok ", "Looks took"
+NOISE = "available: False", "Tip:", "Seed set", "values go to", "  ok ", "Measurements took"
 PLUGINS = "--trainer.callbacks+=CommunicationMonitor", "--trainer.callbacks+=TailAveraging"
 
 

@@ -1,0 +1,68 @@
+"""Tell the user what measurements cost, and how far a slow one has come."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator
+from typing import TypeVar
+
+from lightning.pytorch.utilities import rank_zero_info
+
+from lightning_sgd.callbacks._monitoring.look_schedule import LookSchedule
+
+T = TypeVar("T")
+
+NOTICEABLE_SECONDS, NOTICEABLE_BYTES = 2.0, 100e6
+"""A measurement that takes this much is announced before it runs."""
+PROGRESS_SECONDS = 10.0
+"""Time between two progress lines."""
+
+
+def describe_cost(seconds: float, num_bytes: float) -> str:
+    """Format time and memory, leaving out what is unknown (0).
+
+    Example:
+        >>> describe_cost(12.3, 4.2e6), describe_cost(0.02, 0)
+        ('12.3 s and 4.2 MB', '20.0 ms')
+    """
+    duration = f"{seconds:.1f} s" if seconds >= 1 else f"{1e3 * seconds:.1f} ms"
+    memory = f"{num_bytes / 1e9:.3g} GB" if num_bytes >= 999.5e6 else f"{num_bytes / 1e6:.3g} MB"
+    return " and ".join(text for text, known in ((duration, seconds), (memory, num_bytes)) if known)
+
+
+def describe_budget(schedule: LookSchedule, num_bytes: float) -> str:
+    """Return the clauses of the start message about cost and budget."""
+    parts = [""]
+    if cost := describe_cost(schedule.look_cost, num_bytes):
+        parts.append(f"about {cost} per full measurement")
+    if schedule.max_overhead is not None:
+        parts.append(f"with a budget of {schedule.max_overhead:.1%} of the training time")
+    return ", ".join(parts)
+
+
+def describe_overhead(schedule: LookSchedule, training_seconds: float) -> str:
+    """Return the sentence of the end message about the time that all measurements took."""
+    measuring = schedule.spent + schedule.first_calls
+    total = training_seconds + measuring
+    if total <= 0:
+        return ""
+    once = ""
+    if schedule.first_calls > measuring / 2:
+        once = f", including {schedule.first_calls:.1f} s of compilation and warm-up"
+    return f" Measurements took {100 * measuring / total:.2g} % of the time{once}."
+
+
+def with_progress(items: Iterable[T], total: int, name: str, unit: str) -> Iterator[T]:
+    """Yield the items, and print progress on rank 0 if processing them takes seconds.
+
+    Plain lines, because a second progress bar would interfere with Lightning's.
+    """
+    begin = time.perf_counter()
+    report_after = NOTICEABLE_SECONDS
+    for done, item in enumerate(items, start=1):
+        yield item
+        elapsed = time.perf_counter() - begin
+        left = elapsed * (total - done) / done
+        if elapsed >= report_after and left >= 1:
+            rank_zero_info(f"{name}: measuring, {done}/{total} {unit}, about {left:.0f} s left.")
+            report_after = elapsed + PROGRESS_SECONDS

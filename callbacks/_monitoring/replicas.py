@@ -1,0 +1,23 @@
+"""Measure one model under strategies whose ranks have different weights."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, nullcontext
+
+from lightning.pytorch import Trainer
+
+from lightning_sgd._protocols import HasReplicas
+
+
+def ranks_agree(trainer: Trainer) -> bool:
+    """Return whether all ranks have the same weights, as they always do under DDP."""
+    strategy = trainer.strategy
+    if trainer.world_size == 1 or not isinstance(strategy, HasReplicas):
+        return True
+    return all(replica.is_shared for replica in strategy.replicas)
+
+
+def common_weights(trainer: Trainer) -> AbstractContextManager[None]:
+    """Swap in the model that the strategy validates and saves; all ranks must call this together."""
+    common = getattr(trainer.strategy, "common_model", None)
+    return nullcontext() if common is None else common.swapped_in()
