@@ -16,7 +16,6 @@ from lightning.fabric.utilities.seed import pl_worker_init_function
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -26,16 +25,19 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
+from lightning_sgd._batches import loader_batch_size, loss_of
+from lightning_sgd._batches import num_samples as num_samples  # noqa: PLC0414
 from lightning_sgd.callbacks._monitoring.module_state import iterator_in, module_state_kept
 from lightning_sgd.data.resumable import RepeatableSampler, ResumableDataLoader
 from lightning_sgd.sampling.priority_loader import PriorityDataLoader
 from lightning_sgd.sampling.priority_sampler import PrioritySampler
 
 LossFunction: TypeAlias = Callable[[LightningModule, Any], Tensor]
+size_of_batches = loader_batch_size
 
 
 def seed_transforms(seed: int) -> None:
-    """Let random transforms of samples draw the same at every look; the monitor restores all these states after it."""
+    """Make random transforms repeat at every measurement; the monitor restores the RNG states afterwards."""
     torch.manual_seed(seed)
     random.seed(seed)
     np.random.seed(seed % 2**32)  # noqa: NPY002  # the generator that transforms draw from
@@ -58,7 +60,7 @@ def obstacle_to_extra_batches(
     loader = trainer.train_dataloader
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
         return "batches can be drawn from a single DataLoader with a map-style data set only"
-    is_other = batch_size is not None and batch_size != size_of_batches(loader)
+    is_other = batch_size is not None and batch_size != loader_batch_size(loader)
     if is_other and not (draws_from_all_rows(trainer, loader) or _has_plain_batches(loader)):
         return (
             f"the data loader makes batches of its own, so that `batch_size` cannot be {batch_size}"
@@ -85,7 +87,11 @@ def draws_from_all_rows(trainer: Trainer, loader: DataLoader[Any]) -> bool:
 
 
 def extra_batches(
-    trainer: Trainer, loader: DataLoader[Any], size: int, num_each: int, generator: torch.Generator
+    trainer: Trainer,
+    loader: DataLoader[Any],
+    size: int | None,
+    num_each: int,
+    generator: torch.Generator,
 ) -> Generator[Any, None, None]:
     """Yield this rank's share of the batches, on its device.
 
@@ -96,12 +102,12 @@ def extra_batches(
     Args:
         trainer: Knows ranks and device.
         loader: The training data loader.
-        size: Samples of a batch; of no effect where the loader makes batches of its own.
+        size: Samples per batch; ignored, and possibly unknown, where the loader forms its own batches.
         num_each: Batches of each rank.
-        generator: Of the draws.
+        generator: Random generator for the rows.
     """
     length, num = len(loader.dataset), num_each * trainer.world_size  # type: ignore[arg-type]  # map-style
-    draws = (torch.randint(length, (size,), generator=generator).tolist() for _ in range(num))
+    draws = (torch.randint(length, (size or 0,), generator=generator).tolist() for _ in range(num))
     yield from _own_share(trainer, loader, size, num_each, draws)
 
 
@@ -118,10 +124,11 @@ def spread_batches(
         loader: The training data loader.
         max_batches: Batches of all ranks together; rounded up to the same number on each of them.
     """
-    size, num_ranks = size_of_batches(loader) or 1, trainer.world_size
+    size, num_ranks = loader_batch_size(loader), trainer.world_size
     length = len(loader.dataset)  # type: ignore[arg-type]  # map-style
-    num_all = -(-length // size)
-    if not draws_from_all_rows(trainer, loader):
+    if size is not None and draws_from_all_rows(trainer, loader):
+        num_all = -(-length // size)
+    else:
         num_all = int(min(trainer.num_training_batches, max_batches)) * num_ranks
     num = min(max_batches, num_all)
     num_each = -(-num // num_ranks)
@@ -137,7 +144,7 @@ def spread_batches(
 def _own_share(
     trainer: Trainer,
     loader: DataLoader[Any],
-    size: int,
+    size: int | None,
     num_each: int,
     draws: Iterable[list[int]],
 ) -> Iterator[Any]:
@@ -151,7 +158,7 @@ def _own_share(
             yield to_device(load_samples(loader, rows), trainer)
 
 
-def _iteration(trainer: Trainer, loader: DataLoader[Any], size: int) -> Iterator[Any]:
+def _iteration(trainer: Trainer, loader: DataLoader[Any], size: int | None) -> Iterator[Any]:
     """Yield the batches of a copy of the loader, epoch after epoch; of complete batches if there are any."""
     clone = copy.copy(loader)
     if isinstance(clone, ResumableDataLoader):
@@ -159,7 +166,7 @@ def _iteration(trainer: Trainer, loader: DataLoader[Any], size: int) -> Iterator
     # Not by assignment, which DataLoader forbids after construction.
     own = vars(clone)
     own["_iterator"], own["persistent_workers"] = None, False
-    if _has_plain_batches(loader):
+    if size is not None and _has_plain_batches(loader):
         sampler = _sampler(loader)
         is_enough = not hasattr(sampler, "__len__") or size <= len(sampler)
         own["batch_sampler"] = BatchSampler(sampler, size, drop_last=is_enough)
@@ -176,12 +183,6 @@ def _iteration(trainer: Trainer, loader: DataLoader[Any], size: int) -> Iterator
         if last is not None:
             # The same batches would come again, and gradients that repeat look like noise that does not exist.
             return
-
-
-def size_of_batches(loader: DataLoader[Any]) -> int | None:
-    """Return the number of samples of a complete batch; ``None`` if the loader does not tell."""
-    size: int | None = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None)
-    return size
 
 
 def _sampler(loader: DataLoader[Any]) -> Any:
@@ -207,12 +208,6 @@ def _has_worker_init(loader: DataLoader[Any]) -> bool:
     if isinstance(function, partial):
         function = function.func
     return loader.num_workers > 0 and function not in (None, pl_worker_init_function)
-
-
-def num_samples(batch: Any) -> int | None:
-    """Return the length of the first tensor of a batch; ``None`` if there is none."""
-    leaves = tree_leaves(batch)
-    return next((len(x) for x in leaves if isinstance(x, Tensor) and x.ndim), None)
 
 
 def gradient_of(
@@ -319,7 +314,7 @@ def _training_loss(module: LightningModule, batch: Any) -> Tensor | None:
     step: Callable[..., Any] = module.training_step
     takes_index = is_param_in_hook_signature(step, "batch_idx", min_args=2)
     output = step(batch, 0) if takes_index else step(batch)
-    loss = output.get("loss") if isinstance(output, dict) else output
+    loss = loss_of(output)
     if loss is not None and not isinstance(loss, Tensor):
         raise TypeError(
             f"Expected `training_step` to return a loss, got {type(loss).__name__}. Give `loss_fn`, a function of "
@@ -336,6 +331,7 @@ def load_samples(loader: DataLoader[Any], indices: list[int]) -> Any:
 
 
 def to_device(batch: Any, trainer: Trainer) -> Any:
-    """Move a batch to the device and the precision of the training."""
+    """Prepare a batch as the training loop does: convert its precision, and run the batch-transfer hooks."""
     batch = trainer.precision_plugin.convert_input(batch)
+    batch = trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
     return trainer.strategy.batch_to_device(batch, dataloader_idx=0)

@@ -18,13 +18,13 @@ from torch import Tensor
 from torch.nn.functional import kl_div, log_softmax
 from torch.nn.parallel import DistributedDataParallel
 
-from lightning_sgd._validation import Words, expect
-from lightning_sgd.callbacks._monitoring.batch_places import (
+from lightning_sgd._batches import (
     BatchPlaces,
     find_places,
-    tensor_at,
-    with_tensor_at,
+    value_at,
+    with_value_at,
 )
+from lightning_sgd._validation import Words, expect
 from lightning_sgd.callbacks._training.patched_attributes import PatchedAttributes
 from lightning_sgd.functional.adversarial.frozen import frozen
 from lightning_sgd.functional.adversarial.lp_attack import LpAttack, perturbation_set
@@ -57,12 +57,12 @@ class AttackedBatch:
     @property
     def inputs(self) -> Tensor:
         """Those of the samples."""
-        return tensor_at(self.content, self.places.inputs)[self.rows]
+        return value_at(self.content, self.places.inputs)[self.rows]
 
     @property
     def targets(self) -> Tensor:
         """Those of the samples."""
-        return tensor_at(self.content, self.places.targets)[self.rows]
+        return value_at(self.content, self.places.targets)[self.rows]
 
     @property
     def generator(self) -> torch.Generator:
@@ -71,9 +71,9 @@ class AttackedBatch:
 
     def at(self, points: Tensor) -> Any:
         """Return the batch with other inputs for the samples."""
-        inputs = tensor_at(self.content, self.places.inputs)
+        inputs = value_at(self.content, self.places.inputs)
         changed = inputs.index_copy(0, self.rows, points)
-        return with_tensor_at(self.content, self.places.inputs, changed)
+        return with_value_at(self.content, self.places.inputs, changed)
 
 
 class AdversarialStep:
@@ -131,7 +131,7 @@ class AdversarialStep:
 
         batch = given[name]
         places = self.places(batch)
-        inputs = tensor_at(batch, places.inputs)
+        inputs = value_at(batch, places.inputs)
         rows = self._chosen(len(inputs), torch.Generator().manual_seed(seed)).to(inputs.device)
         objective = {
             "madry": self._madry,
@@ -193,11 +193,11 @@ class AdversarialStep:
             points = attack.search(
                 changes, batch.inputs, generator=batch.generator, keep_best=False
             )
-        perturbed = tensor_at(batch.at(points), batch.places.inputs)
+        perturbed = value_at(batch.at(points), batch.places.inputs)
 
         def with_second_term(original: Callable[..., Any], given: Any, *more: Any) -> Any:
             output = original(given, *more)
-            inputs = tensor_at(given, batch.places.inputs)
+            inputs = value_at(given, batch.places.inputs)
             remedy = "Another callback has taken samples out of the batch; leave it out."
             is_whole = len(inputs) == len(perturbed)
             expect(is_whole, "batch", "whole for `trades`", len(inputs), remedy)

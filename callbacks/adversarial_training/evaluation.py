@@ -9,8 +9,8 @@ import torch
 from lightning.pytorch import Trainer
 from torch import Tensor
 
+from lightning_sgd._batches import value_at
 from lightning_sgd._distributed import reduce_sum
-from lightning_sgd.callbacks._monitoring.batch_places import tensor_at
 from lightning_sgd.callbacks.adversarial_training.adversarial_step import AdversarialStep
 from lightning_sgd.functional.adversarial.lp_attack import LpAttack
 from lightning_sgd.functional.adversarial.robustness import (
@@ -44,7 +44,7 @@ class RobustEvaluation:
     def add(self, batch: Any) -> None:
         """Attack a batch, and keep the first one for the curve."""
         places = self.step.places(batch)
-        inputs, targets = tensor_at(batch, places.inputs), tensor_at(batch, places.targets)
+        inputs, targets = value_at(batch, places.inputs), value_at(batch, places.targets)
         self.sums = self.sums + robust_sums(self.attack, self.step.model, inputs, targets)
         if self.first is None:
             self.first = inputs, targets

@@ -9,7 +9,7 @@ from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
-from lightning_sgd.callbacks._monitoring.batch_places import find_places, tensor_at
+from lightning_sgd._batches import find_places, value_at
 from lightning_sgd.callbacks._monitoring.extra_batches import (
     draws_from_all_rows,
     load_samples,
@@ -53,8 +53,8 @@ def load_pairs(
     generator = torch.Generator().manual_seed(seed)
     rows = torch.randperm(num_rows, generator=generator)[:num_samples].tolist()
     batch = to_device(load_samples(loader, rows), trainer)
-    places = find_places(batch, *keys, has_tokens=True)
-    return tensor_at(batch, places.inputs), tensor_at(batch, places.targets)
+    places = find_places(batch, *keys)
+    return value_at(batch, places.inputs), value_at(batch, places.targets)
 
 
 class Problem(NamedTuple):

@@ -7,6 +7,7 @@ from typing import Any
 from lightning.pytorch import Trainer
 from lightning.pytorch.utilities import CombinedLoader
 
+from lightning_sgd._batches import loader_batch_size
 from lightning_sgd._validation import expect
 
 
@@ -60,8 +61,7 @@ def _only_train_loader(trainer: Trainer) -> object:
 
 
 def _batch_size(loader: object) -> int:
-    sampler = getattr(loader, "batch_sampler", None)
-    batch_size = getattr(loader, "batch_size", None) or getattr(sampler, "batch_size", None)
+    batch_size = loader_batch_size(loader)
     expect(
         isinstance(batch_size, int),
         "train_dataloader.batch_size",

@@ -1,0 +1,420 @@
+"""Read batches of any structure, and call a model on them.
+
+:func:`children` and :func:`_rebuilt` define what a container is: every pytree node, plus the mappings, dataclasses and
+objects that Lightning moves to a device without their being registered. Everything else builds on these two.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import inspect
+from collections import Counter, UserDict
+from collections.abc import Callable, Iterator, Mapping
+from numbers import Number
+from typing import Any, TypeAlias
+
+import numpy as np
+from torch import Tensor, nn
+from torch.nn.utils.rnn import PackedSequence, pack_sequence, unpack_sequence
+from torch.utils import _pytree as pytree
+
+from lightning_sgd._validation import expect
+
+Place: TypeAlias = tuple[str, ...]
+"""Keys, indices and attribute names that lead from a batch to one of its leaves."""
+
+IGNORE_INDEX = -100
+"""Label of the positions that the loss ignores."""
+
+_MAX_DEPTH = 8  # objects may refer to each other
+_SCALARS = (str, bytes, Number, np.generic)
+_MAIN_INPUTS = ("pixel_values", "input_values", "input_features", "inputs_embeds", "input_ids")
+_TOKENS = ("0", "inputs", "tokens", "x")
+_LABELS = ("labels", "label", "targets", "target", "y")
+
+
+# Structure.
+
+
+def children(value: Any) -> dict[str, Any]:
+    """Return the items of a container by key, index or attribute name; nothing for a leaf."""
+    if isinstance(value, (tuple, list)):
+        names = getattr(value, "_fields", None) or map(str, range(len(value)))
+        return dict(zip(names, value, strict=True))
+    if isinstance(value, Mapping):
+        return {str(key): item for key, item in value.items()}
+    if isinstance(value, (Tensor, np.ndarray, type, nn.Module, *_SCALARS)):
+        return {}
+    if dataclasses.is_dataclass(value):
+        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
+    if not pytree.tree_is_leaf(value) and not hasattr(value, "to"):
+        return children(_flatten_once(value)[0])
+    if callable(value) and not hasattr(value, "to"):
+        return {}
+    slots = [name for name in getattr(type(value), "__slots__", ()) if hasattr(value, name)]
+    return {**getattr(value, "__dict__", {}), **{name: getattr(value, name) for name in slots}}
+
+
+def _rebuilt(container: Any, items: dict[str, Any]) -> Any:
+    """Return a container of the same type with other :func:`children`, leaving the original intact."""
+    kind: Any = type(container)
+    if isinstance(container, (tuple, list)):
+        return kind(*items.values()) if hasattr(container, "_fields") else kind(items.values())
+    if isinstance(container, Mapping):
+        content = dict(zip(container, items.values(), strict=True))
+        is_own_namespace = getattr(container, "__dict__", None) is container
+        if is_own_namespace or not isinstance(container, (dict, UserDict)):
+            return kind(content)  # a shallow copy would share its storage with the original
+        mapping = copy.copy(container)  # keeps attributes, such as a tokenizer's offsets
+        for key, item in content.items():
+            mapping[key] = item
+        return mapping
+    has_attributes = dataclasses.is_dataclass(container) or hasattr(container, "to")
+    if not has_attributes and not pytree.tree_is_leaf(container):
+        return pytree.tree_unflatten(items.values(), _flatten_once(container)[1])
+    copied = copy.copy(container)
+    for name, item in items.items():
+        object.__setattr__(copied, name, item)  # works on frozen dataclasses too
+    return copied
+
+
+def _flatten_once(node: Any) -> tuple[list[Any], pytree.TreeSpec]:
+    return pytree.tree_flatten(node, is_leaf=lambda each: each is not node)
+
+
+def is_column(value: Any) -> bool:
+    """Return whether a value is a list of numbers or strings, or a tuple of strings as ``default_collate`` makes it."""
+    if not isinstance(value, (list, tuple)) or hasattr(value, "_fields"):
+        return False
+    kinds = _SCALARS if isinstance(value, list) else str
+    return all(isinstance(each, kinds) for each in value)
+
+
+def _is_leaf(value: Any) -> bool:
+    return isinstance(value, PackedSequence) or is_column(value)
+
+
+def leaves(
+    batch: Any, is_leaf: Callable[[Any], bool] = _is_leaf, place: Place = ()
+) -> Iterator[tuple[Place, Any]]:
+    """Yield every leaf with its place; by default, columns and ``PackedSequence`` objects are leaves."""
+    items = {} if len(place) == _MAX_DEPTH or is_leaf(batch) else children(batch)
+    if not items:
+        yield place, batch
+    for name, item in items.items():
+        yield from leaves(item, is_leaf, (*place, name))
+
+
+def tensors_in(batch: Any) -> dict[Place, Tensor]:
+    """Return every tensor of a batch or a model output, by place."""
+    return {place: leaf for place, leaf in leaves(batch, is_column) if isinstance(leaf, Tensor)}
+
+
+def map_leaves(function: Callable[[Any], Any], batch: Any, depth: int = 0) -> Any:
+    """Apply a function to every leaf; containers in which nothing changes are shared with the original."""
+    items = {} if depth == _MAX_DEPTH or _is_leaf(batch) else children(batch)
+    if not items:
+        return function(batch)
+    mapped = {name: map_leaves(function, item, depth + 1) for name, item in items.items()}
+    return batch if all(mapped[name] is items[name] for name in items) else _rebuilt(batch, mapped)
+
+
+def value_at(batch: Any, place: Place) -> Any:
+    """Return the leaf or container at a place."""
+    for name in place:
+        batch = children(batch)[name]
+    return batch
+
+
+def with_value_at(batch: Any, place: Place, value: Any) -> Any:
+    """Return a batch with another value at a place, leaving the original intact.
+
+    Example:
+        >>> batch = {"x": [0, 1], "y": 2}
+        >>> with_value_at(batch, ("x", "1"), 5), batch
+        ({'x': [0, 5], 'y': 2}, {'x': [0, 1], 'y': 2})
+    """
+    if not place:
+        return value
+    items = children(batch)
+    return _rebuilt(batch, {**items, place[0]: with_value_at(items[place[0]], place[1:], value)})
+
+
+def clone_batch(batch: Any) -> Any:
+    """Copy the tensors, arrays and columns of a batch, so that a training step may modify them in place."""
+
+    def clone(leaf: Any) -> Any:
+        if isinstance(leaf, PackedSequence):
+            return leaf._replace(data=leaf.data.clone())
+        if isinstance(leaf, Tensor):
+            return leaf.clone()
+        return leaf.copy() if isinstance(leaf, (list, dict, np.ndarray)) else leaf
+
+    return map_leaves(clone, batch)
+
+
+# Samples.
+
+
+def _num_rows(leaf: Any) -> int | None:
+    if isinstance(leaf, PackedSequence):
+        return int(leaf.batch_sizes[0])
+    if isinstance(leaf, Tensor):
+        return leaf.size(0) if leaf.ndim else None
+    return len(leaf) if is_column(leaf) or (isinstance(leaf, np.ndarray) and leaf.ndim) else None
+
+
+def packed_lengths(batch: Any) -> Tensor | None:
+    """Return the lengths of the sequences that a padding-free batch packs into one row; ``None`` for other batches.
+
+    Example:
+        >>> import torch
+        >>> packed_lengths({"position_ids": torch.tensor([[0, 1, 2, 0, 1]])})
+        tensor([3, 2])
+    """
+    fields = {place[-1]: tensor for place, tensor in tensors_in(batch).items() if place}
+    if "cu_seq_lens_q" in fields:
+        return fields["cu_seq_lens_q"].diff().long()
+    positions, mask = fields.get("position_ids"), fields.get("attention_mask")
+    if positions is None or positions.shape[:-1] != (1,) or (mask is not None and not mask.all()):
+        return None
+    starts = positions[0] == positions[0, 0]
+    return starts.cumsum(0).bincount()[1:]
+
+
+def num_samples(batch: Any) -> int | None:
+    """Count the samples of a batch: the most common first dimension, or ``None`` if there is none or a tie.
+
+    Example:
+        >>> import torch
+        >>> num_samples({"x": torch.ones(4, 8), "y": torch.ones(4), "class_weights": torch.ones(10)})
+        4
+    """
+    if (lengths := packed_lengths(batch)) is not None:
+        return len(lengths)
+    found = [leaf for _, leaf in leaves(batch) if _num_rows(leaf)]
+    # From the most to the least reliable evidence.
+    for kind in (PackedSequence, Tensor, object):
+        votes = Counter(_num_rows(leaf) for leaf in found if isinstance(leaf, kind)).most_common(2)
+        if votes:
+            return None if len(votes) == 2 and votes[0][1] == votes[1][1] else votes[0][0]
+    return None
+
+
+def batch_size_of(batch: Any, fallback: int | None = None) -> int:
+    """Count the samples of a batch, or return ``fallback`` if its structure does not tell.
+
+    Raises:
+        ValueError: If both are unknown.
+    """
+    size = num_samples(batch) or fallback
+    if size is None:
+        raise ValueError(
+            f"Expected a known batch size, got a {type(batch).__name__} whose number of samples cannot be inferred. "
+            "Set `batch_size` on the DataLoader, or as an attribute of its batch sampler."
+        )
+    return size
+
+
+def loader_batch_size(loader: object) -> int | None:
+    """Return the size of a data loader's full batches; ``None`` if neither it nor its batch sampler declares one."""
+    sampler = getattr(loader, "batch_sampler", None)
+    return getattr(loader, "batch_size", None) or getattr(sampler, "batch_size", None)
+
+
+def take_rows(batch: Any, rows: Tensor, num_rows: int) -> Any:
+    """Select rows of every leaf that has ``num_rows`` of them.
+
+    Example:
+        >>> import torch
+        >>> take_rows({"x": torch.arange(3), "name": ["a", "b", "c"], "t": 5}, torch.tensor([2, 0]), 3)
+        {'x': tensor([2, 0]), 'name': ['c', 'a'], 't': 5}
+    """
+
+    def take(leaf: Any) -> Any:
+        if _num_rows(leaf) != num_rows:
+            return leaf
+        if isinstance(leaf, Tensor):
+            return leaf[rows.to(leaf.device)]
+        if isinstance(leaf, np.ndarray):
+            return leaf[rows.tolist()]
+        if isinstance(leaf, PackedSequence):
+            sequences = unpack_sequence(leaf)
+            return pack_sequence([sequences[row] for row in rows.tolist()], enforce_sorted=False)
+        return type(leaf)(leaf[row] for row in rows.tolist())
+
+    return map_leaves(take, batch)
+
+
+# Inputs and targets.
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class BatchPlaces:
+    """Where a batch holds the model's main input and the targets of the loss."""
+
+    inputs: Place
+    targets: Place
+
+
+def find_places(
+    batch: Any, input_key: str | int | None = None, target_key: str | int | None = None
+) -> BatchPlaces:
+    """Locate inputs and targets: by the user's keys, by conventional names, or by elimination.
+
+    Args:
+        batch: Any batch.
+        input_key: Index, key or attribute of the inputs, with dots between nested ones.
+        target_key: The same for the targets.
+
+    Raises:
+        ValueError: If a key is not in the batch, or is needed because the batch is ambiguous.
+
+    Example:
+        >>> import torch
+        >>> find_places({"label": torch.tensor([1]), "image": torch.ones(1, 8)})
+        BatchPlaces(inputs=('image',), targets=('label',))
+    """
+    tensors = {place: each for place, each in tensors_in(batch).items() if place and each.ndim}
+    names = {".".join(place): place for place in tensors}
+    expected = f"one of {', '.join(names) or 'the tensors of the batch'}"
+
+    def choose(argument: str, key: str | int | None, *guesses: list[Place]) -> Place:
+        if key is not None:
+            remedy = "Separate nested keys with dots, as in `0.image`."
+            expect(str(key) in names, argument, expected, key, remedy)
+            return names[str(key)]
+        unique = [places[0] for places in guesses if len(places) == 1]
+        expect(bool(unique), argument, expected, None, "Set it: the batch is ambiguous.")
+        return unique[0]
+
+    labels = [place for place in tensors if place[-1] in _LABELS]
+    if target_key is not None:
+        labels = [choose("target_key", target_key)]
+    others = [place for place in tensors if place not in labels]
+    floating = [place for place in others if tensors[place].is_floating_point()]
+    inputs = choose(
+        "input_key",
+        input_key,
+        *([place for place in others if place[-1] == name] for name in _MAIN_INPUTS),
+        floating[:1] if len(tensors) == 2 else floating,
+        [] if floating else [place for place in others if place[-1] in _TOKENS],
+        others,
+    )
+    rest = [place for place in tensors if place != inputs and place[-1] != "attention_mask"]
+    labels = [place for place in labels if place != inputs]
+    return BatchPlaces(inputs, choose("target_key", target_key, labels, rest))
+
+
+def find_continuous_inputs(batch: Any) -> Place | None:
+    """Locate the floating-point inputs of a batch that need not have targets; ``None`` if it has none."""
+    tensors = tensors_in(batch)
+    main = [place for place in tensors if place and place[-1] in _MAIN_INPUTS]
+    places = main or [place for place in tensors if not place or place[-1] not in _LABELS]
+    return next((p for p in places if tensors[p].is_floating_point() and tensors[p].ndim > 1), None)
+
+
+# Models and their outputs.
+
+
+def loss_of(output: Any) -> Any:
+    """Return the loss in what a ``training_step`` returned."""
+    return output.get("loss") if isinstance(output, Mapping) else output
+
+
+def logits_of(output: Any) -> Any:
+    """Return the ``logits`` field of a model output, or the output itself if it has none."""
+    return children(output).get("logits", output)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ModelCall:
+    """A model as a function from the main input of a batch to logits.
+
+    Attributes:
+        module: The user's module.
+        forward: Calls the model, given the module, the inputs and the context as keywords.
+        context: Other fields of the batch that the model takes, such as ``attention_mask``.
+        argument: Name of the callback argument that overrides how the model is called.
+    """
+
+    module: nn.Module
+    forward: Callable[..., Any]
+    context: dict[str, Any]
+    argument: str
+
+    @classmethod
+    def of(
+        cls,
+        module: nn.Module,
+        batch: Any,
+        inputs: Place,
+        targets: Place = (),
+        forward_fn: Callable[[Any, Any], Any] | None = None,
+        argument: str = "forward_fn",
+    ) -> ModelCall:
+        """Match the fields of a batch to the signature of ``forward``, unless ``forward_fn`` is given.
+
+        Raises:
+            ValueError: If the signature cannot be satisfied; the message asks for ``argument``.
+        """
+        if forward_fn is not None:
+            return cls(module, forward_fn, {}, argument)
+        fields = children(value_at(batch, inputs[:-1]))
+        name = inputs[-1] if inputs else ""
+        model = _model_in(module, name, argument)
+        signature = inspect.signature(model.forward)
+        params = signature.parameters
+        kinds = {param.kind for param in params.values()}
+        takes_any = inspect.Parameter.VAR_KEYWORD in kinds
+        # `forward(*args, **kwargs)` hides its names, so it gets keywords only for conventional ones.
+        is_wrapper = inspect.Parameter.VAR_POSITIONAL in kinds and name in _MAIN_INPUTS
+        by_name = name in params or (
+            takes_any and name.isidentifier() and (len(params) == 1 or is_wrapper)
+        )
+
+        def is_passed(key: str) -> bool:
+            if key in _LABELS or (*inputs[:-1], key) == targets:  # the model would compute a loss
+                return key in params and params[key].default is inspect.Parameter.empty
+            return key != name and (takes_any or key in params)
+
+        context = {key: value for key, value in fields.items() if by_name and is_passed(key)}
+
+        def apply(function: Callable[..., Any], value: Any, rest: dict[str, Any]) -> Any:
+            return function(**{name: value}, **rest) if by_name else function(value)
+
+        try:
+            apply(signature.bind, None, context)
+        except TypeError as error:
+            raise _call_error(argument, f"`forward` does not match the batch ({error})") from None
+        return cls(module, lambda _, value, /, **rest: apply(model, value, rest), context, argument)
+
+    def for_rows(self, rows: Tensor, num_rows: int) -> ModelCall:
+        """Return the call for some of the batch's ``num_rows`` samples."""
+        return dataclasses.replace(self, context=take_rows(self.context, rows, num_rows))
+
+    def __call__(self, inputs: Tensor) -> Tensor:
+        """Return the logits for inputs that replace those of the batch."""
+        logits = logits_of(self.forward(self.module, inputs, **self.context))
+        if not isinstance(logits, Tensor):
+            reason = f"the model returns a {type(logits).__name__} without `logits`"
+            raise _call_error(self.argument, reason)
+        return logits
+
+
+def _model_in(module: nn.Module, input_name: str, argument: str) -> nn.Module:
+    """Return the module, or if it defines no ``forward``, the Hugging Face model that holds all its parameters."""
+    if getattr(module.forward, "__qualname__", "") != "LightningModule.forward":
+        return module
+    parts = [part for part in module.children() if next(part.parameters(), None) is not None]
+    if len(parts) == 1 and getattr(parts[0], "main_input_name", None) == input_name:
+        return parts[0]
+    raise _call_error(argument, f"{type(module).__name__} defines no `forward`")
+
+
+def _call_error(argument: str, reason: str) -> ValueError:
+    return ValueError(
+        f"Expected a model that maps inputs to logits, but {reason}. Set `{argument}` to a function of the module and "
+        "the inputs that returns the logits."
+    )
