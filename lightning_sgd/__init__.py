@@ -4,7 +4,7 @@ Every public name is imported eagerly: LightningCLI finds ``MaSS`` by its bare n
 already imported, and ``lightning_sgd.MaSS`` is the spelling that ``--print_config`` writes back. The exceptions are
 ``lightning-sgd list`` and its like: they print text, and do not wait seconds for torch and Lightning.
 
-Each room lists its public names in its own ``__all__``; a new name is added there.
+Each subpackage lists its public names in its own ``__all__``.
 """
 
 import sys
@@ -59,7 +59,7 @@ ESTIMATORS = ("GrowNetClassifier", "GrowNetRanker", "GrowNetRegressor")
 
 
 def __getattr__(name: str) -> Any:
-    """Import the estimators when one is asked for: they need scikit-learn, which is optional."""
+    """Import the estimators lazily, because scikit-learn is optional."""
     if name in ESTIMATORS:
         return getattr(import_module("lightning_sgd.estimators"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -1,4 +1,4 @@
-"""Check what users give to a public function, by its annotations, and read calls that are written as text."""
+"""Annotation-based argument checks for public functions, and a parser for calls written as strings."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ R = TypeVar("R")
 
 
 def check_arguments(function: Callable[P, R]) -> Callable[P, R]:
-    """Refuse in a sentence what has another type than annotated, or is no finite number; a decorator.
+    """Decorate a function to reject non-finite numbers and arguments that do not match their annotations.
 
-    Numbers may be text or NumPy scalars, tensors may be NumPy arrays or hold whole numbers. What is not finite in a
-    tensor is up to the function.
+    Numeric strings, NumPy scalars, NumPy arrays and integer tensors are converted. Non-finite tensor elements are left
+    to the function.
 
     Example:
         >>> @check_arguments
@@ -35,25 +35,25 @@ def check_arguments(function: Callable[P, R]) -> Callable[P, R]:
         >>> double("x")
         Traceback (most recent call last):
         ...
-        ValueError: Expected `values` to be a Tensor, got 'x'. Give one, see the documentation of `double`.
+        ValueError: Expected `values` to be a Tensor, got 'x'. See the documentation of `double`.
     """
     names = list(inspect.signature(function).parameters)
 
     @functools.wraps(function)
     def check_and_call(*args: P.args, **kwargs: P.kwargs) -> R:
         read = functools.partial(_read, function)
-        # More than there are names are an error that Python tells itself.
+        # Python itself reports surplus positional arguments.
         named = [read(name, value) for name, value in zip(names, args, strict=False)]
         others: Any = {name: read(name, value) for name, value in kwargs.items()}
         try:
             result = function(*named, *args[len(names) :], **others)  # type: ignore[arg-type]  # as they were given
         except (ArithmeticError, torch.linalg.LinAlgError):  # type: ignore[attr-defined]
             # Raised far below, where nobody knows the names of the arguments.
-            got = Words("some that are too large or too small to compute with")
-            expect(False, ", ".join(names), "moderate numbers", got, "Scale them first.")
+            got = Words("values that overflow or underflow")
+            expect(False, ", ".join(names), "of moderate magnitude", got, "Rescale them first.")
         # Afterwards, because a function that refuses such a number itself says what it may be.
         for name, value in [*zip(names, named, strict=False), *others.items()]:
-            expect(_is_finite(value), name, "finite", value, "Look where it comes from.")
+            expect(_is_finite(value), name, "finite", value, "Check how it was computed.")
         return result
 
     return check_and_call
@@ -77,12 +77,12 @@ def _read(function: Callable[..., Any], name: str, value: Any) -> Any:
         if isinstance(value, Tensor):
             remedy = "Take the real part, or the absolute value."
             expect(not value.is_complex(), name, "real", value.dtype, remedy)
-            expect(value.ndim > 0, name, "a vector at least", value, "Give several numbers.")
-            # Where other things than a tensor are taken, whole numbers may be indices.
+            expect(value.ndim > 0, name, "at least 1-dimensional", value, "Pass a vector.")
+            # If the argument also accepts other types, an integer tensor may hold indices.
             is_number = value.is_floating_point() or len(types) > 1
             return value if is_number else value.double()
     expected = " or ".join("None" if kind is NoneType else _name(kind) for kind in types)
-    remedy = f"Give one, see the documentation of `{function.__name__}`."
+    remedy = f"See the documentation of `{function.__name__}`."
     expect(any(_is_a(value, kind) for kind in types), name, f"a {expected}", value, remedy)
     return value
 
@@ -106,7 +106,7 @@ def _name(kind: Any) -> str:
 
 
 def named_calls(text: str) -> list[tuple[str, dict[str, Any]]]:
-    """Read names with settings, joined by ``+``, such as a configuration file has in place of objects.
+    """Parse names with optional keyword arguments, joined by ``+``, as used in configs in place of objects.
 
     Raises:
         SyntaxError: If the text cannot be read.

@@ -1,4 +1,4 @@
-"""The commands of ``lightning-sgd``, and which of them need no torch: known before anything slow is imported."""
+"""The ``lightning-sgd`` subcommands, defined here so that some can run without importing torch."""
 
 import gc
 from collections.abc import Iterator, Sequence
@@ -7,7 +7,7 @@ from pathlib import PurePath
 
 PROG = "lightning-sgd"
 FINDINGS = "findings.json"
-"""The file in which a training leaves the messages of its plug-ins for ``report``."""
+"""File in which a run stores its plug-in messages for ``report``."""
 TRAINING_COMMANDS = {
     "fit": "train a model",
     "validate": "evaluate on the validation set",
@@ -15,24 +15,24 @@ TRAINING_COMMANDS = {
     "predict": "run the model on unlabelled data",
 }
 TEXT_COMMANDS = {
-    "list": "show the methods of this package",
-    "explain": "show the card of one method",
+    "list": "list the available methods",
+    "explain": "show the documentation of a method",
     "report": "summarise and plot a finished run",
 }
 OWN_COMMANDS = {
     **TEXT_COMMANDS,
     "inspect": "show ranks and dead layers of the weights in a checkpoint",
-    "scan": "look for a hidden trigger: what does a classifier see in noise?",
-    "plan": "choose strategy, period, batch size and step size for your ranks and links",
-    "reproduce": "repeat the experiments behind the claims of the papers",
+    "scan": "screen a classifier for backdoors using input noise",
+    "plan": "recommend a strategy, period, batch size and learning rate for your cluster",
+    "reproduce": "rerun the experiments that test the papers' claims",
     "doctor": "check versions, known problems, this machine, and a config",
-    "complete": "print a script that completes commands and classes in bash",
+    "complete": "print a bash completion script",
 }
 COMMANDS = {**TRAINING_COMMANDS, **OWN_COMMANDS}
 
 
 def asks_for_text(argv: Sequence[str]) -> bool:
-    """Return whether our own command is asked for text: the catalogue, a report, its help, or a mistake.
+    """Return whether this is a ``lightning-sgd`` call that needs no torch: catalogue, report, help or usage error.
 
     Args:
         argv: As in ``sys.argv``.
@@ -48,9 +48,9 @@ def asks_for_text(argv: Sequence[str]) -> bool:
 
 @contextmanager
 def fast_imports(argv: Sequence[str]) -> Iterator[None]:
-    """Keep the garbage collector away from what our own command imports; leave it alone in programs of others.
+    """Pause garbage collection during imports if the running program is ``lightning-sgd``.
 
-    Modules stay until the end, so that every search for garbage among their objects is time lost.
+    Modules live until exit, so scanning their objects for garbage only slows startup.
 
     Args:
         argv: As in ``sys.argv``.

@@ -1,7 +1,6 @@
-"""Collectives of plug-ins that are not strategies, each the identity on one rank.
+"""Collectives for plug-ins other than strategies. Each is a no-op on a single rank.
 
-Every rank must come to each of them, in the same order. Messages are tensors of numbers or of UTF-8 text: nothing that
-another rank sent is unpickled.
+All ranks must call them in the same order. Messages are numeric tensors or UTF-8 text, and are never unpickled.
 """
 
 from __future__ import annotations
@@ -23,16 +22,16 @@ USE_FSDP2 = (
     "Use FSDP2, `ModelParallelStrategy` with `fully_shard` in `configure_model`, or a strategy that replicates "
     "parameters, such as `ddp`."
 )
-"""What to do where FSDP1 leaves no layers."""
+"""Remedy for errors caused by FSDP1's flattened parameters."""
 
 
 def gather(tensor: Tensor, num_ranks: int, group: dist.ProcessGroup | None = None) -> Tensor:
     """Gather a tensor of the same shape from every rank, stacked along a new first dimension in order of rank.
 
     Args:
-        tensor: This rank's.
+        tensor: The local tensor.
         num_ranks: Number of ranks.
-        group: The ranks; all by default.
+        group: The process group. Defaults to all ranks.
     """
     if num_ranks == 1:
         return tensor[None]
@@ -46,25 +45,25 @@ def gather(tensor: Tensor, num_ranks: int, group: dist.ProcessGroup | None = Non
 
 
 def gather_numbers(trainer: Trainer, numbers: list[float]) -> list[list[float]]:
-    """Gather as many numbers from every rank, in float64.
+    """Gather an equally long list of numbers from every rank, in float64.
 
     Args:
-        trainer: Knows the ranks and their device.
-        numbers: This rank's.
+        trainer: Provides the world size and device.
+        numbers: The local values.
     """
     return gather(_numbers(trainer, numbers), trainer.world_size).tolist()
 
 
 def gather_within(trainer: Trainer, numbers: list[float], seconds: float) -> list[list[float]]:
-    """Gather as many numbers from every rank, without waiting for the time limit of the process group.
+    """Gather numbers like :func:`gather_numbers`, with a timeout independent of the process group's.
 
     Args:
-        trainer: Knows the ranks and their device.
-        numbers: This rank's.
+        trainer: Provides the world size and device.
+        numbers: The local values.
         seconds: How long to wait for the other ranks.
 
     Raises:
-        RuntimeError: If a rank does not come.
+        RuntimeError: If a rank does not join in time.
     """
     own = _numbers(trainer, numbers)
     if trainer.world_size == 1:
@@ -76,8 +75,8 @@ def gather_within(trainer: Trainer, numbers: list[float], seconds: float) -> lis
     while not work.is_completed():
         if time.monotonic() > end:
             raise RuntimeError(
-                f"Rank {trainer.global_rank} waited {seconds:g} s for the others to begin training. Look at the output "
-                "of the other ranks, and give all of them the same callbacks."
+                f"Rank {trainer.global_rank} waited {seconds:g} s for the others to begin training. Check their "
+                "logs, and make sure that all ranks use the same callbacks."
             )
         time.sleep(1e-3)
     work.wait()
@@ -85,11 +84,11 @@ def gather_within(trainer: Trainer, numbers: list[float], seconds: float) -> lis
 
 
 def gather_texts(trainer: Trainer, text: str) -> list[str]:
-    """Gather a text from every rank.
+    """Gather a string from every rank.
 
     Args:
-        trainer: Knows the ranks and their device.
-        text: This rank's, of at most 1 MiB.
+        trainer: Provides the world size and device.
+        text: The local string, at most 1 MiB.
     """
     device = trainer.strategy.root_device
     contents = gather_bytes(text.encode(), trainer.world_size, device)
@@ -104,14 +103,14 @@ def gather_bytes(
     group: dist.ProcessGroup | None = None,
     limit: int = MAX_BYTES,
 ) -> list[bytes]:
-    """Gather short bytes from every rank.
+    """Gather a short byte string from every rank.
 
     Args:
-        content: This rank's.
+        content: The local bytes.
         num_ranks: Number of ranks.
-        device: What the backend of the group communicates from.
-        group: The ranks; all by default.
-        limit: Largest length that is accepted: a length that another rank made up must not fill this rank's memory.
+        device: Device used by the group's backend.
+        group: The process group. Defaults to all ranks.
+        limit: Maximum accepted length, so that a corrupt length from a peer cannot exhaust memory.
 
     Raises:
         RuntimeError: If a rank's content is longer than ``limit``; on every rank.
@@ -125,7 +124,7 @@ def gather_bytes(
     if wrong:
         raise RuntimeError(
             f"Ranks {wrong} announced messages of {[lengths[rank] for rank in wrong]} bytes, above the limit of "
-            f"{limit}. Look at these ranks: they run other code, or their memory is damaged."
+            f"{limit}. Check these ranks for mismatched code or memory corruption."
         )
     # A byte more than the longest, because `frombuffer` refuses an empty buffer.
     padded = bytearray(content.ljust(max(lengths) + 1, b"\0"))
@@ -134,11 +133,11 @@ def gather_bytes(
 
 
 def reduce_max(trainer: Trainer, numbers: list[float]) -> list[float]:
-    """Take the largest over the ranks of each number.
+    """Return the element-wise maximum across ranks.
 
     Args:
-        trainer: Knows the ranks and their device.
-        numbers: As many on every rank.
+        trainer: Provides the world size and device.
+        numbers: The local values. Must have the same length on every rank.
     """
     if trainer.world_size == 1:
         return numbers
@@ -148,10 +147,10 @@ def reduce_max(trainer: Trainer, numbers: list[float]) -> list[float]:
 
 
 def reduce_sum(tensor: Tensor, num_ranks: int) -> Tensor:
-    """Add up a tensor over the ranks, in place.
+    """Sum a tensor across ranks, in place.
 
     Args:
-        tensor: Of the same shape on every rank.
+        tensor: Must have the same shape on every rank.
         num_ranks: Number of ranks.
     """
     if num_ranks > 1:
@@ -163,7 +162,7 @@ def reduce_mean(tensor: Tensor, num_ranks: int) -> Tensor:
     """Average a tensor over the ranks, in place.
 
     Args:
-        tensor: Of the same shape on every rank.
+        tensor: Must have the same shape on every rank.
         num_ranks: Number of ranks.
     """
     return reduce_sum(tensor, num_ranks).div_(num_ranks)
@@ -179,15 +178,15 @@ class AddsUp(Protocol):
     """The ranks that hold the other parts of a tensor."""
 
     def add_up(self, values: Tensor) -> Tensor:
-        """Add up a vector over these ranks, which all come here; all get the same bits."""
+        """Sum a vector across these ranks. All must call this, and all get a bitwise identical result."""
 
 
 class SliceOf(NamedTuple):
-    """The tensor of which another one, a plain one, is a slice.
+    """Description of the full tensor that a plain tensor is a shard of.
 
     Attributes:
-        shape: Its shape.
-        ranks: Add up what each of them has computed from its slice.
+        shape: Shape of the full tensor.
+        ranks: Sums per-shard results across ranks.
     """
 
     shape: torch.Size
@@ -195,13 +194,13 @@ class SliceOf(NamedTuple):
 
 
 def declare_slice(tensor: Tensor, shape: torch.Size, ranks: AddsUp) -> None:
-    """Declare a tensor as a slice, so that optimizers find the sums that they need of the whole."""
+    """Mark a tensor as a shard, so that optimizers reduce their norms and sums over the full tensor."""
     # An attribute, because operations of a subclass would cost more than a small step.
     tensor._slice_of = SliceOf(shape, ranks)  # type: ignore[attr-defined]
 
 
 def slice_of(tensor: Tensor) -> SliceOf | None:
-    """Return of what a tensor is a slice, or ``None`` where it is whole or a ``DTensor``."""
+    """Describe the full tensor of a shard. Return ``None`` for an unsharded tensor or a ``DTensor``."""
     return getattr(tensor, "_slice_of", None)
 
 
@@ -212,7 +211,7 @@ def whole_shape(tensor: Tensor) -> torch.Size:
 
 
 def is_flattened(tensor: Tensor) -> bool:
-    """Return whether FSDP1 has put this parameter into a flat one that layers share, or DeepSpeed has cut it."""
+    """Return whether this parameter was flattened by FSDP1 or partitioned by DeepSpeed."""
     return bool(getattr(tensor, "_fsdp_flattened", False)) or hasattr(tensor, "ds_id")
 
 
@@ -223,7 +222,7 @@ def full_tensor(tensor: Tensor) -> Tensor:
 
 
 def free_gathered_weights(module: nn.Module) -> None:
-    """Let the parameters of a module be those of the optimizer again, sharded, where FSDP2 has gathered them.
+    """Reshard the parameters that FSDP2 has gathered, so that the module holds the optimizer's tensors again.
 
     After a forward pass without backward, as in validation, the outermost module keeps whole copies until the next one.
     """
@@ -233,27 +232,27 @@ def free_gathered_weights(module: nn.Module) -> None:
 
 
 def refuse_flattened_model(module: nn.Module, name: str) -> None:
-    """Raise where no layer can be read any more.
+    """Raise if the weights of individual layers are not accessible.
 
     Raises:
-        ValueError: If FSDP1 has flattened parameters, or DeepSpeed has cut them.
+        ValueError: If the parameters were flattened by FSDP1 or partitioned by DeepSpeed.
     """
     if any(map(is_flattened, module.parameters())):
         raise ValueError(
-            f"Expected `strategy` to leave {name} the layers of the model, got one that flattens and cuts them. "
+            f"Expected `strategy` to keep per-layer parameters for {name}, got one that flattens and shards them. "
             f"{USE_FSDP2}"
         )
 
 
 def refuse_sharded_model(module: nn.Module, name: str, remedy: str) -> None:
-    """Raise where no rank holds the whole model.
+    """Raise if no rank holds the full model.
 
     Raises:
         ValueError: If parameters are sharded.
     """
     if any(is_sharded(param) or is_flattened(param) for param in module.parameters()):
         raise ValueError(
-            f"Expected `strategy` to leave {name} a whole model on every rank, got sharded parameters. {remedy}"
+            f"Expected `strategy` to keep a full model on every rank for {name}, got sharded parameters. {remedy}"
         )
 
 

@@ -1,4 +1,4 @@
-"""Protocols of strategies, by which callbacks read them; strategies of other packages may implement them, too."""
+"""Protocols through which plug-ins query each other. Third-party strategies may implement them too."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class CountsTraffic(Protocol):
 
     @property
     def traffic(self) -> Traffic | None:
-        """Bytes, messages and seconds of this rank since the start of the training; ``None`` on one rank."""
+        """Bytes, messages and seconds for this rank since the start of the run. ``None`` on a single rank."""
 
 
 class SharedReplica(Protocol):
@@ -54,27 +54,27 @@ class StepReport(Protocol):
 
 @runtime_checkable
 class ReportsAggregation(Protocol):
-    """Combines gradients of several workers, and says how."""
+    """A strategy that aggregates worker gradients and reports the outcome."""
 
     @property
     def reports(self) -> Sequence[StepReport]:
         """The report of the last step of each optimizer."""
 
     def request_distances(self, wanted: bool) -> None:
-        """Measure in the steps from now on how far each worker's gradient is from the result, or stop to."""
+        """Enable or disable measuring the distance between each worker's gradient and the aggregate."""
 
 
 @runtime_checkable
 class CutsGradients(Protocol):
-    """A strategy that may leave each rank a slice of the gradient only."""
+    """A strategy that may shard gradients across ranks."""
 
     @property
     def cuts_gradients(self) -> bool:
-        """Whether it does in this training."""
+        """Whether gradients are sharded in this run."""
 
 
 def refuse_cut_gradients(trainer: Trainer, name: str, remedy: str) -> None:
-    """Raise where a plug-in would find no gradients of layers when the optimizer steps.
+    """Raise if per-layer gradients will not be available at the optimizer step.
 
     Args:
         trainer: The trainer, whose strategy is set up.
@@ -83,8 +83,8 @@ def refuse_cut_gradients(trainer: Trainer, name: str, remedy: str) -> None:
     """
     strategy = trainer.strategy
     cuts = isinstance(strategy, CutsGradients) and strategy.cuts_gradients
-    got = Words(f"{type(strategy).__name__}, which leaves slices of them")
-    expect(not cuts, "strategy", f"one that leaves {name} the gradients of layers", got, remedy)
+    got = Words(f"{type(strategy).__name__}, which shards them")
+    expect(not cuts, "strategy", f"one that keeps full gradients for {name}", got, remedy)
 
 
 @runtime_checkable
@@ -93,12 +93,12 @@ class GivesVotes(Protocol):
 
     @property
     def gives_votes(self) -> bool:
-        """Whether they do in this training."""
+        """Whether gradients are replaced by votes in this run."""
 
 
 @runtime_checkable
 class LooksAtIntervals(Protocol):
-    """A callback that measures from time to time."""
+    """A callback that takes periodic measurements."""
 
     def steps_between_looks(self, trainer: Trainer) -> float:
         """Return the interval in optimizer steps."""
@@ -106,7 +106,7 @@ class LooksAtIntervals(Protocol):
 
 @runtime_checkable
 class KeepsRandomStates(Protocol):
-    """A callback or strategy that puts the states of the global random generators into checkpoints."""
+    """A callback or strategy that saves the global RNG states in checkpoints."""
 
     keeps_random_states: bool
 
@@ -116,7 +116,7 @@ class PlansSteps(Protocol):
     """A callback that changes how many batches make an optimizer step."""
 
     def num_planned_steps(self, trainer: Trainer) -> float:
-        """Return the optimizer steps of the whole training; infinite where that is not known."""
+        """Return the total number of optimizer steps in the run, or infinity if unknown."""
 
 
 @runtime_checkable
@@ -124,7 +124,7 @@ class BeginsLater(Protocol):
     """A plug-in that changes nothing before a certain step."""
 
     def first_effect(self, trainer: Trainer) -> tuple[float, str]:
-        """Return the number of the first optimizer step that it changes, and the setting that says so."""
+        """Return the first optimizer step that it affects, and the setting that determines this step."""
 
 
 @runtime_checkable
@@ -133,4 +133,4 @@ class MeasuresNoiseScale(Protocol):
 
     @property
     def noise_scale(self) -> NoiseScale | None:
-        """The noise scale over the last looks, equal on all ranks; ``None`` before the first one."""
+        """The gradient noise scale over recent measurements, equal on all ranks. ``None`` before the first one."""

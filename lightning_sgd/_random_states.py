@@ -1,4 +1,4 @@
-"""Save the global random generators, and restore them where a training that goes on draws its next number."""
+"""Save the global RNG states, and restore them at the right point of a resumed run."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ def set_random_states(states: Mapping[str, Any]) -> None:
 class PendingRandomStates:
     """Random states of a checkpoint, restored at the right moment after loading.
 
-    A new iterator of a loader draws the seed of its workers. In the middle of an epoch that was drawn before the
-    checkpoint: the states are restored after it, at the first batch. Between two epochs it is drawn next: the states
-    are restored before it.
+    Creating a dataloader iterator draws a seed for its workers. For a mid-epoch checkpoint, the original run had
+    already drawn that seed, so the states are restored afterwards, at the first batch. For a checkpoint between epochs,
+    they are restored before the iterator is created.
 
     Args:
         trainer: Its hooks are watched until the first batch.
-        states: As of :func:`random_states`.
+        states: The result of :func:`random_states`.
         checkpoint: As Lightning reads it; tells whether it was written between two epochs.
     """
 
@@ -66,13 +66,13 @@ class PendingRandomStates:
             self._restore_before_iterators(trainer)
 
     def on_first_batch(self) -> None:
-        """Restore the states in the middle of an epoch, and watch no longer."""
+        """Restore the states of a mid-epoch checkpoint and remove the hooks."""
         if not self.is_between_epochs:
             set_random_states(self.states)
         self.release()
 
     def release(self) -> None:
-        """Watch the trainer no longer."""
+        """Remove the hooks from the trainer."""
         strategy, loop = self._watched
         strategy.__dict__.pop("process_dataloader", None)
         loop.__dict__.pop("on_run_start", None)

@@ -1,4 +1,4 @@
-"""Where the tail of a training begins, whose iterates are averaged: a step, or a share of all steps."""
+"""The start of tail averaging, given as a step or as a fraction of the run."""
 
 from __future__ import annotations
 
@@ -13,26 +13,26 @@ if TYPE_CHECKING:
 
 
 def expect_tail_start(start: int | float, argument: str) -> None:
-    """Raise a ``ValueError`` unless this is a step, or a share below one.
+    """Raise a ``ValueError`` unless ``start`` is a step or a fraction in [0, 1).
 
     Args:
-        start: A share if it is a ``float``.
+        start: A step if it is an ``int``, a fraction if it is a ``float``.
         argument: Name of the argument as the user spells it.
     """
     is_share = isinstance(start, float)
     valid = 0 <= start < 1 if is_share else is_whole(start)
-    remedy = "0.5 is half of all steps, 500 is step 500."
-    expect(valid, argument, "a step or a share in [0, 1)", start, remedy)
+    remedy = "For example, 0.5 starts halfway through the run and 500 starts at step 500."
+    expect(valid, argument, "a step or a fraction in [0, 1)", start, remedy)
 
 
 def is_before_tail(trainer: Trainer, start: float) -> bool:
-    """Tell whether the batches so far belong to the part before the tail.
+    """Return whether the current batch precedes the tail.
 
     For manual optimization, whose batches may make any number of steps.
 
     Args:
-        trainer: In training.
-        start: Share of the training before the tail.
+        trainer: The running trainer.
+        start: Fraction of the run before the tail.
     """
     num_batches = trainer.fit_loop.epoch_loop.batch_progress.total.ready
     is_before = num_batches <= start * num_stepping_batches(trainer)
@@ -46,17 +46,17 @@ def num_steps_before_tail(trainer: Trainer, start: int | float, argument: str) -
     To be called in ``on_train_start``.
 
     Args:
-        trainer: Knows the length of the training.
-        start: A step, or a share if it is a ``float``.
+        trainer: The running trainer.
+        start: A step if it is an ``int``, a fraction if it is a ``float``.
         argument: Name of the argument as the user spells it.
 
     Raises:
-        ValueError: If this is a share and the length is not known.
+        ValueError: If ``start`` is a fraction and the length of the run is unknown.
     """
     if not isinstance(start, float):
         return start
     num_steps = num_training_steps(trainer)
     known = math.isfinite(num_steps)
-    remedy = f"Give {argument} as a number of steps, or max_steps to the Trainer."
-    expect(known, argument, "a step where the length of training is unknown", start, remedy)
+    remedy = f"Set `{argument}` to an integer, or set `Trainer(max_steps=...)`."
+    expect(known, argument, "a step when the length of training is unknown", start, remedy)
     return int(start * num_steps)

@@ -1,4 +1,4 @@
-"""The length of a whole training."""
+"""The total length of a run."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def num_training_steps(trainer: Trainer) -> float:
-    """Return the optimizer steps from the first batch to the last; infinite where that is not known.
+    """Return the total number of optimizer steps in the run, or infinity if unknown.
 
     Steps are those of ``trainer.global_step``: where a module with manual optimization steps several optimizers for a
     batch, each of them counts.
@@ -24,10 +24,10 @@ def num_training_steps(trainer: Trainer) -> float:
 
 
 def num_stepping_batches(trainer: Trainer) -> float:
-    """Return the batches of the whole training that end with a step; infinite where that is not known.
+    """Return the total number of batches that end with an optimizer step, or infinity if unknown.
 
-    A callback that changes how many batches make a step knows better than Lightning. To be called in ``on_train_start``
-    or later: before that Lightning would load the training data, and a resumed training would forget its position.
+    A callback that changes gradient accumulation overrides Lightning's estimate. Call this in ``on_train_start`` or
+    later: an earlier call makes Lightning load the training data, and a resumed run would lose its position.
     """
     callbacks = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
     planner = next((each for each in callbacks if isinstance(each, PlansSteps)), None)

@@ -1,4 +1,4 @@
-"""The one form of error sentence, and the two warnings, that the whole package uses."""
+"""Argument validation, the package's error format and its two warning categories."""
 
 from __future__ import annotations
 
@@ -46,19 +46,19 @@ LIBRARIES = frozenset(
         "threading",
     }
 )
-"""Top-level packages that stand between a line of the user and a line of ours."""
+"""Top-level packages whose frames are skipped when a warning is attributed to user code."""
 
 
 class NoEffectWarning(UserWarning):
-    """A setting was given that changes nothing in this configuration."""
+    """Warning for a setting that has no effect in the current configuration."""
 
 
 class OutsideIntendedUseWarning(UserWarning):
-    """A method runs outside the conditions for which its paper makes a promise."""
+    """Warning for a method used outside the assumptions of its paper."""
 
 
 class Words(str):
-    """Text that an error shows without quotes: a description, where the value itself would say nothing.
+    """A description that error messages print without quotes, in place of an uninformative value.
 
     Example:
         >>> Words("a sparse one")
@@ -73,13 +73,13 @@ class Words(str):
 
 
 def expect(condition: bool, argument: str, expected: str, got: object, remedy: str) -> None:
-    """Raise a ``ValueError`` of the house form unless ``condition`` holds.
+    """Raise a ``ValueError`` in the package's standard format unless ``condition`` holds.
 
     Args:
         condition: What must be true.
         argument: Name of the argument as the user spells it.
         expected: What the argument should be, continuing "to be …".
-        got: The value that came instead, or :class:`Words` that describe it.
+        got: The actual value, or :class:`Words` that describe it.
         remedy: One sentence that tells the user what to change.
 
     Raises:
@@ -98,7 +98,7 @@ def expect(condition: bool, argument: str, expected: str, got: object, remedy: s
 def expect_one_of(
     value: object, choices: Any, argument: str, remedy: str = "Choose one of them."
 ) -> None:
-    """Raise a ``ValueError`` unless ``value`` is one of the values of a ``Literal``; suggest the nearest of them.
+    """Raise a ``ValueError`` that suggests the closest match unless ``value`` is one of a ``Literal``'s values.
 
     The command line checks such arguments by their types; Python does not.
 
@@ -106,7 +106,7 @@ def expect_one_of(
         value: What the user gave.
         choices: A ``Literal``, or a union of them, possibly with ``None``.
         argument: Name of the argument as the user spells it.
-        remedy: What the error recommends where no value is similar.
+        remedy: Advice to show if there is no close match.
 
     Raises:
         ValueError: If the value is none of the choices.
@@ -129,7 +129,7 @@ def expect_one_of(
 
 
 def expect_switch(value: object, argument: str, *, may_be_none: bool = False) -> None:
-    """Raise a ``ValueError`` unless ``value`` is ``True`` or ``False``: any other text would count as true.
+    """Raise a ``ValueError`` unless ``value`` is a boolean. A string such as "no" would be truthy.
 
     Example:
         >>> expect_switch("no", "maximize")
@@ -157,53 +157,53 @@ def literal_values(choices: Any) -> tuple[Any, ...]:
 
 
 def is_finite_at_least(value: float, bound: float) -> bool:
-    """Return whether ``value`` is a finite number that is not below ``bound``; false for NaN and truth values.
+    """Return whether ``value`` is a finite number of at least ``bound``. False for NaN and booleans.
 
     Example:
         >>> is_finite_at_least(0.1, 0.0), is_finite_at_least(float("nan"), 0.0)
         (True, False)
     """
     try:
-        return not _is_truth_value(value) and math.isfinite(value) and value >= bound
+        return not _is_boolean(value) and math.isfinite(value) and value >= bound
     except TypeError:  # text or None, from YAML
         return False
 
 
 def is_number(value: object) -> bool:
-    """Return whether ``value`` is a number, infinity included; false for NaN and truth values."""
-    if _is_truth_value(value) or not isinstance(value, (int, float)):
+    """Return whether ``value`` is a number, including infinity. False for NaN and booleans."""
+    if _is_boolean(value) or not isinstance(value, (int, float)):
         return False
     return not math.isnan(value)
 
 
 def is_whole(value: object, least: int = 0) -> bool:
-    """Return whether ``value`` is a whole number of at least ``least``.
+    """Return whether ``value`` is an integer of at least ``least``.
 
     Example:
         >>> is_whole(4), is_whole(2.5), is_whole("4"), is_whole(0, least=1)
         (True, False, False, False)
     """
-    if _is_truth_value(value) or not isinstance(value, (int, float)):
+    if _is_boolean(value) or not isinstance(value, (int, float)):
         return False
     return value >= least and value % 1 == 0
 
 
-def _is_truth_value(value: object) -> bool:
-    # Python takes True for 1: `lr: yes` in YAML would be a step size.
+def _is_boolean(value: object) -> bool:
+    # Python takes True for 1: `lr: yes` in YAML would be a learning rate.
     return isinstance(value, (bool, np.bool_))
 
 
 def expect_whole(value: object, least: int, argument: str, remedy: str) -> None:
-    """Raise a ``ValueError`` unless ``value`` is a whole number of at least ``least``."""
-    kind = "" if is_whole(value, -sys.maxsize) else "a whole number of "
+    """Raise a ``ValueError`` unless ``value`` is an integer of at least ``least``."""
+    kind = "" if is_whole(value, -sys.maxsize) else "an integer of "
     expect(is_whole(value, least), argument, f"{kind}at least {least}", value, remedy)
 
 
 def plain_number(value: Any) -> Any:
-    """Turn what a user may give for a number into a number of Python; leave everything else as it is.
+    """Convert numeric strings and NumPy scalars to Python numbers, recursing into lists, tuples and dicts.
 
-    That is a number as text, as YAML reads ``1e-3``, a NumPy scalar, and lists, tuples and dictionaries of these.
-    Checkpoints that are loaded with ``weights_only=True`` take no NumPy scalar.
+    Other values are returned unchanged. YAML parses ``1e-3`` as a string, and NumPy scalars cannot be loaded from a
+    checkpoint with ``weights_only=True``.
 
     Example:
         >>> plain_number("1e-3"), plain_number(np.float32(0.5)), plain_number(["0.9", 1])
@@ -224,12 +224,11 @@ def plain_number(value: Any) -> Any:
 
 
 def read_numbers(cls: type[T]) -> type[T]:
-    """Let the constructor of a class take numbers as text, and refuse there what is no number; a class decorator.
+    """Decorate a class so that its constructor converts and type-checks numeric arguments.
 
-    Text for a truth value is refused as well: "no" would count as true.
+    Strings are rejected for boolean arguments, because "no" would be truthy.
 
-    YAML reads ``1e-3`` as text, and where the command line does not convert it, for example for arguments that a
-    user's own program passes on, Python would compare text with numbers somewhere in the constructor.
+    YAML parses ``1e-3`` as a string. The CLI converts it, but a script that loads its own config may not.
 
     Example:
         >>> @read_numbers
@@ -241,7 +240,7 @@ def read_numbers(cls: type[T]) -> type[T]:
         >>> Half("x")
         Traceback (most recent call last):
         ...
-        ValueError: Expected `share` to be a number, got 'x'. Write it without quotes, with a point in YAML: 1.0e-3.
+        ValueError: Expected `share` to be a number, got 'x'. Remove any quotes. In YAML, write 1e-3 as 1.0e-3.
     """
     construct = cls.__init__
     names = list(inspect.signature(construct).parameters)[1:]
@@ -252,7 +251,7 @@ def read_numbers(cls: type[T]) -> type[T]:
         for key, value in (*zip(names, args, strict=False), *kwargs.items()):
             if isinstance(value, str) and key in switch_arguments(construct):
                 expect_switch(value, key)
-        # More than there are names are an error that Python tells itself.
+        # Python itself reports surplus positional arguments.
         named = zip(names, args, strict=False)
         args = (*(read_number(k, v, wanted.get(k)) for k, v in named), *args[len(names) :])
         construct(self, *args, **{k: read_number(k, v, wanted.get(k)) for k, v in kwargs.items()})
@@ -262,7 +261,7 @@ def read_numbers(cls: type[T]) -> type[T]:
 
 
 class _Numbers(NamedTuple):
-    """What an argument with numbers may be: types of its own, and those within its lists."""
+    """The types that a numeric argument accepts: directly, and at any depth of nesting."""
 
     own: frozenset[type]
     within: frozenset[type]
@@ -270,7 +269,7 @@ class _Numbers(NamedTuple):
 
 @functools.cache
 def switch_arguments(construct: Callable[..., None]) -> frozenset[str]:
-    """Return the arguments that are truth values."""
+    """Return the names of the boolean arguments."""
     return frozenset(key for key, hint in get_type_hints(construct).items() if hint is bool)
 
 
@@ -279,7 +278,7 @@ _PLAIN = (int, float, bool, str, NoneType)
 
 @functools.cache
 def number_arguments(construct: Callable[..., None]) -> dict[str, _Numbers]:
-    """Return the arguments that want numbers and take no text."""
+    """Return the arguments that accept numbers but not strings."""
     found = {}
     for key, hint in get_type_hints(construct).items():
         parts = get_args(hint) if get_origin(hint) in (Union, UnionType) else (hint,)
@@ -306,17 +305,17 @@ def read_number(argument: str, given: Any, wanted: _Numbers | None) -> Any:
     value = plain_number(given)
     is_list = isinstance(value, (list, tuple))
     is_single = {int, float} & wanted.own
-    whole = "whole number" if float not in wanted.within else "number"
+    one, many = ("a number", "numbers") if float in wanted.within else ("an integer", "integers")
     fits = all(_is_wanted(number, wanted.within) for number in (value if is_list else [value]))
     if isinstance(value, (int, float)) and not is_single:
         fits = False
     is_text = isinstance(value, str) or (is_list and any(isinstance(v, str) for v in value))
     remedy = (
-        "Write it without quotes, with a point in YAML: 1.0e-3."
+        "Remove any quotes. In YAML, write 1e-3 as 1.0e-3."
         if is_text
-        else "Leave it out for the default, if it has one."
+        else "Omit it to use the default, if there is one."
     )
-    expect(fits, argument, f"a {whole}" if is_single else f"a list of {whole}s", given, remedy)
+    expect(fits, argument, one if is_single else f"a list of {many}", given, remedy)
     if float in wanted.within:
         return value
     return type(value)(map(_as_count, value)) if is_list else _as_count(value)
@@ -334,12 +333,12 @@ def _is_wanted(value: object, types: frozenset[type]) -> bool:
 
 
 def warn_no_effect(message: str) -> None:
-    """Tell the user, at their own line, that a setting has no effect."""
+    """Emit a :class:`NoEffectWarning` attributed to user code."""
     warn_at_user_line(message, NoEffectWarning)
 
 
 def warn_outside_intended_use(message: str) -> None:
-    """Tell the user, at their own line, that the paper promises nothing here."""
+    """Emit an :class:`OutsideIntendedUseWarning` attributed to user code."""
     warn_at_user_line(message, OutsideIntendedUseWarning)
 
 
@@ -382,15 +381,16 @@ def _innermost_outside(packages: frozenset[str], default: FrameType | None = Non
 
 
 def expect_lightning(trainer: object, plugin: object) -> None:
-    """Refuse a trainer of the package ``pytorch_lightning``.
+    """Reject a Trainer from the standalone ``pytorch_lightning`` package.
 
-    Its classes look like those of ``lightning.pytorch`` and are others: what is recognised by its class, such as
-    ``DDPStrategy`` or ``CSVLogger``, would be treated as unknown, without a word.
+    Its classes are distinct from those of ``lightning.pytorch``, so ``isinstance`` checks for ``DDPStrategy`` or
+    ``CSVLogger`` would fail silently.
     """
     name = type(plugin).__name__
     package = type(trainer).__module__.partition(".")[0]
     if package == "pytorch_lightning":
         raise TypeError(
-            f"Expected the trainer of {name} to be a `lightning.pytorch.Trainer`, got a `pytorch_lightning.Trainer`. "
-            "Import everything of Lightning from `lightning.pytorch`, also `LightningModule`."
+            f"Expected the trainer of {name} to be a `lightning.pytorch.Trainer`, got a "
+            "`pytorch_lightning.Trainer`. Import all Lightning classes, including `LightningModule`, from "
+            "`lightning.pytorch`."
         )

@@ -97,8 +97,8 @@ def test_the_nearest_word_is_suggested() -> None:
 
 
 def test_half_a_step_is_no_period() -> None:
-    """A float that is no whole number."""
-    with pytest.raises(ValueError, match="`period` to be a whole number"):
+    """A float that is not an integer."""
+    with pytest.raises(ValueError, match="`period` to be an integer"):
         lightning_sgd.LocalSGDStrategy(period=2.5)  # type: ignore[arg-type]  # on purpose
 
 

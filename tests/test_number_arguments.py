@@ -141,7 +141,7 @@ def test_what_yaml_takes_for_text_is_a_number(
 def test_a_fraction_is_no_count(value: float) -> None:
     """A count may be written as a float, if it is whole."""
     wrong: Any = value
-    with pytest.raises(ValueError, match="`seed` to be a whole number, got"):
+    with pytest.raises(ValueError, match="`seed` to be an integer, got"):
         lightning_sgd.DigitsDataModule(seed=wrong)
 
 

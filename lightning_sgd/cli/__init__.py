@@ -1,4 +1,4 @@
-"""The console command ``lightning-sgd``: LightningCLI's four commands and our own.
+"""The ``lightning-sgd`` command: LightningCLI's four subcommands plus this package's own.
 
 Lightning's parsers are built only by the four commands that need them, and ``list``, ``explain``, ``report`` and
 ``--help`` answer without torch and Lightning.
@@ -16,7 +16,7 @@ __all__ = ["ParamGroupsMixin", "main"]
 
 
 def __getattr__(name: str) -> Any:
-    """Import the mixin when it is asked for, and Lightning with it."""
+    """Import the mixin, and with it Lightning, lazily."""
     if name == "ParamGroupsMixin":
         return import_module("lightning_sgd.cli.param_groups").ParamGroupsMixin
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

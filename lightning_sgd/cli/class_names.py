@@ -32,7 +32,7 @@ def known_classes(hint: Any) -> list[type]:
 
 
 def takes_plain_values(hint: Any) -> bool:
-    """Tell whether a bare word can be something else than the name of a class.
+    """Return whether the argument accepts plain values as well as class names.
 
     Example:
         >>> from lightning.pytorch.strategies import Strategy
@@ -43,14 +43,14 @@ def takes_plain_values(hint: Any) -> bool:
 
 
 def resolve(name: str, classes: Sequence[type]) -> object | None:
-    """Find what ``name`` stands for: the bare name of a known class, or the path of anything importable.
+    """Resolve the bare name of a known class, or any import path.
 
     Args:
         name: What the user wrote.
         classes: The known classes.
 
     Raises:
-        UsageError: If the module is there but fails when it is imported.
+        UsageError: If the module exists but fails to import.
     """
     if "." not in name:
         return next((cls for cls in classes if cls.__name__ == name), None)

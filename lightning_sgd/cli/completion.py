@@ -1,4 +1,4 @@
-"""``lightning-sgd complete``: a script by which bash completes commands, options and names of classes."""
+"""``lightning-sgd complete``: bash completion for commands, options and class names."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A console that shows what a user can act on, and the lines of all plug-ins as one block."""
+"""Console filtering: hide routine messages and group plug-in messages into one block."""
 
 from __future__ import annotations
 
@@ -20,22 +20,22 @@ REPEATED = re.compile(
     r"|(\[rank: \d+\] )?Seed set to "  # as the config says
     r"|-{20,}\s+distributed_backend="  # the number of ranks stands in our own block
 )
-"""Beginnings of what Lightning says in every run, whatever the user does."""
+"""Prefixes of the routine messages that Lightning prints in every run."""
 LIGHTNINGS_OWN = r".isinstance.treespec, LeafSpec.. is deprecated"
-"""A warning about code of Lightning."""
+"""A deprecation warning caused by Lightning itself."""
 MANY_WORKERS = "The '.*' does not have many workers"
-"""Advice that slows down a training whose data are in memory."""
+"""Advice that would slow down training on in-memory data."""
 
 
 class Block(logging.Filter):
-    """Drop what is repeated in every run, and shorten what plug-ins say; ``findings.json`` has all of it."""
+    """Drop routine messages and shorten plug-in messages. ``findings.json`` keeps the full text."""
 
     def __init__(self) -> None:
         super().__init__()
         self._heading = ""  # the one above the last line
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Decide on one message."""
+        """Reformat a record and return whether to show it."""
         text = record.getMessage()
         heading = HEADING
         if text.startswith(HEADING):
@@ -55,7 +55,7 @@ class Block(logging.Filter):
 
 @contextmanager
 def quiet_console() -> Iterator[None]:
-    """Leave out, within the block, what a user of the command cannot act on."""
+    """Suppress non-actionable messages within the context."""
     block = Block()
     loggers = [logging.getLogger(module.__name__) for module in (rank_zero, seed)]
     for logger in loggers:

@@ -1,4 +1,4 @@
-"""Finds the command among the words of the command line, and runs it."""
+"""The CLI entry point: parse the command line and dispatch to a subcommand."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ def main(args: Sequence[str] | None = None) -> None:
     """Run ``lightning-sgd``.
 
     Args:
-        args: The words after the command's name; those of the shell by default.
+        args: Command-line arguments. Defaults to ``sys.argv[1:]``.
 
     Raises:
-        SystemExit: With code 2 after a mistake of the user, told in one line on stderr; with code 0 after ``--help``.
+        SystemExit: With code 2 after printing a one-line usage error to stderr, or with code 0 after ``--help``.
     """
     words = list(sys.argv[1:] if args is None else args)
     speak_to_any_terminal()
@@ -69,7 +69,7 @@ class _OneLineParser(argparse.ArgumentParser):
 
 
 def _with_guess(message: str, parser: argparse.ArgumentParser) -> str:
-    """Add the nearest option to a complaint about one that does not exist."""
+    """Add the closest known option to an error about an unknown one."""
     unknown = re.fullmatch(r"unrecognized arguments: (--[\w-]+)\b.*", message)
     if unknown is None:
         return message
@@ -95,23 +95,25 @@ def _own_parser() -> argparse.ArgumentParser:
         for name, summary in COMMANDS.items()  # LightningCLI parses its own four: here for the list
     }
     made["list"].add_argument("--kind", choices=get_args(Kind), help="only methods of this kind")
-    json_help = "print JSON, for programs"
+    json_help = "print machine-readable JSON"
     made["list"].add_argument("--json", action="store_true", dest="as_json", help=json_help)
     made["list"].set_defaults(run=_list)
-    name_help = "a method, or one of its classes or functions, in any case"
+    name_help = "a method, class or function name (case-insensitive)"
     made["explain"].add_argument("name", metavar="NAME", help=name_help)
     made["explain"].set_defaults(run=_explain)
-    run_help = "folder of a run, or one above it: then the newest run; several are compared"
+    run_help = "run folder, or a parent folder to use its newest run; pass several to compare them"
     made["report"].add_argument("run_folders", metavar="RUN", nargs="+", help=run_help)
     made["report"].set_defaults(run=_report)
-    file_help = "a checkpoint of Lightning, or what torch.save wrote; its code is not run"
+    file_help = "a Lightning checkpoint or torch.save file; no code in it is executed"
     made["inspect"].add_argument("file", metavar="FILE", help=file_help)
     made["inspect"].set_defaults(run=_inspect)
-    config_help = "names model and data, as for `fit`"
+    config_help = "config that defines the model and data, as for `fit`"
     made["scan"].add_argument("--config", metavar="FILE", required=True, help=config_help)
-    file_help = "weights of the classifier, also from others; no code that the file names is run"
+    file_help = "weights of the classifier; no code in the file is executed"
     made["scan"].add_argument("--ckpt_path", metavar="FILE", required=True, help=file_help)
-    reference_help = "weights of 10 clean models or more of the same kind, or folders of them"
+    reference_help = (
+        "checkpoints of at least 10 comparable clean models, or folders that contain them"
+    )
     made["scan"].add_argument(
         "--reference", metavar="PATH", nargs="+", default=[], help=reference_help
     )
@@ -120,7 +122,7 @@ def _own_parser() -> argparse.ArgumentParser:
     made["plan"].add_argument("--json", action="store_true", dest="as_json", help=json_help)
     made["plan"].set_defaults(run=_plan)
     _add_reproduce(made["reproduce"])
-    config_help = "also build what this file for `fit` names, and check that it resumes and fits"
+    config_help = "also instantiate this `fit` config and check its compatibility and resumability"
     made["doctor"].add_argument("--config", metavar="FILE", help=config_help)
     made["doctor"].set_defaults(run=_doctor)
     own = {name: made[name] for name in OWN_COMMANDS}
@@ -129,14 +131,19 @@ def _own_parser() -> argparse.ArgumentParser:
 
 
 def _add_reproduce(parser: argparse.ArgumentParser) -> None:
-    parser.epilog = "Stop it whenever you like: results are kept, and the same command goes on."
+    parser.epilog = "Safe to interrupt: results are kept, and the same command resumes."
     add = parser.add_argument
-    add("methods", metavar="METHOD", nargs="*", help="as for `explain` (default: all, for hours)")
-    text = "seconds for each experiment; fails if a number is outside its expected band"
+    add(
+        "methods",
+        metavar="METHOD",
+        nargs="*",
+        help="method names, as for `explain` (default: all, which takes hours)",
+    )
+    text = "run short experiments (seconds each); fail if a result is outside its expected range"
     add("--quick", action="store_true", help=text)
-    text = "folder of the results; with --quick the folder `quick` in it (default: %(default)s)"
+    text = "output folder; --quick uses its `quick` subfolder (default: %(default)s)"
     add("--output", metavar="DIR", type=Path, default="runs/reproductions", help=text)
-    add("--jobs", metavar="N", type=int, default=1, help="experiments at a time (default: 1)")
+    add("--jobs", metavar="N", type=int, default=1, help="parallel experiments (default: 1)")
     parser.set_defaults(run=_reproduce)
 
 

@@ -1,4 +1,4 @@
-"""Mistakes of the user, told in one line, with the nearest spelling where there is one."""
+"""One-line usage errors with spelling suggestions."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from collections.abc import Iterable
 
 
 class UsageError(Exception):
-    """A mistake in what the user typed or wrote in a config; its text is the one line that they see."""
+    """An error in the command line or config, shown to the user as a single line."""
 
 
 def nearest(word: str, candidates: Iterable[str]) -> str | None:
-    """Find the candidate most like ``word``, ignoring case; ``None`` if none is much like it.
+    """Return the closest candidate to ``word``, ignoring case, or ``None`` if there is no close match.
 
     Example:
         >>> nearest("mas", ["SGD", "MaSS"])
@@ -25,12 +25,12 @@ def nearest(word: str, candidates: Iterable[str]) -> str | None:
 
 
 def did_you_mean(word: str, candidates: Iterable[str], otherwise: str) -> str:
-    """Write the end of a sentence about an unknown ``word``.
+    """Return a spelling suggestion for an unknown ``word``.
 
     Args:
         word: What the user wrote.
-        candidates: What they may have meant.
-        otherwise: What to say when nothing is near enough.
+        candidates: The valid names.
+        otherwise: Text to return if there is no close match.
 
     Example:
         >>> did_you_mean("fitt", ["fit", "test"], "see `lightning-sgd --help`")

@@ -1,4 +1,4 @@
-"""Keep the log of a training where it is resumed, and where another command reads its settings."""
+"""Preserve a run's logs when it is resumed or evaluated."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ METRICS = "metrics.csv"
 
 
 class ContinueLog(Callback):
-    """Take over the metrics in the log folder where a training goes on from a checkpoint in this folder.
+    """Carry over the logged metrics when a run resumes from a checkpoint in its own log folder.
 
     Args:
-        trainer: With its loggers, before they write.
+        trainer: The trainer, before its loggers have written anything.
     """
 
     def __init__(self, trainer: Trainer) -> None:
@@ -31,7 +31,7 @@ class ContinueLog(Callback):
                     self.rows.append((logger, list(csv.DictReader(file))))
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:  # noqa: ARG002  # as Lightning calls it
-        """Log what was logged until the checkpoint."""
+        """Replay the metrics logged before the checkpoint."""
         num_done = trainer.fit_loop.epoch_loop._batches_that_stepped
         rows, self.rows = self.rows, []
         if not trainer.is_global_zero or trainer.ckpt_path is None:
@@ -48,7 +48,7 @@ class ContinueLog(Callback):
 
 
 def log_beside_training(trainer: Trainer, command: str) -> None:
-    """Give each CSV logger whose folder has metrics a folder of its own below it, named by the command.
+    """Redirect each CSV logger whose folder already has metrics to a subfolder named after the command.
 
     Lightning's CSV logger empties the folder that it begins to write to.
     """
@@ -67,10 +67,10 @@ def log_beside_training(trainer: Trainer, command: str) -> None:
 
 
 class SaveSettings(SaveConfigCallback):
-    """Save the settings in the log folder; those of a training are replaced by another training alone."""
+    """Save the config in the log folder. Only ``fit`` overwrites an existing one."""
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
-        """Save them."""
+        """Save the config."""
         if stage != "fit" and not self.already_saved:
             folder = trainer.log_dir or ""  # on every rank, because it is broadcast
             is_there = trainer.is_global_zero and _has(folder, self.config_filename)

@@ -1,7 +1,6 @@
-"""Messages of jsonargparse and of constructors, cut to the one line that helps.
+"""Reduce jsonargparse and constructor errors to one helpful line.
 
-The wording of jsonargparse may change between versions: where no pattern matches, the first line that says
-something remains.
+jsonargparse's wording may change between versions. If no pattern matches, the first informative line is used.
 """
 
 from __future__ import annotations
@@ -32,11 +31,11 @@ CHECKED_PACKAGES = ("torch.optim.", "lightning.")
 
 
 def one_line(message: str, settings: Sequence[Setting], command: str) -> str:
-    r"""Cut a message of jsonargparse to its essence.
+    r"""Reduce a jsonargparse error to one line.
 
     Args:
         message: The message, of any number of lines.
-        settings: What the user gave, to name the place of a value.
+        settings: The user's settings, used to locate the offending value.
         command: The command that was given.
 
     Example:
@@ -78,7 +77,7 @@ def _refused_value(message: str, option: str, settings: Sequence[Setting]) -> st
         return None
     place = _place(option, given[1], settings)
     if base := NO_SUBCLASS.search(message):
-        return f"invalid value '{given[1]}' for {place}: it is no subclass of {base[1]}"
+        return f"invalid value '{given[1]}' for {place}: not a subclass of {base[1]}"
     expected = [text for found in EXPECTED.findall(message[: given.start()]) for text in found]
     wanted = dict.fromkeys(text.replace("NoneType", "null") for text in expected if text)
     if not set(wanted) - {"null"}:
@@ -87,13 +86,12 @@ def _refused_value(message: str, option: str, settings: Sequence[Setting]) -> st
 
 
 def told_by_constructor(error: BaseException) -> str | None:
-    """Extract what a constructor says about a setting, if a traceback would add nothing.
+    """Return a constructor's validation message if a traceback would add nothing.
 
-    That holds for the checks of this package, of Lightning and of torch's optimizers; ``None`` stands for errors in
-    the code of the user.
+    This applies to checks in this package, Lightning and ``torch.optim``. Errors in user code return ``None``.
 
     Args:
-        error: What was raised; of nested objects, jsonargparse wraps it.
+        error: The exception, which jsonargparse wraps for nested objects.
     """
     # Where a value may be of several types, jsonargparse lists what each of them says, and keeps one as the cause.
     while not (listed := LISTED.search(str(error))) and not HOUSE_FORM.match(str(error)):
@@ -111,7 +109,7 @@ def told_by_constructor(error: BaseException) -> str | None:
 
 
 def passed_user_code(error: BaseException) -> bool:
-    """Tell whether a function of the user's was running, such as a step of the model: then a traceback helps."""
+    """Return whether the traceback passes through user code, in which case it is worth showing."""
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     modules = [str(frame.f_globals.get("__name__")) for frame in frames]
     return any(module.partition(".")[0] not in LIBRARIES for module in modules)

@@ -23,28 +23,30 @@ else:
 
 
 class ParamGroupsMixin(Base):
-    """Let the config of a LightningCLI sort parameters into groups, as :func:`~lightning_sgd.param_groups` does.
+    """Add optimizer parameter groups to a LightningCLI config. See :func:`~lightning_sgd.param_groups`.
 
-    Name it before the base: ``class MyCLI(ParamGroupsMixin, LightningCLI): ...``. The config then takes the keys
-    ``param_groups`` and ``decay_norms_and_biases`` beside ``optimizer``.
+    List the mixin first: ``class MyCLI(ParamGroupsMixin, LightningCLI): ...``. The config then accepts the keys
+    ``param_groups`` and ``decay_norms_and_biases`` next to ``optimizer``.
     """
 
     def add_default_arguments_to_parser(self, parser: LightningArgumentParser) -> None:
-        """Add the two keys."""
+        """Add ``--param_groups`` and ``--decay_norms_and_biases``."""
         # Not in `add_arguments_to_parser`, which subclasses override without a call of the base's.
         super().add_default_arguments_to_parser(parser)
         parser.add_argument(
             "--param_groups",
             type=list[dict[str, Any]] | None,
             default=None,
-            help="Groups of parameters with optimizer settings of their own: `params`, a regular expression for their "
-            "names, and the settings. The first group that matches gets a parameter.",
+            help=(
+                "Optimizer parameter groups. Each has `params`, a regular expression for parameter names, and the "
+                "optimizer settings to override. A parameter joins the first group that matches."
+            ),
         )
         parser.add_argument(
             "--decay_norms_and_biases",
             type=bool,
             default=True,
-            help="False sets the weight decay of biases, normalisation layers and scales to 0.",
+            help="If false, disable weight decay for biases, normalization layers and scale parameters.",
         )
 
     def _add_configure_optimizers_method_to_model(self, subcommand: str | None) -> None:
@@ -72,9 +74,9 @@ class ParamGroupsMixin(Base):
         expect(
             bool(asked),
             "param_groups" if groups else "decay_norms_and_biases",
-            "given beside `optimizer`",
+            "used together with `optimizer`",
             Words("no `optimizer`"),
-            "A model that makes its own calls `lightning_sgd.param_groups` in `configure_optimizers`.",
+            "If the model creates its own optimizer, call `lightning_sgd.param_groups` in `configure_optimizers`.",
         )
         configure = model.configure_optimizers.__func__
         optimizer, scheduler = configure.keywords["optimizer"], configure.keywords["lr_scheduler"]
@@ -94,7 +96,7 @@ class ParamGroupsMixin(Base):
 
 
 def _check_settings(optimizer: Optimizer, groups: list[dict[str, Any]]) -> None:
-    """Refuse settings that this optimizer does not have: torch takes any key, and nobody would read it."""
+    """Reject settings that the optimizer does not have, which torch would silently ignore."""
     known = optimizer.defaults.keys() | {"params", "name"}
     for key in sorted({key for group in groups for key in group} - known):
         expect(
@@ -102,20 +104,20 @@ def _check_settings(optimizer: Optimizer, groups: list[dict[str, Any]]) -> None:
             "param_groups",
             f"settings of {type(optimizer).__name__}",
             Words(f"`{key}`"),
-            f"It has {', '.join(optimizer.defaults)}.",
+            f"Valid settings: {', '.join(optimizer.defaults)}.",
         )
 
 
 def _check_schedule(optimizer: Optimizer, scheduler: object, groups: list[dict[str, Any]]) -> None:
-    """Refuse a schedule that gives all groups one learning rate where they were given several."""
+    """Reject a scheduler that would overwrite per-group learning rates with a single value."""
     wanted = [float(group.get("lr", optimizer.defaults.get("lr", 0))) for group in groups]
     planned = {float(group.get("initial_lr", 0)) for group in optimizer.param_groups}
     expect(
         scheduler is None or len(set(wanted)) == 1 or len(planned) > 1,
         "lr_scheduler",
-        "one that leaves each parameter group its learning rate",
-        Words(f"{type(scheduler).__name__} with one for all"),
-        f"Give it a list with one value per group, such as `max_lr: {wanted}`.",
+        "one that preserves per-group learning rates",
+        Words(f"{type(scheduler).__name__} with a single learning rate"),
+        f"Pass a list with one value per group, such as `max_lr: {wanted}`.",
     )
 
 

@@ -1,4 +1,4 @@
-"""``lightning-sgd reproduce``: repeats the experiments behind the papers' claims, and shows what came of each."""
+"""``lightning-sgd reproduce``: rerun the experiments that test the papers' claims and show the verdicts."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from lightning_sgd.cli.methods import named_method
 
 SCRIPTS = Path(__file__).resolve().parents[1] / "reproductions"
 UNFINISHED = "unfinished"
-"""Folder of results that do not count yet; scripts that can, go on from what they find there."""
+"""Folder for partial results, from which some scripts can resume."""
 
 
 def reproduce(methods: Sequence[str], quick: bool, output: Path, jobs: int) -> None:
     """Run the scripts that have no result yet, then show the table and write it.
 
     Args:
-        methods: Names as for ``explain``; none stands for all.
-        quick: Make short runs, and compare their numbers with those that are expected of them.
+        methods: Method names, as for ``explain``. Empty selects all.
+        quick: Run short experiments and compare the results with their expected ranges.
         output: Folder of the results.
         jobs: How many scripts run at a time.
 
@@ -52,7 +52,7 @@ def reproduce(methods: Sequence[str], quick: bool, output: Path, jobs: int) -> N
     try:
         failed = _run_missing(scripts, folder, quick, jobs)
     except KeyboardInterrupt:
-        sys.stderr.write(f"Stopped. Results so far are in {folder}; the same command goes on.\n")
+        sys.stderr.write(f"Stopped. Results so far are in {folder}; the same command resumes.\n")
         raise SystemExit(130) from None
     table = quick_table(scripts, folder) if quick else claims_table(claims, folder)
     console().print(table.for_terminal())
@@ -68,12 +68,12 @@ def _claims_of(names: Sequence[str]) -> list[Claim]:
     keys = [named_method(name).key for name in names]
     for key in keys:
         if key in WITHOUT_CLAIM:
-            raise UsageError(f"'{key}' has no experiment to repeat: {WITHOUT_CLAIM[key]}")
+            raise UsageError(f"'{key}' has no experiment to reproduce: {WITHOUT_CLAIM[key]}")
     return [claim for claim in CLAIMS if not keys or claim.method in keys]
 
 
 def _check_libraries(quick: bool) -> None:
-    """Refuse at the start: a script would miss matplotlib only at its end, when it draws."""
+    """Check dependencies up front: a script imports matplotlib only at the end, to plot."""
     needed = {"sklearn": "scikit-learn"} | ({} if quick else {"matplotlib": "matplotlib"})
     missing = " and ".join(name for module, name in needed.items() if find_spec(module) is None)
     if missing:
@@ -86,8 +86,8 @@ def _run_missing(scripts: Sequence[str], folder: Path, quick: bool, at_a_time: i
     jobs = [_job(script, folder, quick) for script in left]
     out, num_kept, failed = console(), len(scripts) - len(left), []
     if num_kept:
-        kept = f"{num_kept} of {len(scripts)} results are kept from before"
-        out.out(f"{kept}; to repeat one, delete its JSON file in {folder}.", highlight=False)
+        kept = f"Reusing {num_kept} of {len(scripts)} results"
+        out.out(f"{kept}; to rerun one, delete its JSON file in {folder}.", highlight=False)
     with (
         Progress(
             BarColumn(),
@@ -125,11 +125,11 @@ def _collect(outcome: Outcome, folder: Path) -> str:
     """Move what a script has written into the folder if it has ended well; otherwise say what went wrong."""
     log = outcome.job.log
     if outcome.problem:
-        return f"{outcome.problem}; all lines: {log}"
+        return f"{outcome.problem}; full log: {log}"
     try:
         numbers = result_file(log.parent, outcome.job.name)
     except LookupError:
-        return f"it wrote no numbers; its lines: {log}"
+        return f"no results were written; full log: {log}"
     log.unlink()
     # The numbers come last, because they are what makes a result complete.
     for path in sorted(log.parent.iterdir(), key=lambda path: path == numbers):

@@ -1,4 +1,4 @@
-"""What the user wrote, setting by setting, before LightningCLI makes anything of it."""
+"""The user's raw settings, read before LightningCLI processes them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from lightning_sgd.cli.errors import UsageError, nearest
 KeyPath: TypeAlias = tuple[str | int, ...]
 
 MAX_VALUES = 100_000
-"""Of a config, where each alias counts as what it stands for."""
+"""Maximum number of values in a config after alias expansion."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,7 @@ class Setting:
         return f"{'key' if self.source else 'option'} '{self.spell(self.path)}'{where}"
 
     def spell(self, path: KeyPath) -> str:
-        """Write a path as the user has to write it where this setting stands."""
+        """Format a key path in the syntax of this setting's source: config key or command-line option."""
         if self.source is None:
             return _option(path)
         return "".join(f".{key}" if isinstance(key, str) else f"[{key}]" for key in path)[1:]
@@ -59,14 +59,14 @@ def _option(path: KeyPath) -> str:
 
 
 def read_settings(words: Sequence[str], command: str) -> list[Setting]:
-    """Read all settings of a command line and of its config files, in the order in which they count.
+    """Read all settings from the command line and its config files, in the order they are applied.
 
     Args:
-        words: The words of the command line.
+        words: Command-line arguments.
         command: The command, whose section is taken if a config file has one.
 
     Raises:
-        UsageError: If a config file is missing or is no YAML.
+        UsageError: If a config file is missing or is not valid YAML.
     """
     settings: list[Setting] = []
     for name, value in _options(words):
@@ -79,10 +79,10 @@ def read_settings(words: Sequence[str], command: str) -> list[Setting]:
 
 
 def peek_settings(words: Sequence[str], command: str) -> list[Setting]:
-    """Read all settings before anything else does; none if there is a mistake, which is told later.
+    """Read the settings ahead of the parser. Return an empty list on errors, which are reported later.
 
     Args:
-        words: The words of the command line.
+        words: Command-line arguments.
         command: The command.
     """
     configs = [value for name, value in _options(words) if name in {"-c", "--config"}]
@@ -96,10 +96,10 @@ def peek_settings(words: Sequence[str], command: str) -> list[Setting]:
 
 
 def check_configs(words: Sequence[str]) -> None:
-    """Read the config files of a command line before anything else does.
+    """Validate the config files before the parser reads them.
 
     Raises:
-        UsageError: If one is no YAML, gives a key twice, or would fill the memory.
+        UsageError: If a file is not valid YAML, has a duplicate key or is too large after alias expansion.
     """
     for name, value in _options(words):
         # Not a pipe, as the shell makes it for `<(…)`: it can be read only once.
@@ -109,7 +109,7 @@ def check_configs(words: Sequence[str]) -> None:
 
 
 def missing_file(what: str, file: str) -> str:
-    """Write a sentence about a file that does not exist, with the file beside it that is spelt most like it."""
+    """Return an error message for a missing file, suggesting the closest name in the same folder."""
     path = Path(file)
     beside = {other.stem: str(other) for other in path.parent.glob(f"*{path.suffix}")}
     guess = nearest(path.stem, beside)
@@ -165,7 +165,7 @@ def _leaves(path: KeyPath, tree: object, source: str | None) -> Iterator[Setting
 
 
 def _size(node: yaml.Node, file: str, known: dict[int, int]) -> int:
-    """Count the values below a node, each as often as aliases repeat it; refuse too many, and keys given twice."""
+    """Count the values under a node with aliases expanded. Reject duplicate keys and oversized configs."""
     if id(node) in known:
         return known[id(node)]
     known[id(node)] = MAX_VALUES  # for an alias of itself
@@ -180,19 +180,19 @@ def _size(node: yaml.Node, file: str, known: dict[int, int]) -> int:
             if isinstance(key, yaml.ScalarNode) and lines.setdefault(key.value, line) != line:
                 where = f"in lines {lines[key.value]} and {line}"
                 raise UsageError(
-                    f"config file '{file}' gives the key '{key.value}' twice, {where}: keep one"
+                    f"config file '{file}' sets the key '{key.value}' twice, {where}: keep one"
                 )
     known[id(node)] = 1 + sum(_size(part, file, known) for part in parts)
     if known[id(node)] >= MAX_VALUES:
         raise UsageError(
-            f"config file '{file}' has more than {MAX_VALUES} values: its aliases (*) repeat too many"
+            f"config file '{file}' has more than {MAX_VALUES} values after expanding its aliases (*)"
         )
     return known[id(node)]
 
 
 def _read_yaml(file: str) -> dict[str, object]:
     if not file:
-        raise UsageError("'--config' needs a file: write its name after it")
+        raise UsageError("'--config' needs a file name")
     if "://" in file:  # LightningCLI reads these; nothing is known about a misspelling in them
         return {}
     try:
@@ -209,5 +209,5 @@ def _read_yaml(file: str) -> dict[str, object]:
     except (OSError, UnicodeDecodeError, yaml.YAMLError) as error:
         raise UsageError(f"config file '{file}' cannot be read: {error}") from error
     if not isinstance(tree, dict):
-        raise UsageError(f"config file '{file}' holds no settings: expected lines `key: value`")
+        raise UsageError(f"config file '{file}' contains no settings: expected lines `key: value`")
     return tree

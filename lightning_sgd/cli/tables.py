@@ -1,4 +1,4 @@
-"""What a table decides for the command line: the sizes of the model, and the file of predictions."""
+"""CLI support for ``TableDataModule``: infer the model's dimensions and write predictions."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ FOUND: Mapping[str, Callable[[TableDataModule], Any]] = {
     "out_features": lambda data: data.num_outputs,
     "loss": lambda data: data.loss,
 }
-"""Arguments of a model, with what a table says about them."""
+"""The model arguments that can be inferred from a table."""
 
 
 def link_model_to_table(parser: LightningArgumentParser, settings: Sequence[Setting]) -> None:
-    """Let a table decide on ``in_features`` and ``out_features`` of a model, and on the ``loss`` of a GrowNet.
+    """Infer a model's ``in_features`` and ``out_features``, and GrowNet's ``loss``, from the table.
 
-    What the user gives is left alone, and so are models without these arguments.
+    Explicit values take precedence. Models without these arguments are unaffected.
     """
     if _class_of("data", settings) != TableDataModule.__name__:
         return
@@ -56,11 +56,11 @@ def _find(name: str, checkpoint: object, data: TableDataModule) -> Any:
 
 
 def about_missing_checkpoint(settings: Namespace, command: str) -> str | None:
-    """Tell what a table needs that is not for a training: how the columns of the training were coded."""
+    """Return an error if a table is evaluated without the checkpoint that stores its column encoding."""
     is_table = str(settings.get("data.class_path")).endswith(f".{TableDataModule.__name__}")
     if command == "fit" or not is_table or settings.get("ckpt_path") is not None:
         return None
-    return f"`lightning-sgd {command}` needs the model that was trained on a table: add '--ckpt_path FILE'"
+    return f"`lightning-sgd {command}` needs a trained model for a TableDataModule: add '--ckpt_path FILE'"
 
 
 def _class_of(part: str, settings: Sequence[Setting]) -> str | None:
@@ -73,8 +73,8 @@ class PredictionFile(Callback):
     """Write the predictions for a table into a CSV file, in its own labels and units.
 
     Args:
-        path: The file; an older one is replaced at the end.
-        data: Knows labels and units.
+        path: Output file. An existing file is replaced when prediction ends.
+        data: The data module that decodes labels and units.
     """
 
     def __init__(self, path: str, data: TableDataModule) -> None:
@@ -82,14 +82,16 @@ class PredictionFile(Callback):
         self.outputs: list[Tensor] = []
         is_table = isinstance(data.path, str) and self.path.resolve() == Path(data.path).resolve()
         if is_table:
-            raise UsageError(f"'--predictions {path}' would replace the table: give another name")
+            raise UsageError(
+                f"'--predictions {path}' would overwrite the input table: choose another name"
+            )
         if not self.path.parent.is_dir():
-            raise UsageError(f"'--predictions {path}' is in no folder: make '{self.path.parent}'")
+            raise UsageError(f"'--predictions {path}': folder '{self.path.parent}' does not exist")
 
     def on_predict_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Refuse several ranks, each of which has a part of the rows."""
+        """Reject distributed prediction, in which each rank sees only some of the rows."""
         if trainer.world_size > 1:
-            raise UsageError("a table is predicted in one process: add '--trainer.devices 1'")
+            raise UsageError("table prediction needs a single process: add '--trainer.devices 1'")
 
     def on_predict_batch_end(
         self,
@@ -113,7 +115,7 @@ class PredictionFile(Callback):
             writer.writerows(zip(*map(_cells, columns.values()), strict=True))
         beside.replace(self.path)
         num_rows = len(next(iter(columns.values())))
-        rank_zero_info(f"{num_rows} predictions of `{self.data.target}` are in {self.path}")
+        rank_zero_info(f"{num_rows} predictions of `{self.data.target}` written to {self.path}")
 
 
 def _cells(column: Any) -> list[Any]:

@@ -1,4 +1,4 @@
-"""LightningCLI with every class of this package at hand, and with mistakes told in one line."""
+"""A LightningCLI that knows this package's classes and reports usage errors in one line."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Parser(LightningArgumentParser):
             ex: The exception behind it.
 
         Raises:
-            UsageError: Always, but for the parsers of nested classes, whose callers continue.
+            UsageError: Always, except in the parsers of nested classes, whose callers handle the error.
         """
         if not self.exit_on_error:
             super().error(message, ex)
@@ -58,7 +58,7 @@ class Parser(LightningArgumentParser):
 
 
 class Switch(argparse.Action):
-    """An option without a value, which stands in no config: the command looks for it among its words."""
+    """A flag that is not stored in the config. The command reads it directly from its arguments."""
 
     def __init__(self, option_strings: list[str], dest: str, **kwargs: Any) -> None:  # noqa: ARG002  # for argparse
         super().__init__(option_strings, argparse.SUPPRESS, 0, default=argparse.SUPPRESS, **kwargs)
@@ -70,28 +70,26 @@ class Switch(argparse.Action):
 class CommandLine(ParamGroupsMixin, LightningCLI):
     """The commands ``fit``, ``validate``, ``test`` and ``predict``.
 
-    Differs from LightningCLI in this:
+    Differences from LightningCLI:
 
     * every class of this package, of torch and of Lightning is known by its bare name;
     * a learning-rate scheduler with an attribute ``interval`` is stepped at that interval, not always per epoch;
-    * ``param_groups`` and ``decay_norms_and_biases`` give parameters settings of their own, for every optimizer;
+    * ``param_groups`` and ``decay_norms_and_biases`` define parameter groups for any optimizer;
     * ``fit --test_after_fit true`` ends with a test of the best weights;
     * ``test --use average`` evaluates the average that ``TailAveraging`` has left in a checkpoint;
-    * a TableDataModule decides on the numbers of inputs and outputs of a model, and ``predict`` writes its predictions
-      into a file;
-    * checkpoints hold the random generators, unless ``--save_random_states false``;
-    * what Lightning says in every run and nobody can act on is left out, unless ``--verbose``;
-    * ``fit`` overwrites ``config.yaml`` in the log folder, because the CSV logger starts the metrics in that folder
-      anew as well: settings and results have to be those of the same run. Other commands leave both as they are, and
-      log into a folder below it;
-    * an option of the model on the command line goes before its value in a checkpoint;
-    * options are never abbreviated, and a mistake is told in one line.
+    * a model's input and output sizes are inferred from a TableDataModule, and ``predict`` writes a CSV file;
+    * checkpoints include the RNG states, unless ``--save_random_states false`` is set;
+    * Lightning's routine messages are hidden, unless ``--verbose`` is set;
+    * ``fit`` overwrites ``config.yaml`` in the log folder, as the CSV logger does with the metrics, so that both
+      describe the same run. Other commands preserve both and log to a subfolder;
+    * model options on the command line override the values in a checkpoint;
+    * options cannot be abbreviated, and usage errors are reported in one line.
 
     Args:
-        args: The words of the command line; those of the shell by default.
+        args: Command-line arguments. Defaults to ``sys.argv[1:]``.
 
     Raises:
-        UsageError: If the settings do not parse or a constructor refuses them.
+        UsageError: If the settings cannot be parsed or a constructor rejects them.
     """
 
     def __init__(self, args: list[str] | None = None) -> None:
@@ -110,7 +108,7 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
             )
 
     def subcommands(self) -> dict[str, set[str]]:  # type: ignore[override]  # without `self` in LightningCLI
-        """Return what is left out of the options of each command; only of the one that is called, if it comes first."""
+        """Return the subcommands and their skipped arguments, limited to the invoked one if it comes first."""
         found = LightningCLI.subcommands()
         # Each parser takes a while to make. A config in front of the command may have sections for several.
         return {self._command: found[self._command]} if self._command in found else found
@@ -121,7 +119,7 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
         parser = super()._prepare_subcommand_parser(klass, subcommand, **kwargs)
         # Lightning has an option of this name for the others, which prints their results.
         if subcommand in {"fit", "predict"}:
-            help_text = "Show all that Lightning and the plug-ins have to say."
+            help_text = "Show all messages from Lightning and the plug-ins."
             parser.add_argument("--verbose", action=Switch, help=help_text)
         return parser
 
@@ -132,26 +130,26 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
             "--test_after_fit",
             type=bool,
             default=False,
-            help="Whether `fit` ends with a test of the best weights, or of the last ones if none were saved.",
+            help="Run `test` after `fit`, using the best checkpoint, or the final weights if none was saved.",
         )
 
         parser.add_argument(
             "--save_random_states",
             type=bool,
             default=True,
-            help="Whether checkpoints of `fit` hold the random generators, so that dropout goes on exactly.",
+            help="Save the RNG states in checkpoints, so that dropout resumes exactly.",
         )
         parser.add_argument(
             "--predictions",
             type=str,
             default="predictions.csv",
-            help="File that `predict` writes for a TableDataModule, in the labels and units of the table.",
+            help="CSV file that `predict` writes for a TableDataModule, in the table's original labels and units.",
         )
         parser.add_argument(
             "--use",
             type=Literal["average"] | None,
             default=None,
-            help="With `average`, evaluate the weights that TailAveraging has averaged, from `ckpt_path`.",
+            help="Set to `average` to evaluate the averaged weights that TailAveraging stored in `ckpt_path`.",
         )
 
     def instantiate_trainer(self, **kwargs: Any) -> Trainer:
@@ -181,7 +179,7 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
             self._console.enter_context(quiet_console())
 
     def _parse_ckpt_path(self) -> None:
-        """Take the settings of the model from the checkpoint, but for those on the command line."""
+        """Load the model's hyperparameters from the checkpoint, except those set on the command line."""
         prefix = f"{self.config.subcommand}.model"
         typed = [s.path[-1] for s in self._settings if s.path[0] == "model" and s.source is None]
         keys = [f"{prefix}.init_args.{name}" for name in typed]
@@ -200,7 +198,7 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
         return misspelling or one_line(message, settings, command)
 
     def _check_names(self, words: list[str]) -> None:
-        """Check what the parser takes for any text and Lightning would refuse with a traceback."""
+        """Validate strings that the parser accepts but Lightning would reject with a traceback."""
         command = self.config.subcommand
         chosen = self.config[command]
         if is_missing_checkpoint(chosen.get("ckpt_path")):
@@ -224,7 +222,7 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
             warnings.filterwarnings("ignore", MANY_WORKERS)  # ends with the quiet console
 
     def _run_subcommand(self, subcommand: str) -> None:
-        """Run the command; what a plug-in refuses before the first batch is a mistake in the settings."""
+        """Run the subcommand, reporting validation errors before the first batch as usage errors."""
         try:
             super()._run_subcommand(subcommand)
         except ValueError as error:
@@ -251,7 +249,7 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
         return {"optimizer": optimizer, "lr_scheduler": settings}
 
     def before_fit(self) -> None:
-        """Refuse, before hours of training, a test that cannot be made after it."""
+        """Check before training that ``--test_after_fit`` will be able to run."""
         if not self._get(self.config, "test_after_fit"):
             return
         if not is_overridden("test_step", self.model):
@@ -293,7 +291,7 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
             )
 
     def _best_checkpoint(self) -> str | None:
-        """Find the file with the best weights; one chosen by a metric goes before one that is merely the last."""
+        """Return the best checkpoint, preferring one selected by a monitored metric over the latest."""
         saved = [
             callback
             for callback in self.trainer.checkpoint_callbacks

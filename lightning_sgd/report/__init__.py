@@ -1,4 +1,4 @@
-"""Tables, a plot and a page for people, made from the log files of a run."""
+"""Terminal summaries, plots and HTML reports built from a run's log files."""
 
 from lightning_sgd.report.files import ReportError
 from lightning_sgd.report.run_report import compare, report

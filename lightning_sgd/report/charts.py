@@ -1,4 +1,4 @@
-"""Small charts for the page, as SVG that stands in the page itself."""
+"""Small SVG charts embedded in the HTML report."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ if TYPE_CHECKING:
     from lightning_sgd.report.sections import Panel
 
 FEW = 8
-"""So many curves have a name each in the legend; of more only the first and the last."""
+"""Maximum number of legend entries. With more curves, only the first and last are labeled."""
 
 MAX_CURVES = 40
-"""So many curves are drawn in a chart, spread over the names."""
+"""Maximum number of curves per chart, sampled evenly."""
 MAX_POINTS = 4000
-"""Of all curves of a chart together; a chart is about 400 dots wide."""
+"""Maximum number of points over all curves of a chart, which is about 400 pixels wide."""
 
 WIDTH, HEIGHT = 4.6, 2.7
 """In inches; on a phone a chart is shown almost at this size."""
@@ -35,7 +35,7 @@ TYPES = {".svg": "image/svg+xml", ".png": "image/png"}
 
 
 def draw(panel: Panel) -> str:
-    """Draw a chart over the optimizer steps, as the address of an image.
+    """Plot a panel against optimizer steps and return it as a data URL.
 
     Args:
         panel: What to draw.
@@ -89,10 +89,10 @@ def _draw_curves(axes: Axes, panel: Panel) -> None:
 
 
 def spread(names: Sequence[str], limit: int) -> Sequence[str]:
-    """Choose names in equal distances, the first and the last among them.
+    """Select evenly spaced names, including the first and the last.
 
     Args:
-        names: All of them.
+        names: The names to select from.
         limit: How many to keep, at least 2.
 
     Example:
@@ -133,7 +133,7 @@ def _draw_band(axes: Axes, centre: Series, error: Series) -> None:
 
 
 def as_svg(figure: Figure) -> bytes:
-    """Write a figure as SVG; equal figures give equal files.
+    """Render a figure as deterministic SVG.
 
     Args:
         figure: The figure.
@@ -148,7 +148,7 @@ def as_svg(figure: Figure) -> bytes:
 
 
 def embedded(folder: Path, file: str) -> str | None:
-    """Embed a figure that a plug-in has saved, as the address of an image; ``None`` if it is not in the run folder.
+    """Return a plug-in's saved figure as a data URL, or ``None`` if it is not in the run folder.
 
     The file is looked for in the folder of the run by its name, because a run can be moved, and then by its path.
 

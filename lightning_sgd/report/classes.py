@@ -1,4 +1,4 @@
-"""What a report says about classes, without importing them: torch and Lightning take longer than the whole report.
+"""Precomputed class metadata, so that a report does not have to import torch and Lightning.
 
 ``pytest --write-surface`` writes ``classes.json`` from the classes, and a test fails while the two differ.
 """
@@ -14,12 +14,12 @@ from importlib.resources import files
 
 @dataclass(frozen=True, slots=True)
 class ClassFacts:
-    """What is known of a class.
+    """Metadata of a class.
 
     Attributes:
         purpose: The first sentence of its documentation.
         metric_keys: The keys that it logs; ``*`` stands for a layer, a rank or the like.
-        defaults: Of its arguments, as text; without those that switch something off.
+        defaults: Argument defaults as strings, except those that disable a feature.
     """
 
     purpose: str = ""

@@ -14,20 +14,20 @@ if TYPE_CHECKING:
 
 CONFIG = "config.yaml"
 MAX_BYTES = 2**18
-"""Of a config; one of LightningCLI has about 10 kB."""
+"""Maximum size of a config. A LightningCLI config is about 10 kB."""
 MAX_EXPANDED = 2**20
-"""Signs and values of a config after its aliases have been replaced by what they stand for."""
+"""Maximum number of characters and values in a config after alias expansion."""
 
 
 def read_config(folder: Path, name: str = CONFIG) -> tuple[str, Mapping[str, object]]:
-    """Read the settings beside the metrics, as text and as a tree; empty if they were not saved.
+    """Return a run's config as text and parsed. Both are empty if no config was saved.
 
     Args:
         folder: Folder of the run.
         name: Name of the file in the folder.
 
     Raises:
-        ReportError: If the file is refused; the text says why.
+        ReportError: If the file is invalid or unreadable.
     """
     file = folder / name
     try:
@@ -38,14 +38,14 @@ def read_config(folder: Path, name: str = CONFIG) -> tuple[str, Mapping[str, obj
 
 
 def parse(text: str, file: Path) -> Mapping[str, object]:
-    """Read YAML, unless its aliases stand for more than can be shown.
+    """Parse a YAML mapping, with a limit on alias expansion.
 
     Args:
         text: The YAML.
         file: Where it comes from, for the message.
 
     Raises:
-        ReportError: If it is no YAML, is nested too deeply, or expands too far.
+        ReportError: If the YAML is invalid, nested too deeply or too large after alias expansion.
     """
     try:
         tree = load(text, file)
@@ -55,7 +55,7 @@ def parse(text: str, file: Path) -> Mapping[str, object]:
 
 
 def load(text: str, file: Path) -> object:
-    """Read YAML, unless its aliases stand for more than can be shown; say of an error in it where it is.
+    """Parse YAML with a limit on alias expansion, preserving the position of syntax errors.
 
     Args:
         text: The YAML.
@@ -63,7 +63,7 @@ def load(text: str, file: Path) -> object:
 
     Raises:
         ReportError: If it is nested too deeply, expands too far, or holds a value that cannot be made or shown.
-        yaml.YAMLError: If it is no YAML.
+        If the text is not valid YAML.
     """
     try:
         # Not the loader in C: its recursion has no limit, and a hundred thousand brackets crash Python.
@@ -83,11 +83,11 @@ def load(text: str, file: Path) -> object:
 
 
 def _damaged(file: Path) -> ReportError:
-    return ReportError(f"'{file}' is no YAML that can be read")
+    return ReportError(f"'{file}' is not valid YAML")
 
 
 def _bounded(loader: yaml.SafeLoader, file: Path) -> yaml.Node | None:
-    """Compose the nodes of YAML, unless its aliases stand for more than can be shown."""
+    """Compose the YAML node graph and check its expanded size."""
     root: yaml.Node | None = loader.get_single_node()
     if root is not None and _expanded(root, {}) > MAX_EXPANDED:
         raise ReportError(
@@ -97,7 +97,7 @@ def _bounded(loader: yaml.SafeLoader, file: Path) -> yaml.Node | None:
 
 
 def _expanded(node: yaml.Node, known: dict[int, int]) -> int:
-    """Count signs and values below a node, each alias as often as it stands there."""
+    """Count the characters and values under a node, with aliases expanded."""
     if id(node) not in known:
         known[id(node)] = MAX_EXPANDED + 1  # what contains itself has no end
         known[id(node)] = 1 + sum(_expanded(child, known) for child in _children(node))

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 STEP_NAMES = ("step", "_step", "global_step", "trainer/global_step")
 NO_METRICS = {*STEP_NAMES, "epoch", ""}
 BLOCK = 2**22
-"""So many values are sorted by column at a time."""
+"""Number of values sorted by column at a time."""
 MAX_STEP = 2**62
 MAX_LINE = 2**24
 
@@ -43,10 +43,10 @@ def read_csv(path: Path, folder: Path | None = None) -> tuple[dict[str, Series],
 
     Args:
         path: The file.
-        folder: Refuse a link that leads out of this folder.
+        folder: If given, reject symlinks that point outside this folder.
 
     Returns:
-        The metrics, and sentences about what is unusual in the file.
+        The metrics, and notes on irregularities in the file.
 
     Raises:
         ReportError: If the file holds no metrics or cannot be read.
@@ -61,10 +61,10 @@ def read_csv(path: Path, folder: Path | None = None) -> tuple[dict[str, Series],
     except UnicodeDecodeError as error:
         raise not_text(path) from error
     except csv.Error as error:
-        raise ReportError(f"'{path}' is no table of comma-separated values: {error}") from error
+        raise ReportError(f"'{path}' is not a valid CSV file: {error}") from error
     series = table.series()
     if not series:
-        raise ReportError(f"'{path}' holds no metrics")
+        raise ReportError(f"'{path}' contains no metrics")
     return dict(sorted(series.items())), table.notes()
 
 
@@ -90,7 +90,7 @@ class _Table:
         self._take_header(self._split(header)[1])
         for line in iter(partial(lines.readline, MAX_LINE), ""):
             if len(line) == MAX_LINE:
-                raise ReportError(f"'{self.path}' has a line of more than {MAX_LINE:,} signs")
+                raise ReportError(f"'{self.path}' has a line of more than {MAX_LINE:,} characters")
             places, cells, width = self._split_sparsely(line.rstrip("\r\n"))
             if not cells:
                 continue
@@ -130,7 +130,7 @@ class _Table:
         return places, cells, width
 
     def _take_words(self, line: str) -> None:
-        """Take a row in which a cell is no number: blanks, or the header once more."""
+        """Handle a row with non-numeric cells: whitespace or a repeated header."""
         places, row = self._split(line)
         filled = [(place, cell.strip()) for place, cell in zip(places, row, strict=True)]
         filled = [(place, cell) for place, cell in filled if cell]
@@ -158,14 +158,14 @@ class _Table:
             self.steps.append(self._step(step))
 
     def _step(self, step: float | None) -> int:
-        """Return the step of a row; of one without a valid step its position."""
+        """Return the step of a row, falling back to its index."""
         if step is not None and math.isfinite(step) and abs(step) < MAX_STEP:
             return int(step)
         self.counts["steps"] += step is not None
         return len(self.steps)
 
     def _take_header(self, row: Sequence[str]) -> None:
-        """Give each column a number; a name that stands twice counts its columns."""
+        """Index the columns, numbering duplicate names."""
         seen: Counter[str] = Counter()
         self.columns, self.step_column = [], None
         for position, cell in enumerate(row):
@@ -186,7 +186,7 @@ class _Table:
         wrong = next(cell for cell in row if cell and not _is_number(cell))
         shown = printable(wrong)
         shown = shown if len(shown) <= 40 else f"{shown[:40]}…"
-        raise ReportError(f"'{self.path}' is no log of numbers: found '{shown}'")
+        raise ReportError(f"'{self.path}' contains a non-numeric value: '{shown}'")
 
     def _sort_block(self) -> None:
         """Sort what has been collected by column; the rows within a column keep their order."""
@@ -226,17 +226,17 @@ class _Table:
     def _notes(self) -> Iterator[str]:
         count = self.counts
         if count["longer"]:
-            yield f"{count['longer']:,} rows are longer than the header: what has no name is left out"
+            yield f"{count['longer']:,} rows are longer than the header: extra cells are ignored"
         if count["shorter"]:
-            yield f"{count['shorter']:,} rows are shorter than the header: what they lack is empty"
+            yield f"{count['shorter']:,} rows are shorter than the header: missing cells are treated as empty"
         if count["headers"]:
             yield f"the header is repeated {count['headers']:,} times within the table"
         if count["twice"]:
-            yield f"{count['twice']:,} columns have the name of another one: they are numbered"
+            yield f"{count['twice']:,} columns have duplicate names and were numbered"
         if count["steps"]:
-            yield f"{count['steps']:,} rows have no valid step: their position stands for it"
+            yield f"{count['steps']:,} rows have no valid step: using the row index"
         if not any(name in self.names for name in STEP_NAMES):
-            yield "there is no column `step`: rows are counted"
+            yield "there is no `step` column: using the row index"
 
 
 def _is_number(cell: str) -> bool:

@@ -1,4 +1,4 @@
-"""What every figure of a report needs: labels that are no formulas, and numbers that can be drawn."""
+"""Plotting helpers: escape labels and mask values that cannot be drawn."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 MAX_DRAWN = 1e100
-"""Beyond it the arithmetic of matplotlib overflows; such values are gaps of a curve."""
+"""Larger values overflow in matplotlib and are drawn as gaps."""
 MAX_LABEL = 60
-"""Signs of a name; of a longer one the end is shown, which tells more."""
+"""Maximum label length. Longer names keep their end, which is more informative."""
 
 
 def as_label(name: str) -> str:
-    r"""Write a name so that matplotlib neither reads a formula in it nor leaves it out of the legend.
+    r"""Escape a label so that matplotlib neither parses it as math nor omits it from the legend.
 
     Args:
-        name: Of a metric, or any text.
+        name: A metric name or any other text.
 
     Example:
         >>> print(as_label("loss in $"))
@@ -48,11 +48,11 @@ def drawable(values: NDArray[np.float64]) -> NDArray[np.float64]:
 
 
 def label_steps(axes: Axes, fontsize: str | None = None) -> None:
-    """Name the horizontal axis, and mark whole steps only: a single value at step 0 would stand between −0.06 and 0.06.
+    """Label the x axis and use integer ticks, even for a single value at step 0.
 
     Args:
         axes: Where curves are drawn over the optimizer steps.
-        fontsize: Of the name; by default that of matplotlib.
+        fontsize: Font size of the label. Defaults to matplotlib's.
     """
     from matplotlib.ticker import MaxNLocator
 
@@ -62,7 +62,7 @@ def label_steps(axes: Axes, fontsize: str | None = None) -> None:
 
 @contextmanager
 def quiet() -> Iterator[None]:
-    """Draw without warnings about signs that the font lacks: they are drawn as boxes."""
+    """Suppress warnings about missing glyphs, which are drawn as boxes."""
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Glyph .* missing from")
         yield

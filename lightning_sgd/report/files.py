@@ -1,4 +1,4 @@
-"""Reads and writes files of a run folder that others may have made: bounded, and never outside of the folder."""
+"""File access for untrusted run folders: limited in size and confined to the folder."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 MAX_TEXT = 2**24
-"""Bytes of a text that is read as a whole."""
+"""Maximum size of a text file, in bytes."""
 MAX_FIGURE = 2**25
-"""Bytes of a figure that is embedded."""
+"""Maximum size of an embedded figure, in bytes."""
 SAMPLE = 2**20
-"""Bytes at the beginning of a file by which its encoding is found."""
+"""Number of leading bytes used to detect the encoding."""
 
 
 class ReportError(ValueError):
-    """There is nothing to report on; the text is one line for the user."""
+    """Raised with a one-line message when a report cannot be created."""
 
 
 def is_within(file: Path, folder: Path) -> bool:
@@ -38,32 +38,32 @@ def is_within(file: Path, folder: Path) -> bool:
 
 
 def open_binary(file: Path, folder: Path | None = None) -> IO[bytes]:
-    """Open a regular file; anything that could wait without end, such as a pipe or a device, is refused.
+    """Open a regular file. Pipes and devices, which could block forever, are rejected.
 
     Args:
         file: The file.
-        folder: Refuse a link that leads out of this folder.
+        folder: If given, reject symlinks that point outside this folder.
 
     Raises:
         FileNotFoundError: If it is absent.
-        ReportError: If it is refused or cannot be read.
+        ReportError: If the file is rejected or unreadable.
     """
     if folder is not None and not is_within(file, folder):
         raise ReportError(
-            f"'{file}' is a link out of the run folder: put a copy of the file in its place"
+            f"'{file}' is a symlink that points outside the run folder: replace it with a copy"
         )
     try:
         # Without O_NONBLOCK the opening of a pipe waits for its writer.
         flags = os.O_RDONLY | getattr(os, "O_NONBLOCK", 0) | getattr(os, "O_BINARY", 0)
         if not stat.S_ISREG(file.stat().st_mode):
             raise ReportError(
-                f"'{file}' is no regular file: put a copy of its content in its place"
+                f"'{file}' is not a regular file: replace it with a copy of its contents"
             )
         opened = os.fdopen(os.open(file, flags), "rb")
         if stat.S_ISREG(os.fstat(opened.fileno()).st_mode):
             return opened
         opened.close()
-        raise ReportError(f"'{file}' was exchanged while it was opened")
+        raise ReportError(f"'{file}' was replaced while being opened")
     except FileNotFoundError:
         raise
     except OSError as error:
@@ -76,11 +76,11 @@ def read_binary(file: Path, limit: int, folder: Path | None = None) -> bytes:
     Args:
         file: The file.
         limit: Largest size in bytes.
-        folder: Refuse a link that leads out of this folder.
+        folder: If given, reject symlinks that point outside this folder.
 
     Raises:
         FileNotFoundError: If it is absent.
-        ReportError: If it is refused, is too large or cannot be read.
+        ReportError: If the file is rejected, too large or unreadable.
     """
     with open_binary(file, folder) as opened:
         content = opened.read(limit + 1)
@@ -95,11 +95,11 @@ def read_text(file: Path, limit: int = MAX_TEXT, folder: Path | None = None) -> 
     Args:
         file: The file.
         limit: Largest size in bytes.
-        folder: Refuse a link that leads out of this folder.
+        folder: If given, reject symlinks that point outside this folder.
 
     Raises:
         FileNotFoundError: If it is absent.
-        ReportError: If it is refused, is too large, cannot be read or is no text.
+        ReportError: If the file is rejected, too large, unreadable or not text.
     """
     content = read_binary(file, limit, folder)
     try:
@@ -112,11 +112,11 @@ def encoding_of(sample: bytes, file: Path) -> str:
     """Find the encoding of a text by its first bytes.
 
     Args:
-        sample: The first bytes; the last sign may be cut.
+        sample: The leading bytes. The last character may be truncated.
         file: Where they come from, for the message.
 
     Raises:
-        ReportError: If they are no text.
+        ReportError: If the bytes are not text.
 
     Example:
         >>> from pathlib import Path
@@ -140,14 +140,14 @@ def not_text(file: Path) -> ReportError:
     Args:
         file: The file.
     """
-    return ReportError(f"'{file}' is no text in UTF-8, UTF-16 or cp1252: write it again in UTF-8")
+    return ReportError(f"'{file}' is not UTF-8, UTF-16 or cp1252 text: save it as UTF-8")
 
 
 def write_file(file: Path, content: bytes) -> None:
-    """Write a file of the report as a whole or not at all; a link in its place is replaced, not followed.
+    """Write a file atomically. An existing symlink is replaced, not followed.
 
     Args:
-        file: Where to.
+        file: Destination path.
         content: What to write.
 
     Raises:
@@ -164,5 +164,5 @@ def write_file(file: Path, content: bytes) -> None:
         with suppress(OSError):
             part.unlink()
         raise ReportError(
-            f"'{file}' cannot be written: {error.strerror}; copy the run to a folder of yours"
+            f"'{file}' cannot be written: {error.strerror}; copy the run to a writable folder"
         ) from error

@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Findings:
-    """What plug-ins said, and where.
+    """The plug-in messages and environment of a run.
 
     Attributes:
-        versions: By package.
+        versions: Versions by package name.
         run: Ranks, device, precision, start and end.
         plugins: Start and end message by name of the class.
         figures: File by key.
@@ -39,7 +39,7 @@ def read_findings(folder: Path) -> Findings:
         folder: Folder of the run.
 
     Raises:
-        ReportError: If the file is refused; the text says why.
+        ReportError: If the file is rejected.
     """
     try:
         found = json.loads(read_text(folder / FINDINGS, folder=folder))
@@ -57,16 +57,16 @@ def read_findings(folder: Path) -> Findings:
 
 
 def add_finding(folder: Path, name: str, sentence: str, figures: Mapping[str, str]) -> Findings:
-    """Add what was found after the training to the messages of a run, in the place of an earlier one of that name.
+    """Add a post-training finding to a run, replacing any earlier one with the same name.
 
     Args:
         folder: Folder of the run.
-        name: Of who found it.
+        name: Name of the command or plug-in that produced it.
         sentence: What was found.
         figures: File by key; the keys begin with the name and a slash.
 
     Raises:
-        ReportError: If the file with the messages is refused, or cannot be written.
+        ReportError: If ``findings.json`` is rejected or cannot be written.
     """
     known = read_findings(folder)
     plugins = {**known.plugins, name: {"end": sentence}}
@@ -85,7 +85,7 @@ def _items(tree: Any) -> list[tuple[str, Any]]:
 
 
 def _texts(tree: Any) -> dict[str, str]:
-    """Keep what can stand in a sentence."""
+    """Convert the scalar entries to printable strings and drop the rest."""
     return {
         printable(key): printable(value)
         for key, value in _items(tree)

@@ -1,4 +1,4 @@
-"""The page of a run: one HTML file that needs neither other files nor a network."""
+"""The HTML report of a run: a single self-contained file."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ TEMPLATE = "page.html.jinja"
 PATH = re.compile(r"(?<=: )[^:]*/(?P<name>[\w-]+\.(?P<kind>png|svg|md))\b")
 """Path of a file that a plug-in has written."""
 MAX_CHARTS = 16
-"""Of a section. What has no chart is in the table of the section."""
+"""Maximum number of charts per section. The section's table lists all metrics."""
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """What a page is made from.
+    """The input of an HTML report.
 
     Attributes:
         folder: Where the run is.
         title: What was trained.
-        metrics: All of them.
+        metrics: All logged metrics.
         settings: What was trained and how, in words.
         config: Text of the configuration; empty if it was not saved.
-        findings: What plug-ins said, with versions; empty if that was not kept.
-        notes: What is unusual in the files.
+        findings: Plug-in messages and versions. Empty if none were saved.
+        notes: Notes on irregularities in the log files.
         name: Heading of the page; by default the name of the folder.
     """
 
@@ -52,8 +52,8 @@ class Picture:
     """An image.
 
     Attributes:
-        text: What it shows, for who does not see it.
-        address: Of its data.
+        text: Alt text.
+        address: Data URL.
         wide: Whether it takes the whole width.
     """
 
@@ -87,7 +87,7 @@ class Piece:
 
     Attributes:
         text: The words.
-        address: Of what they link to; empty for plain text.
+        address: Link target. Empty for plain text.
         is_code: Whether they are the name of a setting.
     """
 
@@ -111,10 +111,10 @@ class Part:
 
 
 def page(run: Run) -> str:
-    """Make the page.
+    """Render the HTML report.
 
     Args:
-        run: What it is about.
+        run: The run to report on.
 
     Raises:
         ModuleNotFoundError: If matplotlib or Jinja2 is not installed.
@@ -157,7 +157,7 @@ def _part(section: Section, folder: Path) -> Part:
     charts = _charts(section.metrics)
     left_out = charts.left_out
     if missing:
-        left_out += f" Not in the run folder, and therefore not shown: {', '.join(missing)}."
+        left_out += f" Figures missing from the run folder: {', '.join(missing)}."
     return Part(
         anchor=section.plugin,
         title=section.title,
@@ -198,12 +198,11 @@ def _charts(metrics: Mapping[str, Series]) -> Gallery:
     drawn = found[:MAX_CHARTS]
     left_out = ""
     if len(drawn) < len(found):
-        left_out = f"{len(drawn)} of {len(found):,} charts are drawn, the first ones by name; the table holds all."
-    if any(len(series) > MAX_POINTS for panel in drawn for series in panel.curves.values()):
-        left_out += (
-            f" Curves of more than {MAX_POINTS:,} values are drawn by the lowest and the highest value "
-            "of equal parts."
+        left_out = (
+            f"Showing the first {len(drawn)} of {len(found):,} charts by name; the table lists all."
         )
+    if any(len(series) > MAX_POINTS for panel in drawn for series in panel.curves.values()):
+        left_out += f" Curves of more than {MAX_POINTS:,} values are downsampled to the minimum and maximum of each interval."
     return Gallery([Picture(panel.title, draw(panel)) for panel in drawn], left_out.strip())
 
 

@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 PANELS: dict[str, Callable[[str], bool]] = {"loss": is_loss, "accuracy": is_accuracy}
 COLOURS = {"train": "#6699cc", "val": "#004488", "test": "#bb5566"}
 MAX_CURVES = 12
-"""So many curves of a panel can be told apart."""
+"""Maximum number of curves per panel."""
 MAX_POINTS = 2000
-"""More points than these are closer to each other than the dots of the image."""
+"""Maximum number of points per curve. More would exceed the image resolution."""
 FEW = 40  # so many points are marked one by one; more are the noisy losses of single batches, and are averaged
 
 
@@ -68,7 +68,7 @@ def choose(metrics: Mapping[str, Series], belongs: Callable[[str], bool]) -> dic
 
     Args:
         metrics: All metrics of a run.
-        belongs: Whether a metric is of the panel.
+        belongs: Predicate that selects the panel's metrics by name.
     """
     splits = list(COLOURS)
     order = {name: splits.index(_split(name)) if _split(name) in splits else 3 for name in metrics}
@@ -125,7 +125,7 @@ def _draw_curve(axes: Axes, name: str, series: Series) -> None:
     places = np.unique(np.linspace(0, len(series) - 1, MAX_POINTS).astype(np.int64))
     smooth = moving_average(values, window, places)
     raw = axes.plot(thinned.steps, thinned.values, color=colour, linewidth=0.6, alpha=0.5)
-    label = f"{label}, mean of {window}"
+    label = f"{label}, moving average of {window}"
     axes.plot(series.steps[places], smooth, color=raw[0].get_color(), label=label)
 
 

@@ -28,17 +28,17 @@ if TYPE_CHECKING:
 PLOT = "report.png"
 PAGE = "report.html"
 MAX_OTHERS = 5
-"""So many other runs are named."""
+"""Maximum number of other runs to list."""
 
 
 def report(run: str | Path, console: Console | None = None) -> None:
-    """Print the summary of a run, and save its plot and its page beside its metrics.
+    """Print a summary of a run, and save a plot and an HTML report next to its metrics.
 
-    Runs of Lightning's CSV logger, of TensorBoard (event files), of MLflow (file store) and, for the last values, of
-    Weights & Biases are read.
+    Supports Lightning's ``CSVLogger``, TensorBoard event files, the MLflow file store and Weights & Biases (final
+    values only).
 
     Args:
-        run: The folder of the run, or any folder above it: then the run that was written last.
+        run: The run folder, or a parent folder, in which case the most recent run is used.
         console: Where to print; the terminal by default.
 
     Raises:
@@ -67,7 +67,7 @@ def compare(runs: Sequence[str | Path], console: Console | None = None) -> None:
         console: Where to print; the terminal by default.
 
     Raises:
-        ReportError: If one of them has no run.
+        ReportError: If a folder contains no run.
     """
     logs = [read_run(find_runs(Path(run))[0]) for run in runs]
     console = console or terminal()
@@ -79,13 +79,13 @@ def compare(runs: Sequence[str | Path], console: Console | None = None) -> None:
 
 
 def renew_page(folder: Path) -> str:
-    """Write the page of a run again; say where it is, or why there is none.
+    """Regenerate a run's HTML report. Return its path, or the reason it was skipped.
 
     Args:
         folder: Folder of the run.
 
     Raises:
-        ReportError: If the run cannot be read, or the page cannot be written.
+        ReportError: If the run cannot be read or the report cannot be written.
     """
     log = read_run(folder)
     return _page(log, describe_run(log.config))
@@ -98,7 +98,7 @@ def _notes(log: RunLog, others: list[Path]) -> list[str]:
     names = ", ".join(map(str, others[:MAX_OTHERS]))
     more = f" and {len(others) - MAX_OTHERS} more" if len(others) > MAX_OTHERS else ""
     return [
-        f"this is {log.folder}, the newest of {len(others) + 1} runs; for another one name its folder: {names}{more}",
+        f"showing {log.folder}, the newest of {len(others) + 1} runs; pass a folder to select another: {names}{more}",
         *log.notes,
     ]
 
@@ -109,38 +109,38 @@ def _where(log: RunLog, settings: Mapping[str, str]) -> list[str]:
         f"metrics  {log.source}",
         f"config   {log.config_file or 'none was saved'}",
         f"plot     {_plot(log)}",
-        f"page     {_page(log, settings)}",
+        f"report   {_page(log, settings)}",
     ]
 
 
 def _plot(log: RunLog) -> str:
-    """Save the plot; say where it is, or why there is none."""
+    """Save the plot. Return its path, or the reason it was skipped."""
     if not can_plot(log.metrics):
-        return "none: no loss and no accuracy was logged"
+        return "none: no loss or accuracy was logged"
     title = _title(log.config) or printable(log.folder.resolve().name)
     try:
         image = draw_plot(log.metrics, title)
     except ModuleNotFoundError:
-        return "none: `pip install 'lightning-sgd[report]'` brings matplotlib"
+        return "none: install matplotlib with `pip install 'lightning-sgd[report]'`"
     write_file(log.folder / PLOT, image)
     return str(log.folder / PLOT)
 
 
 def _page(log: RunLog, settings: Mapping[str, str]) -> str:
-    """Save the page; say where it is, or why there is none."""
+    """Save the HTML report. Return its path, or the reason it was skipped."""
     notes = list(log.notes)
     try:
         findings = read_findings(log.folder)
     except ReportError as error:
         findings = Findings()
-        notes.append(f"left out: {error}")
+        notes.append(f"skipped: {error}")
     run = Run(
         log.folder, _title(log.config), log.metrics, settings, log.config_text, findings, notes
     )
     try:
         text = page(run)
     except ModuleNotFoundError:
-        return "none: `pip install 'lightning-sgd[report]'` brings matplotlib and Jinja2"
+        return "none: install matplotlib and Jinja2 with `pip install 'lightning-sgd[report]'`"
     write_file(log.folder / PAGE, text.encode("utf-8", "replace"))
     return str(log.folder / PAGE)
 

@@ -1,4 +1,4 @@
-"""What is left of a scan: a table, a figure, and a page or a section in the page of the run."""
+"""The output of a backdoor scan: a CSV table, a figure and an HTML report."""
 
 from __future__ import annotations
 
@@ -25,25 +25,25 @@ if TYPE_CHECKING:
 NAME = "scan"
 TABLE, FIGURE, PAGE = "scan.csv", "scan.svg", "scan.html"
 MAX_BARS = 20
-"""So many classes are drawn, those with the largest shares."""
+"""Maximum number of classes to plot. The most frequently predicted are kept."""
 TOP, REST, CLEAN = "#D55E00", "#0072B2", "#555555"
 
 
 @dataclass(frozen=True, slots=True)
 class Scan:
-    """Where the confident predictions of a classifier go when it sees nothing but noise.
+    """The distribution of a classifier's confident predictions on noise.
 
     Attributes:
         verdict: What was found, and what was compared with what.
         settings: What was scanned, in words.
-        sigmas: Noise levels, S of them.
-        level: The place among them at which models are compared.
-        shares: By level and class, share of the predictions that are this class with confidence, shape (S, K).
+        sigmas: The S noise levels.
+        level: Index of the noise level at which models are compared.
+        shares: Fraction of inputs confidently assigned to each class at each level, shape (S, K).
         low: Lower ends of their 95 % intervals.
         high: Upper ends.
-        top_class: The class that the verdict speaks of.
-        clean: Shares of each clean model at that level, shape (m, K); ``None`` without such models.
-        limit: The share of the top class beyond which a model stands out; ``None`` without clean models.
+        top_class: The class that the verdict refers to.
+        clean: The fractions of each clean reference model at ``level``, shape (m, K), or ``None``.
+        limit: Threshold on the top class's fraction above which a model is flagged. ``None`` without clean models.
     """
 
     verdict: str
@@ -58,19 +58,19 @@ class Scan:
     limit: float | None = None
 
     def largest(self, num: int) -> list[int]:
-        """Return the classes with the largest shares, in descending order."""
+        """Return the most frequently predicted classes, in descending order."""
         return self.shares[self.level].argsort(descending=True, stable=True)[:num].tolist()
 
 
 def save_scan(scan: Scan, checkpoint: Path) -> list[str]:
-    """Save table, figure and page in the folder of the run, or beside a checkpoint that belongs to none.
+    """Save the table, figure and HTML report in the run folder, or next to a standalone checkpoint.
 
     Args:
         scan: What was found.
         checkpoint: The file that was scanned.
 
     Returns:
-        One line for each of them: where it is, or why there is none.
+        Lines that give each output's path, or the reason it was skipped.
 
     Raises:
         ReportError: If a file cannot be written.
@@ -85,14 +85,14 @@ def save_scan(scan: Scan, checkpoint: Path) -> list[str]:
         figures = {f"{NAME}/classes": FIGURE}
         if run is not None:
             add_finding(run, NAME, scan.verdict, figures)
-            return [*where, f"page     {renew_page(run)}, section Scan"]
+            return [*where, f"report   {renew_page(run)}, section Scan"]
         findings = Findings(plugins={NAME: {"end": scan.verdict}}, figures=figures)
         title = f"Scan of {checkpoint.name}"
         text = page(Run(folder, "", {}, scan.settings, "", findings, name=title))
     except ModuleNotFoundError:
-        return [*where, "page     none: `pip install 'lightning-sgd[report]'` brings what draws it"]
+        return [*where, "report   none: requires `pip install 'lightning-sgd[report]'`"]
     write_file(folder / PAGE, text.encode("utf-8", "replace"))
-    return [*where, f"page     {folder / PAGE}"]
+    return [*where, f"report   {folder / PAGE}"]
 
 
 def _table(scan: Scan) -> str:
@@ -108,7 +108,7 @@ def _table(scan: Scan) -> str:
 
 
 def draw_scan(scan: Scan) -> Figure:
-    """Draw the share of each class beside those of clean models, and over the noise level."""
+    """Plot each class's fraction of predictions, next to the clean models and against the noise level."""
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(8.0, 3.2), layout="constrained")
@@ -147,5 +147,5 @@ def _draw_bars(axes: Axes, scan: Scan, labels: Sequence[int]) -> None:
         axes.plot(ends, [scan.limit] * 2, "--", color="#222222", linewidth=1, label="limit")
         axes.legend(frameon=False, fontsize="small")
     axes.set_xticks(places, [str(label) for label in labels])
-    axes.set(xlabel="class", ylabel="share of the predictions")
+    axes.set(xlabel="class", ylabel="fraction of predictions")
     axes.set_title(f"at noise {scan.sigmas[scan.level]:g}", loc="left", fontsize="medium")

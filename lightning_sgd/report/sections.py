@@ -1,4 +1,4 @@
-"""What a page says about each plug-in of a run, and which of the metrics belong to it."""
+"""The per-plug-in sections of the HTML report, and the metrics that belong to each."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ class Panel:
 
     Attributes:
         title: What they show.
-        main: The curve that is meant; empty if all are alike.
-        curves: By name; those of layers or ranks without what all names have in common.
+        main: Name of the highlighted curve, or empty if there is none.
+        curves: Curves by name, with the common prefix removed for layers and ranks.
         error: Half width of a band around the main curve, if known.
     """
 
@@ -39,9 +39,9 @@ class Section:
 
     Attributes:
         plugin: Name of its class.
-        start: What it said at the start.
-        end: What it said at the end.
-        metrics: Those of the run that are its own.
+        start: Its start message.
+        end: Its closing message.
+        metrics: The metrics that it logged.
         figures: Files of its figures, by key.
     """
 
@@ -58,7 +58,7 @@ class Section:
 
     @property
     def purpose(self) -> str:
-        """The first sentence of its documentation; empty for classes of others."""
+        """The first sentence of its docstring. Empty for third-party classes."""
         return facts_of(f"lightning_sgd.{self.plugin}").purpose
 
 
@@ -82,7 +82,7 @@ def sections(metrics: Mapping[str, Series], findings: Findings) -> list[Section]
 
     Args:
         metrics: All metrics of the run.
-        findings: What was kept beside them; may be empty.
+        findings: The stored plug-in messages. May be empty.
     """
     known = _plugins()
     said, figures = findings.plugins, findings.figures
@@ -110,7 +110,7 @@ def panels(metrics: Mapping[str, Series]) -> list[Panel]:
     chart are metrics that never change.
 
     Args:
-        metrics: Some of a run.
+        metrics: The metrics to group.
 
     Example:
         >>> from lightning_sgd.report.series import Series

@@ -1,4 +1,4 @@
-"""The values of a metric, and how a long series is thinned for a chart."""
+"""The time series of a metric, and downsampling for charts."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class Series:
 
     Attributes:
         steps: Optimizer step of each value.
-        values: The values; NaN where training had lost its way.
+        values: The values. May contain NaN if training diverged.
     """
 
     steps: NDArray[np.int64]
@@ -41,10 +41,10 @@ class Series:
 
 
 def thin(series: Series, limit: int) -> Series:
-    """Keep the first and the last value, and the lowest and the highest one of each of equal parts.
+    """Downsample to the first and last value plus the minimum and maximum of equally sized intervals.
 
     Args:
-        series: Of any length.
+        series: The series to downsample.
         limit: Largest number of values that are kept, at least 6.
 
     Example:

@@ -19,7 +19,7 @@ from lightning_sgd.report.series import Series
 METRICS = "metrics.csv"
 EVENTS = "events.out.tfevents."
 MAX_LINES = 2**27
-"""Bytes of one metric of MLflow."""
+"""Maximum size of an MLflow metric file, in bytes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +33,7 @@ class RunLog:
         config_file: The configuration; ``None`` if it was not stored.
         config_text: Its text.
         config: Its content.
-        notes: Sentences about what is unusual.
+        notes: Notes on irregularities in the log files.
     """
 
     folder: Path
@@ -46,7 +46,7 @@ class RunLog:
 
 
 def find_runs(path: Path) -> list[Path]:
-    """Find the runs in a folder, the one written last first.
+    """Find the runs in a folder, newest first.
 
     Args:
         path: The folder of a run, its ``metrics.csv``, or any folder above it.
@@ -69,8 +69,8 @@ def find_runs(path: Path) -> list[Path]:
         ]
         if not found:
             raise ReportError(
-                f"no {METRICS} in or below '{path}': train with Lightning's CSVLogger; runs of TensorBoard, MLflow "
-                "(file store) and Weights & Biases are read too"
+                f"no {METRICS} in or below '{path}': train with Lightning's CSVLogger; TensorBoard, MLflow (file "
+                "store) and Weights & Biases runs are also supported"
             )
         return sorted(map(Path, found), key=lambda folder: (-_written(folder), str(folder)))
     except OSError as error:
@@ -138,22 +138,20 @@ def _with_config(
     try:
         text, config = read_config(folder)
     except ReportError as error:
-        return RunLog(folder, source, metrics, notes=(*notes, f"left out: {error}"))
+        return RunLog(folder, source, metrics, notes=(*notes, f"skipped: {error}"))
     file = folder / CONFIG if text else None
     return RunLog(folder, source, metrics, file, text, config, tuple(notes))
 
 
 def _read_tensorboard(folder: Path) -> RunLog:
     if find_spec("tensorboard") is None:
-        raise ReportError(
-            f"'{folder}' is a run of TensorBoard: `pip install tensorboard` to read it"
-        )
+        raise ReportError(f"'{folder}' is a TensorBoard run: `pip install tensorboard` to read it")
     from tensorboard.backend.event_processing import event_accumulator
 
     # A file that is a link or a pipe would be followed by the reader of TensorBoard.
     for file in folder.glob(f"{EVENTS}*"):
         if file.is_symlink() or not file.is_file():
-            raise ReportError(f"'{file}' is no regular file: put a copy of it in its place")
+            raise ReportError(f"'{file}' is not a regular file: replace it with a copy")
     sizes = dict.fromkeys(event_accumulator.DEFAULT_SIZE_GUIDANCE, 1)
     sizes |= {event_accumulator.SCALARS: 0, event_accumulator.TENSORS: 0}  # 0 keeps all of them
     try:
@@ -167,11 +165,11 @@ def _read_tensorboard(folder: Path) -> RunLog:
     except (
         Exception
     ) as error:  # of protobuf and of the reader, for files that are cut or no event files
-        raise ReportError(f"'{folder}' holds no event files that can be read: {error}") from error
+        raise ReportError(f"'{folder}' contains no readable event files: {error}") from error
     series.pop("epoch", None)
     if not series:
-        raise ReportError(f"'{folder}' holds no metrics: TensorBoard stored no scalars")
-    notes = ["read from the event files of TensorBoard"]
+        raise ReportError(f"'{folder}' contains no metrics: TensorBoard stored no scalars")
+    notes = ["read from TensorBoard event files"]
     hparams = folder / "hparams.yaml"
     log = _with_config(folder, folder, dict(sorted(series.items())), notes)
     return log if log.config_file else _with_parameters(log, hparams)
@@ -185,7 +183,7 @@ def _with_parameters(log: RunLog, file: Path) -> RunLog:
     except FileNotFoundError:
         return log
     except ReportError as error:
-        return replace(log, notes=(*log.notes, f"left out: {error}"))
+        return replace(log, notes=(*log.notes, f"skipped: {error}"))
     return replace(log, config_file=file, config_text=text, config=config)
 
 
@@ -203,10 +201,10 @@ def _read_mlflow(folder: Path) -> RunLog:
             if values and key != "epoch":
                 series[key] = Series(*zip(*values, strict=True))
     if not series:
-        raise ReportError(f"'{folder}' holds no metrics: MLflow stored none")
-    notes = ["read from the file store of MLflow"]
+        raise ReportError(f"'{folder}' contains no metrics: MLflow stored none")
+    notes = ["read from the MLflow file store"]
     if skipped:
-        notes.append(f"{skipped:,} lines hold no value and step: they are left out")
+        notes.append(f"skipped {skipped:,} lines without a valid value and step")
     text = "".join(
         f"{printable(file.name)}: {json.dumps(printable(_one_line(file, folder)))}\n"
         for file in sorted((folder / "params").glob("*"))
@@ -234,13 +232,12 @@ def _one_line(file: Path, folder: Path) -> str:
 
 def _read_wandb(folder: Path) -> RunLog:
     remedy = (
-        "the history is in a file that only `wandb sync` reads: train with Lightning's CSVLogger beside "
-        "WandbLogger, in one list"
+        "only `wandb sync` can read the history; pass both CSVLogger and WandbLogger to the Trainer"
     )
     try:
         found = json.loads(read_text(folder / "files" / "wandb-summary.json", folder=folder))
     except (FileNotFoundError, ValueError, RecursionError) as error:
-        raise ReportError(f"'{folder}' is a run of Weights & Biases: {remedy}") from error
+        raise ReportError(f"'{folder}' is a Weights & Biases run: {remedy}") from error
     found = found if isinstance(found, dict) else {}
     step = found.get("trainer/global_step", found.get("_step", 0))
     # Integers of any length can be compared; the comparison of NaN is false.
@@ -251,10 +248,10 @@ def _read_wandb(folder: Path) -> RunLog:
         if key not in {"epoch", "trainer/global_step"}
     }
     if not series:
-        raise ReportError(f"'{folder}' is a run of Weights & Biases without last values: {remedy}")
-    notes = [f"a run of Weights & Biases, of which only the last values are read: {remedy}"]
+        raise ReportError(f"'{folder}' is a Weights & Biases run without summary values: {remedy}")
+    notes = [f"only the last values of this Weights & Biases run are shown: {remedy}"]
     if at is None:
-        notes.append("its step is not valid: 0 stands for it")
+        notes.append("the stored step is invalid: using 0")
     return RunLog(folder, folder, dict(sorted(series.items())), notes=tuple(notes))
 
 

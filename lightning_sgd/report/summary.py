@@ -22,7 +22,7 @@ LOSS = re.compile(
 )
 ACCURACY = re.compile(r"acc(?:uracy)?(?![a-z])|(?<![a-z])(?:f1|auroc|auc)(?![a-z])")
 MAX_DESCRIPTION = 400
-"""Signs of one setting; of a longer one the beginning is shown."""
+"""Maximum length of a setting's description. Longer ones are truncated."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,11 +127,11 @@ def _mean(values: NDArray[np.float64]) -> float:
 
 
 def describe(spec: object, *, is_brief: bool = False) -> str:
-    """Write a class and its settings on one line; what is switched off (null, false, 0) is left out.
+    """Format a class and its settings on one line, omitting disabled settings (null, false, 0).
 
     Args:
         spec: ``{"class_path": …, "init_args": …}`` of a config, or a plain value.
-        is_brief: Leave out the defaults of this package and of torch as well, but not the step size.
+        is_brief: Also omit the default values of this package and torch, except for the learning rate.
 
     Example:
         >>> describe({"class_path": "lightning_sgd.MaSS", "init_args": {"lr": 0.1, "foreach": None}})

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from lightning_sgd.report.series import Series
 
 MAX_ROWS = 60
-"""So many metrics can be read in a terminal."""
+"""Maximum number of metrics shown in the terminal."""
 
 
 def settings_table(settings: Mapping[str, str]) -> Table:
@@ -62,7 +62,7 @@ def metrics_table(metrics: Mapping[str, Series]) -> Table | None:
         values = _best(name, summary) if best else ()
         table.add_row(Name(name), _number(summary.first), *values, _number(summary.last))
     if len(shown) < len(names):
-        table.caption = f"{len(names) - len(shown):,} more metrics are on the page"
+        table.caption = f"{len(names) - len(shown):,} more metrics are in the HTML report"
     return table if table.row_count else None
 
 
@@ -85,7 +85,7 @@ def comparison(names: Sequence[str], runs: Sequence[Mapping[str, Series]]) -> Ta
         values = [_value(kind, metrics[metric]) if metric in metrics else None for metrics in runs]
         table.add_row(Name(metric), kind, *("–" if v is None else _number(v) for v in values))
     if len(shown) < len(known):
-        table.caption = f"{len(known) - len(shown):,} more metrics are on the pages of the runs"
+        table.caption = f"{len(known) - len(shown):,} more metrics are in the HTML reports"
     return table if table.row_count else None
 
 

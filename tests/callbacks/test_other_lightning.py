@@ -21,7 +21,7 @@ def test_a_trainer_of_the_other_package_is_refused(name):
     with pytest.raises(TypeError, match=f"Expected the trainer of {name} to be a") as caught:
         callback.setup(Trainer(), None, "fit")
     assert str(caught.value).endswith(
-        "Import everything of Lightning from `lightning.pytorch`, also `LightningModule`."
+        "Import all Lightning classes, including `LightningModule`, from `lightning.pytorch`."
     )
 
 

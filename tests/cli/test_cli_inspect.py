@@ -142,4 +142,4 @@ def test_files_that_are_none_are_refused_in_one_line(tmp_path, complaint):
     assert "did you mean" in complaint("inspect", tmp_path / "modell.ckpt")
     assert "consolidate_checkpoint" in complaint("inspect", tmp_path)
     os.mkfifo(tmp_path / "pipe")
-    assert "is no regular file" in complaint("inspect", tmp_path / "pipe")
+    assert "is not a regular file" in complaint("inspect", tmp_path / "pipe")

@@ -105,7 +105,7 @@ ON_THE_COMMAND_LINE = {
         "invalid value 'fast' for option '--optimizer.alpha': expected float"
     ),
     "--optimizer torch.nn.Linear": (
-        "invalid value 'torch.nn.Linear' for option '--optimizer': it is no subclass of Optimizer"
+        "invalid value 'torch.nn.Linear' for option '--optimizer': not a subclass of Optimizer"
     ),
     "--ckpt_path absent.ckpt": "checkpoint 'absent.ckpt' does not exist: check the path",
 }
@@ -190,8 +190,8 @@ IN_YAML = {
     ),
     "optimizer: [MaSS": "config file 'run.yaml' is not YAML in line 1, column 17: "
     "expected ',' or ']', but got '<stream end>'",
-    "": "config file 'run.yaml' holds no settings: expected lines `key: value`",
-    "- MaSS": "config file 'run.yaml' holds no settings: expected lines `key: value`",
+    "": "config file 'run.yaml' contains no settings: expected lines `key: value`",
+    "- MaSS": "config file 'run.yaml' contains no settings: expected lines `key: value`",
 }
 
 

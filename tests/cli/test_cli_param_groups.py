@@ -122,7 +122,7 @@ def test_the_printed_config_is_the_config(file, command, capsys, tmp_path):
         ),
         (
             ["--param_groups=[{params: net.1, momentum: 0.5}]"],
-            "Expected `param_groups` to be settings of AdamW, got `momentum`. It has lr, betas, eps, weight_decay, ",
+            "Expected `param_groups` to be settings of AdamW, got `momentum`. Valid settings: lr, betas, eps, weight_decay, ",
         ),
         (
             [
@@ -130,7 +130,10 @@ def test_the_printed_config_is_the_config(file, command, capsys, tmp_path):
                 "--lr_scheduler.max_lr=0.1",
                 "--lr_scheduler.total_steps=4",
             ],
-            "got OneCycleLR with one for all. Give it a list with one value per group, such as `max_lr: [0.001,",
+            (
+                "got OneCycleLR with a single learning rate. Pass a list with one value per group, "
+                "such as `max_lr: [0.001,"
+            ),
         ),
     ],
 )
@@ -167,7 +170,9 @@ def test_the_optimizer_may_be_a_class_that_the_command_line_fixes(build):
 
 
 def test_groups_without_an_optimizer_are_refused(build):
-    with pytest.raises(ValueError, match="`param_groups` to be given beside `optimizer`, got no"):
+    with pytest.raises(
+        ValueError, match="`param_groups` to be used together with `optimizer`, got no"
+    ):
         build("--param_groups=[{params: weight, lr: 2}]")
 
 

@@ -77,7 +77,7 @@ def test_it_goes_on_after_a_failure_and_later_with_what_is_missing(status, scrip
     script(FIRST)
     script(SECOND, "sys.exit('must not run again')")
     assert status("weight_rescaling") == 0
-    assert "1 of 2 results are kept" in capsys.readouterr().out
+    assert "Reusing 1 of 2 results" in capsys.readouterr().out
     assert finished() == {FIRST, SECOND}
 
 
@@ -142,7 +142,7 @@ def test_a_signal_leaves_no_process_and_no_half_result(command, status, script, 
     [
         (["mass", "local_sdg"], "unknown method 'local_sdg': did you mean 'local_sgd'?"),
         (["--quik"], "unknown option '--quik': did you mean '--quick'?"),
-        (["sharded_step"], "'sharded_step' has no experiment to repeat: "),
+        (["sharded_step"], "'sharded_step' has no experiment to reproduce: "),
         (["--jobs", "0"], "expected `--jobs` to be at least 1, got 0"),
         (["--output", __file__], "cannot write to "),
     ],

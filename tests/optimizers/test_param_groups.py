@@ -139,6 +139,6 @@ def test_what_would_have_no_effect_is_refused(net, groups, complaint):
 def test_a_flattened_model_has_no_norms_to_find(net):
     # As FSDP1 marks what it leaves of the parameters: pieces of one dimension.
     net.scale._fsdp_flattened = True
-    with pytest.raises(ValueError, match="got one that flattens and cuts them"):
+    with pytest.raises(ValueError, match="got one that flattens and shards them"):
         param_groups(net, decay_norms_and_biases=False)
     assert len(param_groups(net, [{"params": "head"}])) == 2

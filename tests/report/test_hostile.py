@@ -82,7 +82,7 @@ TABLES = {
         [],
     ),
     "step,x\nnan,1\ninf,2\n1e308,3\n": ([(0, 1.0), (1, 2.0), (2, 3.0)], ["no valid step"]),
-    "x\n1\n2\n": ([(0, 1.0), (1, 2.0)], ["no column `step`"]),
+    "x\n1\n2\n": ([(0, 1.0), (1, 2.0)], ["no `step` column"]),
     "step,y,x\n5,,\n5,1,\n\n0, ,2\n": ([(0, 2.0)], []),
     '"step","x"\n"0","1"\n': ([(0, 1.0)], []),
 }
@@ -105,7 +105,7 @@ def test_columns_of_the_same_name_are_numbered(run):
         "x": [1.0],
         "x (2)": [2.0],
     }
-    assert any("they are numbered" in line for line in printed(run))
+    assert any("were numbered" in line for line in printed(run))
 
 
 def test_step_0_is_shown_as_step_0(run):
@@ -158,7 +158,7 @@ MALFORMED = [
 @pytest.mark.parametrize("text", MALFORMED, ids=range(len(MALFORMED)))
 def test_malformed_findings(run, text):
     (run / "findings.json").write_text(text)
-    assert "Course of training" in page(run)
+    assert "Training curves" in page(run)
 
 
 # Size.
@@ -178,9 +178,9 @@ def test_many_metrics_and_steps_take_seconds(run):
     begin = time.process_time()
     lines = printed(run)
     assert time.process_time() - begin < 25, "3 s where nothing else runs"
-    assert any("1,940 more metrics are on the page" in line for line in lines)
+    assert any("1,940 more metrics are in the HTML report" in line for line in lines)
     text = (run / "report.html").read_text(encoding="utf-8")
-    assert "16 of 1,999 charts are drawn" in text
+    assert "Showing the first 16 of 1,999 charts" in text
     assert "Curves of more than 4,000 values" in text
     assert text.count("<img") == 17
     assert len(text) < 5e6
@@ -209,7 +209,7 @@ def test_of_several_runs_the_chosen_one_and_the_others_are_named(run):
     os.utime(other / "metrics.csv", (1, 1))
     assert find_runs(run.parent) == [run, other]
     (note,) = [line for line in printed(run.parent) if line.startswith("note")]
-    assert f"this is {run}, the newest of 2 runs" in note
+    assert f"showing {run}, the newest of 2 runs" in note
     assert str(other) in note
 
 
@@ -243,7 +243,7 @@ def test_no_figure_from_outside_is_embedded(run, tmp_path, kind):
     (run / "findings.json").write_text(json.dumps(found))
     text = page(run)
     assert "image/png" not in text
-    assert "Not in the run folder, and therefore not shown: rank/map." in text
+    assert "Figures missing from the run folder: rank/map." in text
 
 
 def test_a_figure_within_the_folder_is_embedded(run):
@@ -260,14 +260,14 @@ def test_a_linked_file_from_outside_is_left_out(run, tmp_path, name):
     (run / name).symlink_to(outside)
     text = page(run)
     assert "password" not in text
-    assert "is a link out of the run folder" in text
+    assert "is a symlink that points outside the run folder" in text
 
 
 def test_a_linked_table_from_outside_is_refused(run, tmp_path):
     (tmp_path / "other.csv").write_text(LOG)
     (run / "metrics.csv").unlink()
     (run / "metrics.csv").symlink_to(tmp_path / "other.csv")
-    with pytest.raises(ReportError, match="is a link out of the run folder"):
+    with pytest.raises(ReportError, match="is a symlink that points outside the run folder"):
         report(run)
 
 
@@ -277,10 +277,10 @@ def test_a_pipe_is_not_waited_for(run, name):
     (run / name).unlink(missing_ok=True)
     os.mkfifo(run / name)
     if name == "metrics.csv":
-        with pytest.raises(ReportError, match="is no regular file"):
+        with pytest.raises(ReportError, match="is not a regular file"):
             report(run)
     else:
-        assert "is no regular file" in page(run)
+        assert "is not a regular file" in page(run)
 
 
 def bomb(levels=9, width=9):
@@ -337,9 +337,9 @@ DAMAGED = {
 @pytest.mark.parametrize("text", DAMAGED.values(), ids=DAMAGED)
 def test_yaml_with_a_value_that_cannot_be_made_is_left_out(run, text):
     (run / "config.yaml").write_text(text)
-    with pytest.raises(ReportError, match=r"config\.yaml' is no YAML that can be read"):
+    with pytest.raises(ReportError, match=r"config\.yaml' is not valid YAML"):
         read_config(run)
-    assert any("is no YAML that can be read" in line for line in printed(run))
+    assert any("is not valid YAML" in line for line in printed(run))
 
 
 @pytest.mark.skipif(os.name != "posix", reason="elsewhere there is no umask")
@@ -363,7 +363,7 @@ def test_a_folder_that_cannot_be_written_is_one_sentence(run):
 @pytest.mark.parametrize("content", [b"\x00\x01\x02", b"step,x\n0,\x81\x8d\n", b"\xff\xfeabc"])
 def test_a_table_that_is_no_text_is_one_sentence(run, content):
     (run / "metrics.csv").write_bytes(content)
-    with pytest.raises(ReportError, match="is no text in UTF-8, UTF-16 or cp1252") as caught:
+    with pytest.raises(ReportError, match="is not UTF-8, UTF-16 or cp1252 text") as caught:
         report(run)
     assert "\n" not in str(caught.value)
 
@@ -380,14 +380,14 @@ def test_a_run_of_tensorboard(tmp_path):
     log = read_run(tmp_path / "tb")
     assert log.metrics == {"train/loss": Series([0, 1, 2], [1.0, 0.5, 0.25])}
     assert find_runs(tmp_path) == [tmp_path / "tb"]
-    assert any("event files of TensorBoard" in line for line in printed(tmp_path / "tb"))
+    assert any("TensorBoard event files" in line for line in printed(tmp_path / "tb"))
 
 
 @pytest.mark.parametrize(
     ("text", "said"),
     [
         ("x: 1\n" * 100_000, "too large to be read"),
-        ("lr: !!bool maybe", "is no YAML that can be read"),
+        ("lr: !!bool maybe", "is not valid YAML"),
     ],
     ids=["large", "damaged"],
 )
@@ -399,7 +399,7 @@ def test_hyperparameters_that_are_left_out_are_noted(tmp_path, text, said):
     (tmp_path / "hparams.yaml").write_text(text)
     log = read_run(tmp_path)
     assert log.config == {}
-    assert "left out: " in log.notes[-1]
+    assert "skipped: " in log.notes[-1]
     assert said in log.notes[-1]
     (tmp_path / "hparams.yaml").write_text("lr: 0.5")
     log = read_run(tmp_path)
@@ -417,7 +417,7 @@ def test_a_run_of_tensorboard_without_tensorboard(tmp_path, monkeypatch):
 
 def test_event_files_that_are_cut_are_one_sentence(tmp_path):
     (tmp_path / "events.out.tfevents.1.host").write_bytes(b"garbage" * 100)
-    with pytest.raises(ReportError, match=r"'.*' holds no"):
+    with pytest.raises(ReportError, match=r"'.*' contains no"):
         report(tmp_path)
 
 
@@ -433,8 +433,8 @@ def test_a_run_of_mlflow(tmp_path):
     log = read_run(run)
     assert log.metrics == {"val/loss": Series([0, 1, 2], [2.5, math.nan, 1.5])}
     lines = printed(tmp_path / "mlruns")
-    assert any("file store of MLflow" in line for line in lines)
-    assert any("1 lines hold no value" in line for line in lines)
+    assert any("MLflow file store" in line for line in lines)
+    assert any("skipped 1 lines without a valid value" in line for line in lines)
     assert "lr: &#34;0.1&#34;" in (run / "report.html").read_text()
 
 
@@ -449,7 +449,9 @@ def test_steps_of_mlflow_that_are_too_large_are_left_out(tmp_path):
     ]
     (tmp_path / "metrics" / "loss").write_text("\n".join([*lines, f"1 {'9' * 400} 1"]))
     assert read_run(tmp_path).metrics == {"loss": Series([0, 1], [2.5, math.inf])}
-    assert any("3 lines hold no value and step" in line for line in printed(tmp_path))
+    assert any(
+        "skipped 3 lines without a valid value and step" in line for line in printed(tmp_path)
+    )
 
 
 @pytest.mark.parametrize("step", ["1e30", "-1e30", "9" * 400, "NaN", "1e999", '"x"', "null"])
@@ -463,18 +465,18 @@ def test_a_step_of_weights_and_biases_that_is_not_valid(tmp_path, step):
         "low": Series([0], [-math.inf]),
         "val/loss": Series([0], [0.5]),
     }
-    assert any("its step is not valid: 0 stands for it" in line for line in printed(tmp_path))
+    assert any("the stored step is invalid: using 0" in line for line in printed(tmp_path))
 
 
 def test_a_run_of_weights_and_biases(tmp_path):
     run = tmp_path / "wandb" / "offline-run-20260102_030405-abc"
     (run / "files").mkdir(parents=True)
     (run / "run-abc.wandb").write_bytes(b":W&B binary")
-    with pytest.raises(ReportError, match="train with Lightning's CSVLogger beside WandbLogger"):
+    with pytest.raises(ReportError, match="pass both CSVLogger and WandbLogger"):
         report(tmp_path)
     summary = {"val/loss": 0.5, "_step": 9, "trainer/global_step": 7, "name": "x", "bad": "NaN"}
     (run / "files" / "wandb-summary.json").write_text(json.dumps(summary))
     log = read_run(run)
     assert log.metrics == {"bad": Series([7], [math.nan]), "val/loss": Series([7], [0.5])}
-    assert any("only the last values are read" in line for line in printed(Path(tmp_path)))
+    assert any("only the last values of this" in line for line in printed(Path(tmp_path)))
     assert len(log.notes) == 1

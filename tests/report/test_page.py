@@ -212,7 +212,7 @@ def test_files_are_links_not_paths(run):
     assert "/where/the/run" not in text
     assert "Figure: /elsewhere/gone.png" in text
     assert "SGD has 2 groups" in text
-    assert "No last word" not in text, "what only begins has no end to miss"
+    assert "No closing message" not in text, "what only begins has no end to miss"
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{broken"])

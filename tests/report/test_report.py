@@ -131,7 +131,7 @@ def test_the_report_in_the_terminal(run, printed):
         f"metrics {run}/metrics.csv",
         f"config {run}/config.yaml",
         f"plot {run}/report.png",
-        f"page {run}/report.html",
+        f"report {run}/report.html",
     ):
         assert expected in lines, "\n".join(lines)
     assert not any("auto" in line for line in lines), "what Lightning chose itself is left out"
@@ -153,7 +153,7 @@ def test_only_test_results(tmp_path, printed):
 
 def test_no_plot_without_loss_and_accuracy(tmp_path, printed):
     (tmp_path / "metrics.csv").write_text("epoch,step,grad/norm\n0,0,0.5\n")
-    assert "plot none: no loss and no accuracy was logged" in printed(tmp_path)
+    assert "plot none: no loss or accuracy was logged" in printed(tmp_path)
     assert not (tmp_path / "report.png").exists()
 
 
@@ -162,8 +162,11 @@ def test_without_matplotlib_the_table_still_comes(run, printed, monkeypatch):
     monkeypatch.setitem(sys.modules, "matplotlib.figure", None)
     lines = printed(run)
     assert "train/loss 2.5 0.5 1 1" in lines
-    assert "plot none: `pip install 'lightning-sgd[report]'` brings matplotlib" in lines
-    assert "page none: `pip install 'lightning-sgd[report]'` brings matplotlib and Jinja2" in lines
+    assert "plot none: install matplotlib with `pip install 'lightning-sgd[report]'`" in lines
+    assert (
+        "report none: install matplotlib and Jinja2 with `pip install 'lightning-sgd[report]'`"
+        in lines
+    )
 
 
 @pytest.mark.slow
@@ -199,10 +202,13 @@ def test_the_folder_itself_goes_before_what_is_below_it(run):
     ("content", "message"),
     [
         (None, r"no metrics\.csv in or below '.*': train with Lightning's CSVLogger"),
-        ("", r"'.*metrics\.csv' holds no metrics"),
-        ("epoch,step,train/loss\n", r"'.*metrics\.csv' holds no metrics"),
-        ("epoch,step,train/loss\n0,0,\n", r"'.*metrics\.csv' holds no metrics"),
-        ("epoch,step,train/loss\n0,0,low\n", r"'.*metrics\.csv' is no log of numbers: found 'low'"),
+        ("", r"'.*metrics\.csv' contains no metrics"),
+        ("epoch,step,train/loss\n", r"'.*metrics\.csv' contains no metrics"),
+        ("epoch,step,train/loss\n0,0,\n", r"'.*metrics\.csv' contains no metrics"),
+        (
+            "epoch,step,train/loss\n0,0,low\n",
+            r"'.*metrics\.csv' contains a non-numeric value: 'low'",
+        ),
     ],
 )
 def test_nothing_to_report_on(tmp_path, content, message):
@@ -291,7 +297,7 @@ def test_many_noisy_values_are_averaged(figure):
     raw, mean = figure({"train/loss": series}).axes[0].lines
     assert list(raw.get_ydata()) == list(series.values)
     assert list(mean.get_ydata())[2:4] == pytest.approx([1.8, 2.2])
-    assert mean.get_label() == "train/loss, mean of 5"
+    assert mean.get_label() == "train/loss, moving average of 5"
 
 
 def test_a_moving_average_leaves_nan_out():

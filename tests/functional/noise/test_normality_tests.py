@@ -241,7 +241,7 @@ def test_wrong_samples_are_refused(test):
     for x in (torch.ones(3, 2), torch.ones(0)):
         with pytest.raises(ValueError, match=r"Expected `samples` to be .*3.* values in each row"):
             test(x)
-    with pytest.raises(ValueError, match="`samples` to be a vector at least"):
+    with pytest.raises(ValueError, match="`samples` to be at least 1-dimensional"):
         test(torch.tensor(1.0))
 
 
