@@ -465,7 +465,7 @@ def test_a_share_of_unknown_length_is_refused(tmp_path):
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"start": 1.5}, r"Expected `start` to be a step or a share in \[0, 1\), got 1.5"),
+        ({"start": 1.5}, r"Expected `start` to be a step or a fraction in \[0, 1\), got 1.5"),
         ({"every_n_steps": 0}, "Expected `every_n_steps` to be at least 1"),
         ({"decay": 1.0}, r"Expected `decay` to be in \(0, 1\)"),
         ({"use_for": ["fit"]}, "Expected `use_for` to be one of validate, test, predict"),

@@ -229,7 +229,7 @@ def test_a_config_with_a_value_that_cannot_be_made_is_a_problem(doctor, tmp_path
     file = tmp_path / "config.yaml"
     file.write_text(text)
     found, code = doctor("--config", file)
-    assert found["config"] == ("problem", f"'{file}' is no YAML that can be read")
+    assert found["config"] == ("problem", f"'{file}' is not valid YAML")
     assert code == 1
 
 

@@ -427,7 +427,7 @@ def test_state_that_one_rank_lacks_is_left_alone_and_said(tmp_path):
         ({"average": "tail"}, r"Expected `average` to be 'last' with a period, got 'tail'"),
         (
             {"tail_start": 1.0},
-            r"Expected `tail_start` to be a step or a share in \[0, 1\), got 1.0",
+            r"Expected `tail_start` to be a step or a fraction in \[0, 1\), got 1.0",
         ),
         ({"sigterm_every_n_batches": -1}, r"Expected `sigterm_every_n_batches` to be at least 0"),
     ],

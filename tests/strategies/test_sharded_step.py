@@ -217,7 +217,7 @@ LOOKING_FOR_LAYERS = {"GradientErrorMonitor", "TrajectoryRegularization"}
 @pytest.mark.compatible("strategy: `ShardedStepStrategy`", "refused")
 def test_callbacks_that_look_for_gradients_of_layers_are_refused(tmp_path, plugin):
     name = plugin.name
-    message = f"leaves {name} the gradients of layers, got ShardedStepStrategy, which leaves slices"
+    message = f"keeps full gradients for {name}, got ShardedStepStrategy, which shards them"
     callback = getattr(lightning_sgd, name)(**SETTINGS[name])
     with pytest.raises(Exception, match=message):
         Run(tmp_path, lightning_sgd.ShardedStepStrategy(**FORK), callbacks=[callback])
