@@ -22,7 +22,12 @@ from lightning_sgd._validation import Words, expect, read_numbers
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
-from lightning_sgd.functional.spectra.weight_matrices import WeightMatrix, find_weight_matrices
+from lightning_sgd.functional.layers import is_transposed_linear
+from lightning_sgd.functional.spectra.weight_matrices import (
+    WeightMatrix,
+    find_weight_matrices,
+    without_frozen,
+)
 from lightning_sgd.functional.teacher_student.alignment import Alignment, align
 
 if TYPE_CHECKING:
@@ -50,7 +55,7 @@ class TeacherAlignmentMonitor(Monitor):
         * - ``teacher_alignment/max_angle``, ``teacher_alignment/mean_angle``
           - angle of a student to its teacher, in radians, the largest and the mean one
         * - ``teacher_alignment/covered``
-          - share of the teachers with a student within ``angle_threshold``
+          - fraction of the teachers with a student within ``angle_threshold``
         * - ``teacher_alignment/mass``
           - Σ‖w‖² over the students
         * - ``teacher_alignment/far_mass``
@@ -61,7 +66,7 @@ class TeacherAlignmentMonitor(Monitor):
 
     Students of norm 0 have no angle and are left out. With several ranks the values are those of the first one.
 
-    Cost: m·r·d multiplications per look for m students and r teachers with d inputs.
+    Cost: m·r·d multiplications per measurement for m students and r teachers with d inputs.
 
     Args:
         weights: Name of the weight, such as ``encoder.0.weight``; by default the first one that is trained.
@@ -71,10 +76,9 @@ class TeacherAlignmentMonitor(Monitor):
         teacher_ckpt: Checkpoint with the reference, of Lightning or a saved ``state_dict``.
         angle_threshold: Largest angle at which a teacher counts as covered, in radians.
         up_to_sign: Whether opposite directions are equal, as they are for the absolute value; for ReLU they are not.
-        every_n_steps: Look after so many optimizer steps; by default after every 100.
-        every_n_epochs: Look after so many epochs; instead of ``every_n_steps``.
-        max_overhead: Largest share of the training time for looking, which the interval is stretched to keep; null
-            never stretches it.
+        every_n_steps: Measurement interval in optimizer steps; 100 by default.
+        every_n_epochs: Measurement interval in epochs, instead of ``every_n_steps``.
+        max_overhead: Time budget, as a fraction of the training time; null measures at every interval.
         save_figure: Save a figure of the angles in the log folder at the end, and hand it to loggers that take figures;
             needs the extra ``report``.
 
@@ -143,7 +147,7 @@ class TeacherAlignmentMonitor(Monitor):
         self._layer = find_layer(pl_module, self.weights)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Read the reference; then look for the first time."""
+        """Read the reference; then take the first measurement."""
         free_gathered_weights(pl_module)
         self._reference, self._source = self._read_reference(pl_module)
         inputs = self._layer.shape[1]
@@ -181,15 +185,18 @@ class TeacherAlignmentMonitor(Monitor):
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return how the largest angle changed, and how many teachers are covered."""
         if not self.summary.times:
-            return "there was no look."
+            return "no measurements were recorded."
         angles = self.summary.values[f"{KEY}/max_angle"]
         covered = self.summary.latest()[f"{KEY}/covered"]
         if math.isnan(angles[-1]):
-            return f"at step {self.summary.times[-1]} the weights of `{self._layer.name}` were not finite."
+            return (
+                f"at step {self.summary.times[-1]} the weights of `{self._layer.name}` were not finite. "
+                "Try a lower learning rate."
+            )
         return (
             f"the largest angle to {self._source} went from {angles[0]:.3g} to {angles[-1]:.3g} rad at step "
-            f"{self.summary.times[-1]}; {100 * covered:.0f}% of its {len(self._reference)} neurons have one within "
-            f"{self.angle_threshold:g} rad.{self.too_few(trainer, len(angles))}"
+            f"{self.summary.times[-1]}; {100 * covered:.0f}% of its {len(self._reference)} neurons are matched "
+            f"within {self.angle_threshold:g} rad.{self.too_few(trainer, len(angles))}"
         )
 
     def publish(self, trainer: Trainer) -> str:
@@ -207,7 +214,7 @@ class TeacherAlignmentMonitor(Monitor):
         """
         self.fetch_results()
         if not self.angles.times:
-            raise RuntimeError("Expected a look at the weights, got none. Plot after training.")
+            raise RuntimeError("No measurements recorded. Call `plot()` after `Trainer.fit()`.")
         return self._draw()
 
     def state_dict(self) -> dict[str, Any]:
@@ -245,14 +252,21 @@ class TeacherAlignmentMonitor(Monitor):
             expect(is_there, "teacher_ckpt", "a file", self.teacher_ckpt, remedy)
             saved = torch.load(self.teacher_ckpt, map_location="cpu", weights_only=True)
             tensor = find_tensor(saved.get("state_dict", saved), name)
-            return tensor.to(device), f"`{name}` in {self.teacher_ckpt}"
+            return self._swap_layout(tensor).to(device), f"`{name}` in {self.teacher_ckpt}"
         own = {**dict(pl_module.named_parameters()), **dict(pl_module.named_buffers())}
         if self.teacher is not None or "teacher" in own:
             name = self.teacher or "teacher"
-            return full_tensor(find_tensor(own, name)).clone(), f"`{name}`"
+            tensor = full_tensor(find_tensor(own, name)).clone()
+            owner = pl_module.get_submodule(name.rpartition(".")[0])
+            is_transposed = is_transposed_linear(getattr(owner, "_orig_mod", owner))
+            return tensor.mT if is_transposed else tensor, f"`{name}`"
         if self._first is None:
-            self._first = self._layer.read().cpu().clone()
-        return self._first.to(device), "the same layer before training"
+            self._first = self._swap_layout(self._layer.read()).to("cpu", copy=True)
+        return self._swap_layout(self._first).to(device), "the same layer before training"
+
+    def _swap_layout(self, weight: Tensor) -> Tensor:
+        """Convert between one neuron per row and the layout of the layer's parameter, which checkpoints use."""
+        return weight.mT if self._layer.is_transposed else weight
 
     def _draw(self) -> Figure:
         return draw_angles(self.angles, self.angle_threshold)
@@ -266,12 +280,7 @@ def find_layer(module: LightningModule, name: str | None) -> WeightMatrix:
     """
     found = {matrix.name: matrix for matrix in find_weight_matrices(module, min_side=1)}
     if name is None and found:
-        trained = (
-            matrix
-            for matrix in found.values()
-            if any(param.requires_grad for param in matrix.module.parameters())
-        )
-        return next(trained, next(iter(found.values())))
+        return without_frozen(list(found.values()))[0]
     expect(name in found, "weights", "the name of a weight matrix", name, _nearest(name, found))
     return found[str(name)]
 

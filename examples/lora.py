@@ -1,7 +1,7 @@
 """LoRA by hand: a network that knows upright digits learns to read them upside down, with a twentieth of the weights.
 
-The change of each weight matrix is a product of two thin ones. As in LoRA+ the second one gets a larger step, by
-`param_groups`.
+Each weight update is a product B·A. As in LoRA+, `param_groups` gives B a larger learning rate. RankMonitor recognizes
+the factors by their conventional names and reports how much of its rank each adapter uses.
 """
 # ruff: noqa: D102 - the methods are Lightning's
 
@@ -22,11 +22,11 @@ class LoRA(nn.Module):
     def __init__(self, weight: Tensor, rank: int = 4) -> None:
         super().__init__()
         rows, columns = weight.shape
-        self.down = nn.Parameter(torch.randn(rank, columns) / columns**0.5)
-        self.up = nn.Parameter(torch.zeros(rows, rank))
+        self.lora_A = nn.Parameter(torch.randn(rank, columns) / columns**0.5)
+        self.lora_B = nn.Parameter(torch.zeros(rows, rank))
 
     def forward(self, weight: Tensor) -> Tensor:
-        return weight + self.up @ self.down
+        return weight + self.lora_B @ self.lora_A
 
 
 class Reader(LightningModule):
@@ -41,7 +41,7 @@ class Reader(LightningModule):
         self.upside_down = False
 
     def adapt(self) -> None:
-        """Freeze all weights, and give each matrix a change of low rank."""
+        """Freeze all weights, and give each matrix a low-rank update."""
         self.requires_grad_(False)
         for layer in self.net:
             if isinstance(layer, nn.Linear):
@@ -61,7 +61,7 @@ class Reader(LightningModule):
         self.log("val/accuracy", (self(images).argmax(1) == labels).float().mean())
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
-        faster = [{"params": r"\.up$", "lr": 1e-2}] if self.upside_down else []
+        faster = [{"params": r"\.lora_B$", "lr": 1e-2}] if self.upside_down else []
         return torch.optim.AdamW(param_groups(self, faster), lr=1e-3)
 
 

@@ -11,6 +11,7 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.loggers import Logger
 
 from lightning_sgd._run_log import is_remote, log_folder, record_figure, reporting, save_file
+from lightning_sgd.callbacks._monitoring.layer_names import shorten_names
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -32,9 +33,12 @@ def draw_logged(logged: Logged) -> Figure:
     figure = Figure(figsize=(7.0, 0.6 + 1.7 * len(panels)), layout="constrained")
     all_axes = figure.subplots(len(panels), squeeze=False, sharex=True)[:, 0]
     for axes, (title, curves) in zip(all_axes, panels.items(), strict=True):
+        layers = [key for key in curves if key != title]
+        _, short = shorten_names([key.removeprefix(f"{title}/") for key in layers])
+        labels = dict(zip(layers, short, strict=True))
         for key, pairs in curves.items():
             # A name is text, also with `$`, which would begin a formula.
-            label = key.removeprefix(f"{title}/").replace("$", r"\$")
+            label = labels.get(key, key).replace("$", r"\$")
             axes.plot(*zip(*pairs, strict=True), marker=".", label=label)
         axes.set_title(title.replace("$", r"\$"), loc="left", fontsize="medium")
         if 1 < len(curves) <= MAX_NAMED:

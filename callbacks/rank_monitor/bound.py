@@ -1,4 +1,4 @@
-"""Track, step by step, the bound that batch size, step size and decay imply for the rank of weight matrices."""
+"""Track, step by step, the bound that batch size, learning rate and decay imply for the rank of weight matrices."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from torch.optim import SGD, Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from lightning_sgd._distributed import full_tensor
+from lightning_sgd.functional.layers import is_linear
 from lightning_sgd.functional.optim.mass import mass_coefficients
 from lightning_sgd.functional.spectra.rank_bounds import (
     Transfer,
@@ -57,7 +58,7 @@ def uses_in_batch(module: nn.Module, inputs: tuple[Any, ...], output: Any) -> in
     """Return how often a forward pass uses the weight of a module; ``None`` for modules of an unknown type."""
     if not inputs or not isinstance(inputs[0], Tensor):
         return None
-    if isinstance(module, nn.Linear):
+    if is_linear(module):
         return inputs[0].numel() // inputs[0].shape[-1]
     if isinstance(module, _ConvTransposeNd):
         return inputs[0].numel() // module.in_channels
@@ -67,7 +68,7 @@ def uses_in_batch(module: nn.Module, inputs: tuple[Any, ...], output: Any) -> in
 
 
 class BoundTracker:
-    """Collect the windows between looks, for every matrix to which the bound applies.
+    """Collect the windows between measurements, for every matrix to which the bound applies.
 
     Args:
         matrices: The weight matrices.
@@ -94,6 +95,16 @@ class BoundTracker:
                 hook = partial(self._count_uses, index)
                 self._hooks.append(matrix.module.register_forward_hook(hook))
 
+    def append(self, matrix: WeightMatrix) -> None:
+        """Add a matrix that was unfrozen during the run. It gets no bound: its uses per batch were not counted."""
+        self.shapes.append(matrix.shape)
+        self.owners.append(None)
+        self.uses.append(None)
+        self.begin.append(None)
+        self.windows.append([])
+        self.tails.append([])
+        self._seen.append(0)
+
     def _count_uses(
         self, index: int, module: nn.Module, inputs: tuple[Any, ...], output: Any
     ) -> None:
@@ -115,7 +126,7 @@ class BoundTracker:
         self._hooks.clear()
 
     def before_step(self, optimizer: Optimizer) -> None:
-        """Record step size, decay and momentum of the step that follows."""
+        """Record learning rate, decay and momentum of the step that follows."""
         number = self.trainer.optimizers.index(optimizer)
         self.num_steps[number] = self.num_steps.get(number, 0) + 1
         for place, group in enumerate(optimizer.param_groups):
@@ -146,6 +157,9 @@ class BoundTracker:
         owner, begin, uses = self.owners[index], self.begin[index], self.uses[index]
         if owner is None or begin is None or uses is None:
             return
+        if not owner[2].requires_grad:  # the bound assumes weight decay at every step
+            self.windows[index], self.uses[index] = [], None
+            return
         transfer = self.transfers.get(owner[:2])
         if transfer is not None:
             num_samples = self.num_steps[owner[0]] * uses
@@ -154,7 +168,7 @@ class BoundTracker:
 
     def _buffer_norm(self, index: int) -> float:
         owner = self.owners[index]
-        if owner is None:
+        if owner is None or (self.uses[index] is None and not self._hooks):
             return 0.0
         state = self.trainer.optimizers[owner[0]].state.get(owner[2], {})
         buffer = state.get("momentum_buffer")

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from torch import Tensor
+
+from lightning_sgd.callbacks._monitoring.layer_names import elide, shorten_names
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -15,41 +18,58 @@ MAX_LABELS = 60
 """matplotlib lays out every label anew: with 3000 of them a figure took a minute."""
 ROW_HEIGHT = 0.28
 """Inches per row and label."""
+CHARACTER_WIDTH = 0.07
+"""Inches per character of a label."""
 MAX_VECTOR_CELLS = 2000
 """An SVG holds one path per cell: of 10,000 matrices at 20 times it took 84 s and 39 MB."""
 
 
-def draw_heat_map(title: str, names: Sequence[str], times: Sequence[int], shares: Tensor) -> Figure:
-    """Draw one row per matrix, from 0 (dark) to full rank (bright).
-
-    Of many matrices only every second, third, … is named, so that there are at most ``MAX_LABELS`` labels. The label of
-    the axis says how many.
+def draw_heat_map(
+    title: str,
+    names: Sequence[str],
+    times: Sequence[int],
+    shares: Tensor,
+    notes: Sequence[str] = (),
+) -> Figure:
+    """Draw one row per matrix, from rank 0 (dark) to its maximum rank (bright), with at most ``MAX_LABELS`` labels.
 
     Args:
         title: What the colours show.
         names: Names of the matrices, first on top.
-        times: Optimizer steps at which the values were taken.
-        shares: Rank relative to the short side of the matrix, shape (times, matrices).
+        times: Optimizer steps of the measurements.
+        shares: Fraction of the maximum rank, shape (times, matrices); NaN leaves a cell blank.
+        notes: A text to the right of each row.
     """
     from matplotlib.figure import Figure
+    from matplotlib.ticker import MaxNLocator
 
-    height = 1.2 + ROW_HEIGHT * min(max(2, len(names)), MAX_LABELS)
-    figure = Figure(figsize=(7.0, height), layout="constrained")
+    pattern, labels = shorten_names(names)
+    height = 1.6 + ROW_HEIGHT * min(max(2, len(names)), MAX_LABELS)
+    width = 6.5 + CHARACTER_WIDTH * max(map(len, labels))
+    figure = Figure(figsize=(width, height), layout="constrained")
     axes = figure.subplots()
-    # A look fills the time until the next one. The width of the last one is the mean of the others.
-    edges = [*times, times[-1] + max(1, (times[-1] - times[0]) // max(1, len(times) - 1))]
+    # Each step shows the nearest measurement, so that the axis ends at the last one.
+    middles = [(before + after) / 2 for before, after in pairwise(times)]
+    edges = [times[0], *middles, times[-1]] if middles else [times[0] - 0.5, times[0] + 0.5]
     rows = [index - 0.5 for index in range(len(names) + 1)]
-    is_large = shares.numel() > MAX_VECTOR_CELLS
     image = axes.pcolormesh(edges, rows, shares.T.numpy(), cmap="cividis", vmin=0, vmax=1)
-    image.set_rasterized(is_large)
+    image.set_rasterized(shares.numel() > MAX_VECTOR_CELLS)
     stride = -(-len(names) // MAX_LABELS)
-    labelled = range(0, len(names), stride)
-    # A name is text, also with `$`, which would begin a formula.
-    axes.set_yticks(list(labelled), [names[index].replace("$", r"\$") for index in labelled])
+    ticks = range(0, len(names), stride)
+    axes.set_yticks(ticks, [_literal(label) for label in labels[::stride]])
+    if notes:
+        axes.secondary_yaxis("right").set_ticks(ticks, notes[::stride])
     if stride > 1:
-        axes.set_ylabel(f"{len(names):,} matrices, {len(labelled)} of them named")
+        axes.set_ylabel(f"{len(names):,} matrices, {len(ticks)} of them named")
     axes.invert_yaxis()
+    axes.xaxis.set_major_locator(MaxNLocator("auto", integer=True, steps=[1, 2, 5], min_n_ticks=1))
     axes.set_xlabel("optimizer step")
-    axes.set_title(title, loc="left", fontsize="medium")
-    figure.colorbar(image, ax=axes, label="share of full rank")
+    heading = title if pattern == "*" else f"{title}\n{elide(pattern, 80)}"
+    figure.suptitle(_literal(heading), x=0.01, ha="left", fontsize="medium")
+    figure.colorbar(image, ax=axes, label="fraction of max. rank", aspect=6 * height)
     return figure
+
+
+def _literal(text: str) -> str:
+    """Escape ``$``, which would begin a formula."""
+    return text.replace("$", r"\$")

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from itertools import compress
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.nn.functional import pad
 
 NORM = "frobenius_norm"
 HEADLINES = ("effective_rank", "stable_rank")
 DEAD = 1e-6
-"""A matrix is dead if its norm is this small relative to the first one."""
+"""A matrix is dead if its norm is this small relative to its first nonzero norm."""
 MAX_NAMED = 20
 """So many dead matrices are named; of more a sentence states the number."""
 
@@ -69,7 +71,7 @@ def mean_over_alive(values: Tensor, alive: Tensor) -> Tensor:
 def describe_falls(
     quantity: str, names: Sequence[str], times: Sequence[int], values: Tensor, alive: Tensor
 ) -> str:
-    """Describe the history of one measure of several layers in one line.
+    r"""Describe the history of one measure of several layers in one line.
 
     Args:
         quantity: Name of the measure.
@@ -80,10 +82,9 @@ def describe_falls(
 
     Example:
         >>> values = torch.tensor([[8.0, 6.0], [4.0, 6.0]])
-        >>> describe_falls("stable rank", ["a", "b"], [0, 9], values, torch.tensor([[True, True], [True, True]]))
-        'stable rank of 2 matrices went from 7.0 to 5.0 in 9 steps; most in a, from 8.0 to 4.0, half of it by step 9'
-        >>> describe_falls("stable rank", ["a", "b"], [0, 9], values, torch.tensor([[True, False], [True, True]]))
-        'stable rank went from 8.0 in 1 matrix to 5.0 in 2 in 9 steps; most in a, from 8.0 to 4.0, half of it by step 9'
+        >>> print(describe_falls("rank", ["a", "b"], [0, 9], values, values > 0).replace("; ", "\n"))
+        rank of 2 matrices went from 7.0 to 5.0 in 9 steps
+        largest drop in a, from 8.0 to 4.0, half of it by step 9
     """
     sentences = []
     if alive[-1].any():
@@ -96,7 +97,7 @@ def describe_falls(
         name, most = max(falls.items(), key=lambda item: item[1].share)
         if most.share >= 0.01:
             sentences.append(
-                f"most in {name}, from {most.first:.1f} to {most.last:.1f}, half of it by step {most.half_time}"
+                f"largest drop in {name}, from {most.first:.1f} to {most.last:.1f}, half of it by step {most.half_time}"
             )
         else:
             sentences.append("none fell by more than 1 %")
@@ -114,9 +115,9 @@ def _describe_mean(quantity: str, times: Sequence[int], values: Tensor, alive: T
     begin, end = (int(alive[look].sum()) for look in (known[0], -1))
     steps = f"in {times[-1] - times[known[0]]} steps"
     first, last = float(means[known[0]]), float(means[-1])
-    if begin == end:
-        return f"{quantity} of {end} matrices went from {first:.1f} to {last:.1f} {steps}"
     noun = "matrix" if begin == 1 else "matrices"
+    if begin == end:
+        return f"{quantity} of {end} {noun} went from {first:.1f} to {last:.1f} {steps}"
     return f"{quantity} went from {first:.1f} in {begin} {noun} to {last:.1f} in {end} {steps}"
 
 
@@ -143,7 +144,7 @@ class RankHistory:
     Attributes:
         keys: The measures, ``frobenius_norm`` among them.
         cheap: The measures that are always taken.
-        times: Optimizer steps of the looks.
+        times: Optimizer steps of the measurements.
         tables: The values, of shape (measures, matrices); NaN for measures that were not taken.
         full: Whether all measures were taken, by time.
     """
@@ -166,11 +167,32 @@ class RankHistory:
         self.times[keep:], self.tables[keep:], self.full[keep:] = [step], [table], [full]
         return again
 
+    def widen(self, num_matrices: int) -> None:
+        """Append columns of zeros for matrices that were not tracked so far."""
+        self.tables = [pad(table, (0, num_matrices - table.shape[1])) for table in self.tables]
+
+    def select(self, columns: list[int]) -> RankHistory:
+        """Return the history of some of the matrices."""
+        return replace(self, tables=[table[:, columns] for table in self.tables])
+
+    def latest(self) -> Tensor | None:
+        """Return the last table with all measures."""
+        return next(compress(reversed(self.tables), reversed(self.full)), None)
+
     def alive(self, table: Tensor) -> Tensor:
-        """Return which matrices are finite and have not shrunk to nothing, which the rank does not show."""
-        row = self.keys.index(NORM)
-        norm, first = table[row], self.tables[0][row]
-        return norm.isfinite() & (norm > DEAD * first)
+        """Return which matrices of a table, or of stacked tables, are finite and have not shrunk to nothing."""
+        norm = table[..., self.keys.index(NORM), :]
+        return norm.isfinite() & (norm > DEAD * self.first_norms())
+
+    def first_norms(self) -> Tensor:
+        """Return the first nonzero norm of each matrix, or 0 if it has always been zero."""
+        norms = (table[self.keys.index(NORM)] for table in self.tables)
+        first = next(norms)
+        for later in norms:
+            if first.all():
+                break
+            first = torch.where(first == 0, later, first)
+        return first
 
     def headline(self) -> Series:
         """Return the effective rank over time, or the stable rank where only that was taken more than once.
@@ -194,7 +216,7 @@ class RankHistory:
         row = self.keys.index(key)
         looks = [look for look, full in enumerate(self.full) if full or key in self.cheap]
         values = torch.stack([self.tables[look][row] for look in looks])
-        alive = torch.stack([self.alive(self.tables[look]) for look in looks])
+        alive = self.alive(torch.stack([self.tables[look] for look in looks]))
         return Series(key.replace("_", " "), [self.times[look] for look in looks], values, alive)
 
     def describe(self, names: Sequence[str], end: int) -> str:
@@ -206,7 +228,7 @@ class RankHistory:
         if len(times) > 1:
             found = describe_falls(quantity, names, times, values, alive)
         if times[-1] < end:
-            found += f", as of step {times[-1]} of {end}: `max_overhead` allowed no full look since"
+            found += f", as of step {times[-1]} of {end}"
         return found
 
     def clear(self) -> None:

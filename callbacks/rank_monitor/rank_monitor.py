@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from statistics import fmean
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import torch
@@ -16,12 +17,14 @@ from lightning_sgd._distributed import (
     reduce_sum,
     refuse_flattened_model,
 )
-from lightning_sgd._validation import expect, read_numbers
+from lightning_sgd._validation import expect, expect_switch, read_numbers, warn_outside_intended_use
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
+from lightning_sgd.callbacks.rank_monitor.adapters import AdapterRank, describe_adapters
 from lightning_sgd.callbacks.rank_monitor.bound import BoundTracker
 from lightning_sgd.callbacks.rank_monitor.heat_map import STEM, draw_heat_map
 from lightning_sgd.callbacks.rank_monitor.history import RankHistory, mean_over_alive
+from lightning_sgd.callbacks.rank_monitor.rotation import Rotation
 from lightning_sgd.functional.spectra.rank_measures import SpectralNorm
 from lightning_sgd.functional.spectra.spectral_stats import (
     CHEAPEST,
@@ -29,7 +32,12 @@ from lightning_sgd.functional.spectra.spectral_stats import (
     SpectralMeasures,
     StatsMethod,
 )
-from lightning_sgd.functional.spectra.weight_matrices import WeightMatrix, find_weight_matrices
+from lightning_sgd.functional.spectra.weight_matrices import (
+    LoRAUpdate,
+    WeightMatrix,
+    find_weight_matrices,
+    without_frozen,
+)
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -42,7 +50,7 @@ class RankMonitor(Monitor):
     r"""Log how the rank of weight matrices falls during training.
 
     Mini-batch SGD with weight decay moves weight matrices towards low rank, the more so the smaller the batch and the
-    larger step size and decay. For each weight matrix, its singular values :math:`\sigma_1 \ge \sigma_2 \ge \dots`
+    larger learning rate and decay. For each matrix, the singular values :math:`\sigma_1 \ge \sigma_2 \ge \dots`
     give
 
     .. math::
@@ -51,6 +59,9 @@ class RankMonitor(Monitor):
         \text{effective rank} = e^{-\sum p \log p},\ p = \frac{\sigma}{\sum\sigma},
 
     and more, see ``measures``. Low rank is no sign of quality: the authors find a marginal effect on test performance.
+
+    A LoRA adapter counts as one matrix, its update B·A, whose singular values are computed from the factors. Frozen
+    matrices are left out until a measurement finds them trainable; a matrix that is frozen later keeps its last values.
 
     .. list-table::
         :header-rows: 1
@@ -64,18 +75,19 @@ class RankMonitor(Monitor):
           - mean Frobenius norm, always logged: the other measures do not depend on the scale
         * - ``rank/num_dead``
           - matrices that are not finite or have shrunk to a millionth of their first norm
+        * - ``rank/rank_utilization``
+          - effective rank of B·A divided by r, averaged over the LoRA adapters
         * - ``rank/<measure>/<matrix>``
           - the measure of one matrix, with ``log_layers``
         * - ``rank/bound_<eps>``, ``rank/bound_vacuous_<eps>``
           - with ``log_bound``, see there
 
-    The values are in ``trainer.callback_metrics`` too. The end message names the matrices whose rank fell, and a heat
-    map shows all of them.
+    The closing message reports how much of r the adapters use and which rank fell most. A heat map shows all matrices.
 
-    Cost: about m²n + 4/3·m³ operations per m × n matrix with m ≤ n and full look, shared out over the ranks, and three
-    small all-reduces. Between full looks of large networks there are cheap looks, with about 120·mn operations for the
-    stable rank, to one percent or better, and the norms. The monitor looks as far as ``max_overhead`` allows. Training
-    is not changed, to the last bit.
+    Cost: about m²n + 4/3·m³ operations per m × n matrix with m ≤ n, or 2(m + n)r² per adapter, divided among the ranks,
+    and three small all-reduces. The first and the final measurement cover all matrices. Those in between take them in
+    rotation if ``max_overhead`` requires it; the means then use the latest value of each matrix. Training is bitwise
+    identical with and without the monitor.
 
     Args:
         measures: Which measures to take: ``rank``, ``hard_rank``, ``energy_rank``, ``stable_rank``,
@@ -84,23 +96,23 @@ class RankMonitor(Monitor):
         tol_norm: Norm that the thresholds refer to: ``fro`` as in the paper, or ``spectral``.
         include: Patterns such as ``encoder.*``; only matrices whose name matches one are watched. By default all.
         exclude: Patterns of names to leave out.
-        min_side: Smallest number of rows and of columns of a matrix.
-        every_n_steps: Look after so many optimizer steps; instead of ``every_n_epochs``.
-        every_n_epochs: Look after so many epochs; by default after every epoch.
-        full_every_n_looks: Take all measures so often, and between only those that are cheap. Looks that take less than
-            0.1 s are always full.
+        min_side: Minimum number of rows and of columns of a matrix; an adapter's r may be smaller.
+        every_n_steps: Measurement interval in optimizer steps, instead of ``every_n_epochs``.
+        every_n_epochs: Measurement interval in epochs.
+        full_every_n_looks: Take all measures at every n-th measurement, and only stable rank and norms in between.
+            Measurements that take less than 0.1 s always include all measures.
         method: How to get the singular values: ``auto`` for the cheapest way that is accurate enough, ``gram``,
             ``svd``, ``sketch`` for lower bounds, or ``cheap`` for stable rank and participation ratio without any.
         log_layers: Log every matrix, not only the mean.
-        log_bound: Also log what batch size, step size and decay imply for the rank: ``rank/bound_<eps>``, the bound on
+        log_bound: Also log what batch size, learning rate and decay imply: ``rank/bound_<eps>``, the bound on
             ``rank`` relative to the short side, mean over matrices for which it is below one, and
-            ``rank/bound_vacuous_<eps>``, the share of matrices for which it says nothing. For SGD and MaSS
+            ``rank/bound_vacuous_<eps>``, the fraction of matrices for which it says nothing. For SGD and MaSS
             without a GradScaler.
         bound_eps: Thresholds of the bound [ε].
-        max_overhead: Largest share of the training time for looking, the first look included. Looks that would exceed
-            it are left out, the last one too; null makes all of them, and all of them full.
+        max_overhead: Time budget, as a fraction of the training time; null measures everything at every interval.
         save_figure: Save a heat map, matrices by time, in the log folder at the end, and hand it to loggers that take
             figures; needs the extra ``report``.
+        include_frozen: Also measure frozen matrices, and include them in the means.
 
     Raises:
         ValueError: If an argument is out of range, or there is no matrix to watch.
@@ -143,13 +155,15 @@ class RankMonitor(Monitor):
         bound_eps: Sequence[float] = (0.1, 0.01),
         max_overhead: float | None = 0.01,
         save_figure: bool = True,
+        include_frozen: bool = False,
     ) -> None:
+        expect_switch(include_frozen, "include_frozen")
         expect(
             full_every_n_looks >= 1,
             "full_every_n_looks",
             "at least 1",
             full_every_n_looks,
-            "With 1 every look is full.",
+            "With 1 every measurement includes all measures.",
         )
         super().__init__(every_n_steps, every_n_epochs, max_overhead, full_every_n_looks)
         wanted: tuple[Measure, ...] = tuple(dict.fromkeys((*measures, NORM)))
@@ -162,7 +176,12 @@ class RankMonitor(Monitor):
         self.log_bound = log_bound
         self.bound_eps = bound_eps
         self.save_figure = save_figure
+        self.include_frozen = include_frozen
         self.matrices: list[WeightMatrix] = []
+        self._selected: list[WeightMatrix] = []  # frozen ones included
+        self._max_ranks: list[int] = []
+        self._names: list[str] = []  # of the columns of the history
+        self._rotation = Rotation()
         self._is_sharded = False
         self.history = RankHistory(self.spectra.keys, self.norms.keys)
         self.bound: BoundTracker | None = None
@@ -171,7 +190,7 @@ class RankMonitor(Monitor):
     def reset(self) -> None:
         """Clear history and bound."""
         self.history.clear()
-        self._bound_state = None
+        self._bound_state, self._names, self._rotation = None, [], Rotation()
 
     def identity(self) -> dict[str, Any]:
         """Return the measures, the selection of matrices, and the interval."""
@@ -182,6 +201,8 @@ class RankMonitor(Monitor):
             "min_side": self.min_side,
             "every": self.schedule.every,
             "unit": self.unit,
+            # Only if set: existing checkpoints have keys without it.
+            **({"include_frozen": True} if self.include_frozen else {}),
         }
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -189,9 +210,14 @@ class RankMonitor(Monitor):
         super().on_fit_start(trainer, pl_module)
         refuse_flattened_model(pl_module, "RankMonitor")
         self._is_sharded = any(map(is_sharded, pl_module.parameters()))
-        self.matrices = find_weight_matrices(
-            pl_module, include=self.include, exclude=self.exclude, min_side=self.min_side
+        self._selected = find_weight_matrices(
+            pl_module,
+            include=self.include,
+            exclude=self.exclude,
+            min_side=self.min_side,
+            lora_updates=True,
         )
+        self.matrices = self._wanted()
         if not self.matrices:
             raise ValueError(
                 f"Expected `min_side`, `include` and `exclude` to leave RankMonitor at least one matrix, got "
@@ -200,8 +226,14 @@ class RankMonitor(Monitor):
             )
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Prepare the bound; then look for the first time."""
+        """Choose the matrices, prepare the bound and take the first measurement."""
         free_gathered_weights(pl_module)  # the bound looks for the parameters of the optimizers
+        self._track(self._restored_matrices(pl_module) or self._wanted())
+        if not self.include_frozen and not any(matrix.is_trainable for matrix in self._selected):
+            warn_outside_intended_use(
+                "All matrices that RankMonitor measures are frozen. Lower `min_side` or widen the patterns to reach "
+                "trainable ones, or set `include_frozen=True` if this is intended."
+            )
         self.bound = BoundTracker(self.matrices, trainer) if self.log_bound else None
         if self.bound is not None and self._bound_state is not None:
             self.bound.load_state_dict(self._bound_state)
@@ -210,14 +242,15 @@ class RankMonitor(Monitor):
     def on_before_optimizer_step(
         self, trainer: Trainer, pl_module: LightningModule, optimizer: Optimizer
     ) -> None:
-        """Record step size and decay for the bound."""
+        """Record learning rate and decay for the bound."""
         if self.bound is not None:
             self.bound.before_step(optimizer)
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, *args: Any, **kwargs: Any
     ) -> None:
-        """Look, if it is time to."""
+        """Measure if a measurement is due."""
+        self._rotation.resume_unfrozen(self.matrices)
         if self.bound is not None:
             self.bound.after_batch()
         super().on_train_batch_end(trainer, pl_module, *args, **kwargs)
@@ -230,36 +263,102 @@ class RankMonitor(Monitor):
             self.bound.remove_hooks()
 
     def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
-        """Take all measures; each rank those of its share of the matrices."""
-        return self._record(trainer, self._measure(trainer, pl_module, self.spectra), full=True)
+        """Take all measures, of as many matrices as the budget allows."""
+        self._track_unfrozen(pl_module)
+        chosen = self._rotation.take(self.matrices)
+        table = self._measure(trainer, pl_module, self.spectra, chosen)
+        # Frozen matrices that were asked for may change without gradients, as a moving average does.
+        if not self.include_frozen and any(matrix.is_trainable for matrix in self.matrices):
+            self._rotation.skip_frozen(self.matrices, chosen)
+        return self._record(trainer, table, chosen, full=True)
 
     def cheap_look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Take only the measures that need no singular values but the largest."""
-        return self._record(trainer, self._measure(trainer, pl_module, self.norms), full=False)
+        chosen = self._rotation.take(self.matrices)
+        table = self._measure(trainer, pl_module, self.norms, chosen)
+        return self._record(trainer, table, chosen, full=False)
 
-    def _record(self, trainer: Trainer, table: Tensor, full: bool) -> dict[str, float]:
+    def _wanted(self) -> list[WeightMatrix]:
+        return list(self._selected) if self.include_frozen else without_frozen(self._selected)
+
+    def _restored_matrices(self, pl_module: LightningModule) -> list[WeightMatrix]:
+        """Return the matrices of a restored history; empty if there is none, or it belongs to another model."""
+        known = {matrix.name: matrix for matrix in self._selected}
+        if missing := [name for name in self._names if name not in known]:
+            # Older checkpoints track the factors of adapters separately.
+            factors = find_weight_matrices(pl_module, include=missing, min_side=1)
+            known |= {matrix.name: matrix for matrix in factors}
+        if not known.keys() >= set(self._names):
+            warn_outside_intended_use(
+                "RankMonitor starts a new history: the checkpoint has other layers."
+            )
+            self.reset()
+            self.schedule.reset()
+        return [known[name] for name in self._names]
+
+    def _track(self, matrices: list[WeightMatrix]) -> None:
+        self.matrices = matrices
+        self._names = [matrix.name for matrix in matrices]
+        self._max_ranks = [matrix.max_rank for matrix in matrices]
+        self.history.widen(len(matrices))
+
+    def _track_unfrozen(self, pl_module: LightningModule) -> bool:
+        """Start tracking the matrices that have become trainable, and return whether there were any."""
+        free_gathered_weights(pl_module)
+        tracked = set(self._names)
+        new = [each for each in self._selected if each.name not in tracked and each.is_trainable]
+        if new:
+            self._track([*self.matrices, *new])
+        if self.bound is not None:
+            for matrix in new:
+                self.bound.append(matrix)
+        return bool(new)
+
+    def _record(
+        self, trainer: Trainer, table: Tensor, chosen: list[int], full: bool
+    ) -> dict[str, float]:
         """Append a table to the history, and return the values to log."""
         again = self.history.add(trainer.global_step, table, full)
         alive = self.history.alive(table)
-        means = mean_over_alive(table, alive).tolist()
-        values = {"rank/num_dead": float((~alive).sum())}
+        # Adapters are initialised to zero: they have rank 0, but are not dead.
+        is_adapter = torch.tensor([isinstance(matrix, LoRAUpdate) for matrix in self.matrices])
+        untrained = is_adapter & (self.history.first_norms() == 0)
+        means = mean_over_alive(table, alive if alive.any() else untrained).tolist()
+        values = {"rank/num_dead": float((~alive & ~untrained).sum())}
         for key, mean, row in zip(self.spectra.keys, means, table.tolist(), strict=True):
             if full or key in self.norms.keys:
                 name = metric_key(key)
                 values[name] = mean
                 if self.log_layers:
-                    layers = zip(self.matrices, row, strict=True)
-                    values |= {f"{name}/{matrix.name}": value for matrix, value in layers}
+                    values |= {f"{name}/{self._names[index]}": row[index] for index in chosen}
+        if full and (adapters := self._adapters()):
+            values["rank/rank_utilization"] = fmean(each.utilization for each in adapters.values())
         return values if again else values | self._bounds(table)
+
+    def _adapters(self) -> dict[int, AdapterRank]:
+        """Return the latest effective rank of each adapter, by column."""
+        table = self.history.latest()
+        if table is None or "effective_rank" not in self.spectra.keys:
+            return {}
+        used = table[self.spectra.keys.index("effective_rank")].tolist()
+        return {
+            index: AdapterRank(matrix.name, used[index], matrix.max_rank)
+            for index, matrix in enumerate(self.matrices)
+            if isinstance(matrix, LoRAUpdate)
+        }
 
     def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return the measures and the number of matrices."""
         names = ", ".join(key for key in self.spectra.keys if key != NORM)
         parts = [f"{names} of {len(self.matrices)} weight matrices"]
+        if num_adapters := sum(isinstance(matrix, LoRAUpdate) for matrix in self.matrices):
+            parts.append(f"{num_adapters} of them LoRA updates")
+        if num_frozen := len({matrix.name for matrix in self._selected} - set(self._names)):
+            parts.append(f"excluding {num_frozen} frozen")
         if self.schedule.alternates:
             cheap = ", ".join(key for key in self.norms.keys if key != NORM) or "norms"
             parts.append(
-                f"in full at most every {self.schedule.full_every} looks, else only {cheap}"
+                f"in full at most every {self.schedule.full_every} measurements, else only {cheap}"
             )
         if self.bound is not None:
             applies = sum(owner is not None for owner in self.bound.owners)
@@ -271,10 +370,16 @@ class RankMonitor(Monitor):
         return ", ".join(parts)
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return which ranks fell, how far and since when."""
-        names = [matrix.name for matrix in self.matrices]
-        found = self.history.describe(names, trainer.global_step)
-        return f"{found}.{self.too_few(trainer, len(self.history.headline().times))}"
+        """Return how much of r the adapters use, and which other ranks fell."""
+        adapters = self._adapters()
+        finding, advice = describe_adapters(list(adapters.values())) if adapters else ("", "")
+        if others := [index for index in range(len(self._names)) if index not in adapters]:
+            history = self.history.select(others)
+            fall = history.describe([self._names[index] for index in others], trainer.global_step)
+            finding = f"{finding}; in the other layers, {fall}" if finding else fall
+            if not history.alive(history.tables[-1]).all():
+                advice += " Dead matrices have vanished or are not finite: check weight decay and learning rate."
+        return f"{finding}.{advice}{self.too_few(trainer, len(self.history.headline().times))}"
 
     def publish(self, trainer: Trainer) -> str:
         """Publish the heat map."""
@@ -287,7 +392,8 @@ class RankMonitor(Monitor):
         return {
             **super().state_dict(),
             **self.history.state_dict(),
-            "names": [matrix.name for matrix in self.matrices],
+            "names": list(self._names),
+            "rotation": self._rotation.state_dict(),
             "bound": None if self.bound is None else self.bound.state_dict(),
         }
 
@@ -296,6 +402,8 @@ class RankMonitor(Monitor):
         super().load_state_dict(state_dict)
         self.history.load_state_dict(state_dict)
         self._bound_state = state_dict["bound"]
+        self._names = list(state_dict["names"])
+        self._rotation = Rotation(**state_dict.get("rotation", {}))
 
     def _bounds(self, table: Tensor) -> dict[str, float]:
         if self.bound is None:
@@ -310,18 +418,22 @@ class RankMonitor(Monitor):
         return values
 
     def _heat_map(self) -> Figure:
-        short = torch.tensor([min(matrix.shape) for matrix in self.matrices])
         quantity, times, values, _ = self.history.headline()
-        names = [matrix.name for matrix in self.matrices]
-        return draw_heat_map(f"{quantity} over short side", names, times, values / short)
+        final = zip(values[-1].tolist(), self._max_ranks, strict=True)
+        notes = [f"{value:.1f} / {max_rank}" for value, max_rank in final]
+        fractions = values.where(values > 0, torch.nan) / torch.tensor(self._max_ranks)
+        title = f"{quantity.capitalize()} (right: final / maximum; blank: zero or no value)"
+        return draw_heat_map(title, self._names, times, fractions, notes)
 
     def results(self) -> dict[str, Any]:
         """Return the history, and the sizes of the matrices."""
-        return {**super().results(), "shapes": [list(matrix.shape) for matrix in self.matrices]}
+        shapes = [list(matrix.shape) for matrix in self.matrices]
+        return {**super().results(), "shapes": shapes, "max_ranks": self._max_ranks}
 
     def load_results(self, results: dict[str, Any]) -> None:
         """Restore :meth:`results`."""
         super().load_results(results)
+        self._max_ranks = results["max_ranks"]
         names, nowhere = results["state"]["names"], nn.Module()
         # A figure needs no more than names and shapes; the next fit finds the weights.
         self.matrices = [
@@ -338,35 +450,42 @@ class RankMonitor(Monitor):
         """
         self.fetch_results()
         if not self.history.times:
-            raise RuntimeError("Expected a look at the weights, got none. Plot after training.")
+            raise RuntimeError("No measurements recorded. Call `plot()` after `Trainer.fit()`.")
         return self._heat_map()
 
     def _measure(
-        self, trainer: Trainer, pl_module: LightningModule, measures: SpectralMeasures
+        self,
+        trainer: Trainer,
+        pl_module: LightningModule,
+        measures: SpectralMeasures,
+        chosen: list[int],
     ) -> Tensor:
-        """Return a table of shape (measures, matrices), equal on all ranks, on the CPU; NaN for measures not taken."""
+        """Return a table of shape (measures, matrices) on the CPU, equal on all ranks.
+
+        Matrices that are not chosen keep their latest values; measures that are not taken are NaN.
+        """
         rank, world_size = trainer.global_rank, trainer.world_size
         free_gathered_weights(pl_module)
-        stats = measures.of(self._share(rank, world_size))
-        taken = torch.zeros(len(stats), len(self.matrices), device=pl_module.device)
+        stats = measures.of(self._read_own(chosen, rank, world_size))
+        taken = torch.zeros(len(stats), len(chosen), device=pl_module.device)
         taken[:, rank::world_size] = torch.stack(list(stats.values())).to(taken)
         # Each rank has filled in its own columns, so that the sum is exact and one collective is enough.
         reduce_sum(taken, world_size)
         table = torch.full((len(self.spectra.keys), len(self.matrices)), torch.nan)
-        table[[self.spectra.keys.index(key) for key in stats]] = taken.cpu()
+        rows = torch.tensor([self.spectra.keys.index(key) for key in stats])
+        if (latest := self.history.latest()) is not None:
+            table[rows] = latest[rows].to(table)
+        table[rows[:, None], chosen] = taken.cpu()
         return table
 
-    def _share(self, rank: int, world_size: int) -> Iterator[Tensor]:
-        """Yield the matrices that this rank measures."""
-        if not self._is_sharded:
-            yield from (matrix.read() for matrix in self.matrices[rank::world_size])
-            return
-        # To read a sharded matrix is a collective: all ranks read all of them, in the same order, and each keeps its
-        # own. One at a time, because the model need not fit into the memory of a rank.
-        for index, matrix in enumerate(self.matrices):
-            whole = matrix.read()
-            if index % world_size == rank:
-                yield whole
+    def _read_own(self, chosen: list[int], rank: int, world_size: int) -> Iterator[Tensor]:
+        """Yield those of the chosen matrices that this rank measures."""
+        for position, index in enumerate(chosen):
+            if position % world_size == rank:
+                yield self.matrices[index].read_compact()
+            elif self._is_sharded:
+                # A collective: all ranks read every matrix, one at a time because the model may not fit on one rank.
+                self.matrices[index].read_compact()
 
 
 def metric_key(key: str) -> str:

@@ -32,8 +32,11 @@ def find_layers(
     batch_idx: int,
     patterns: list[str] | None,
     granularity: Granularity,
-) -> list[NormalizedLayer]:
-    """Return the layers whose norm can be set; a collective, with the same result on all ranks.
+    candidates: list[NormalizedLayer] | None = None,
+) -> tuple[list[NormalizedLayer], list[NormalizedLayer]]:
+    """Return the layers that can be rescaled, and the frozen candidates; a collective with one result on all ranks.
+
+    The check for scale invariance writes to the weights, so a frozen layer is checked only once it is unfrozen.
 
     Args:
         trainer: Knows precision and ranks.
@@ -42,6 +45,7 @@ def find_layers(
         batch_idx: Its number.
         patterns: Of the names of layers that are wanted; ``None`` for all.
         granularity: What is to get a norm of its own.
+        candidates: The frozen candidates of an earlier call; by default the whole module is searched.
 
     Raises:
         ValueError: If filters are to get norms of their own, and are normalised together.
@@ -59,8 +63,11 @@ def find_layers(
             return record_outputs(module, lambda: _run(trainer, module, batch, batch_idx))
 
     outputs = evaluate(lambda: None)
-    found = [NormalizedLayer(module, names) for names in match_layers(module, outputs)]
-    layers = [layer for layer in found if _is_chosen(layer.names, patterns)]
+    is_first = candidates is None
+    if candidates is None:
+        found = [NormalizedLayer(module, names) for names in match_layers(module, outputs)]
+        candidates = [layer for layer in found if _is_chosen(layer.names, patterns)]
+    layers = [layer for layer in candidates if not layer.is_frozen]
     if granularity == "filter":
         _refuse_common_norms([layer.name for layer in layers if not layer.has_filters])
     dependent = find_dependent(layers, granularity, outputs, evaluate)
@@ -69,16 +76,18 @@ def find_layers(
             f"WeightRescaling leaves out {', '.join(layer.name for layer in dependent)}: what the model computes "
             "depends on the norm of the weight. The output is used elsewhere, too, not only by the normalisation."
         )
-    own = [[layer.names, layer.norm_names] for layer in layers if layer not in dependent]
+    own = [[layer.names, layer.norm_names] for layer in candidates if layer not in dependent]
     # Batches differ between ranks, and with them what a module may compute; norms must stay equal.
     first, *others = map(json.loads, gather_texts(trainer, json.dumps(own)))
     common = [names for names in first if all(names in other for other in others)]
-    if not common:
+    if is_first and not common:
         named = "" if patterns is None else f" that matches {', '.join(patterns)}"
         warn_no_effect(
             f"WeightRescaling has no effect: no layer{named} is followed at once by a normalisation."
         )
-    return [NormalizedLayer(module, (names, norm_names)) for names, norm_names in common]
+    agreed = [NormalizedLayer(module, (names, norm_names)) for names, norm_names in common]
+    frozen = [layer for layer in agreed if layer.is_frozen]
+    return [layer for layer in agreed if not layer.is_frozen], frozen
 
 
 def _is_chosen(names: list[str], patterns: list[str] | None) -> bool:

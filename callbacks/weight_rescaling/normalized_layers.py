@@ -10,9 +10,10 @@ from typing import Any, NamedTuple, TypeAlias
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
-from torch.nn.modules.conv import _ConvNd, _ConvTransposeNd
+from torch.nn.modules.conv import _ConvTransposeNd
 from torch.utils._pytree import tree_leaves
 
+from lightning_sgd.functional.layers import is_linear_or_convolution, is_transposed_linear
 from lightning_sgd.functional.optim.weight_rescaling import Granularity, scale_, scale_variances_
 from lightning_sgd.optimizers.param_groups import NORMS, WRAPPERS
 
@@ -51,7 +52,10 @@ class NormalizedLayer:
         self.weight: nn.Parameter = layers[0].weight
         self.biases = list(dict.fromkeys(part.bias for part in layers if part.bias is not None))
         self.norms: list[Any] = [modules[name] for name in self.norm_names]
-        self.has_filters = not any(isinstance(part, _ConvTransposeNd) for part in layers) and all(
+        is_transposed = any(
+            isinstance(part, _ConvTransposeNd) or is_transposed_linear(part) for part in layers
+        )
+        self.has_filters = not is_transposed and all(
             isinstance(norm, _NormBase) and norm.num_features == len(self.weight)
             for norm in self.norms
         )
@@ -68,6 +72,12 @@ class NormalizedLayer:
     def params(self) -> list[nn.Parameter]:
         """The weight and the biases."""
         return [self.weight, *self.biases]
+
+    @property
+    def is_frozen(self) -> bool:
+        """Whether rescaling would change a frozen weight or bias, or the statistics of a frozen normalisation."""
+        is_trainable = all(param.requires_grad for param in self.params)
+        return not is_trainable or any(map(_has_frozen_statistics, self.norms))
 
     def state_dict(self) -> dict[str, Any]:
         """Return names, the norm to be set, and what leads to it."""
@@ -91,6 +101,12 @@ class NormalizedLayer:
         )
         layer.num_squares, layer.total = state["num_squares"], state["total"]
         return layer
+
+
+def _has_frozen_statistics(norm: nn.Module) -> bool:
+    if getattr(norm, "running_mean", None) is None or (norm.training and norm.track_running_stats):
+        return False
+    return not any(param.requires_grad for param in norm.parameters())
 
 
 def scale_with_weights_(layers: Sequence[NormalizedLayer], scales: Sequence[Tensor]) -> None:
@@ -239,8 +255,7 @@ def _sample(tensor: Tensor) -> Tensor:
 
 def _has_weight(module: nn.Module) -> bool:
     """Return whether this is a layer whose weight is a parameter, and not computed from others."""
-    is_layer = isinstance(module, (nn.Linear, _ConvNd))
-    return is_layer and module._parameters.get("weight") is not None
+    return is_linear_or_convolution(module) and module._parameters.get("weight") is not None
 
 
 def clean(name: str) -> str:

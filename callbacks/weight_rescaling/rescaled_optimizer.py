@@ -54,7 +54,7 @@ class RescaledOptimizer:
 
     Args:
         optimizer: The optimizer.
-        layers: The layers of the whole module.
+        layers: The layers of the whole module; the caller appends to this list when more are unfrozen.
         settings: Those of the callback.
 
     Attributes:
@@ -69,7 +69,7 @@ class RescaledOptimizer:
         self.num_steps, self.num_since = 0, 0
         self._all_layers = layers
         self._layers: list[NormalizedLayer] = []
-        self._num_params = -1
+        self._cache_key: tuple[int, list[NormalizedLayer]] | None = None
         self._ids: frozenset[int] = frozenset()
         # The power of the norm by which a step turns the weights less.
         self.power = 2 if isinstance(optimizer, (SGD, MaSS)) else 1
@@ -80,13 +80,14 @@ class RescaledOptimizer:
 
     @property
     def layers(self) -> list[NormalizedLayer]:
-        """The layers that the optimizer trains; more of them after others were unfrozen."""
+        """The layers that the optimizer currently trains."""
         num_params = sum(len(group["params"]) for group in self.optimizer.param_groups)
-        if num_params != self._num_params:
+        trainable = [layer for layer in self._all_layers if not layer.is_frozen]
+        if (num_params, trainable) != self._cache_key:
             params = set(chain.from_iterable(g["params"] for g in self.optimizer.param_groups))
-            self._layers = [layer for layer in self._all_layers if layer.weight in params]
+            self._layers = [layer for layer in trainable if layer.weight in params]
             self._ids = frozenset(chain.from_iterable(map(_ids, self._layers)))
-            self._num_params = num_params
+            self._cache_key = num_params, trainable
         return self._layers
 
     @torch.no_grad()

@@ -40,7 +40,7 @@ from lightning_sgd.functional.optim.weight_rescaling import (
 
 KEY = "weight_rescaling"
 LARGE_EPS = 1e-2
-"""Share of a variance from which the constant of a normalisation matters."""
+"""Fraction of a variance from which the constant of a normalisation matters."""
 
 
 @read_numbers
@@ -59,7 +59,7 @@ class WeightRescaling(Callback):
     It finds the layers by itself: the output of a linear layer or convolution must be the input of a batch, layer,
     group, instance or RMS normalisation. With the first batch it makes forward passes as in evaluation, one with other
     norms. Layers whose norm turns out to matter, because their output is used elsewhere, too, are left out with a
-    warning.
+    warning. Frozen layers are never changed; a layer that is unfrozen later is checked and rescaled from then on.
 
     The weight decay of these layers, and only theirs, is taken off for the time of each step. Schedulers, checkpoints
     and other callbacks see the parameter groups as they were made.
@@ -79,7 +79,7 @@ class WeightRescaling(Callback):
     They are logged every ``log_every_n_steps`` of the Trainer.
 
     Cost: about that of an SGD step each time; with the first batch two forward passes and, for their time, a copy of
-    the module.
+    the trainable parameters.
 
     Args:
         target: The norm [ν]: ``unit`` for 1, ``init`` for that of the beginning, ``equilibrium`` for the one to which
@@ -162,6 +162,7 @@ class WeightRescaling(Callback):
 
     def _reset(self) -> None:
         self._layers: list[NormalizedLayer] = []
+        self._unchecked: list[NormalizedLayer] = []  # frozen since the first batch
         self._optimizers: list[RescaledOptimizer] = []
         self._has_begun = False
         self._num_epochs = self._num_times = 0
@@ -181,11 +182,11 @@ class WeightRescaling(Callback):
         self._restored = None
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Refuse trainings in which norms cannot be set."""
+        """Reject unsupported configurations."""
         refuse_training(trainer, pl_module, self.settings)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Forget an earlier training."""
+        """Forget an earlier run."""
         preflight(trainer, self)
         self._reset()
 
@@ -198,6 +199,9 @@ class WeightRescaling(Callback):
             self._begin(trainer, pl_module, batch, batch_idx)
         # Lightning leaves out the end of an epoch that was interrupted after its last batch.
         self._end_epochs(trainer.current_epoch)
+        if not all(layer.is_frozen for layer in self._unchecked):
+            self._add_layers(trainer, pl_module, batch, batch_idx, self._unchecked)
+            self._start_layers()
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, *args: Any, **kwargs: Any
@@ -215,12 +219,14 @@ class WeightRescaling(Callback):
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Detach from the optimizers, and announce how often norms were set."""
-        said = "no layer was rescaled."
-        if self._first_norm is not None:
-            last, _ = _geometric_means(self._norms_and_rates())
+        times = "once" if self._num_times == 1 else f"{self._num_times} times"
+        said = "no layer was rescaled. Use weight decay unless a trainable layer feeds directly into a normalisation."
+        if self._first_norm is not None and (found := self._norms_and_rates()):
+            last, _ = _geometric_means(found)
             said = f"the norm of the weights went from {self._first_norm:.3g} to {last:.3g}"
-            times = "once" if self._num_times == 1 else f"{self._num_times} times"
             said += "." if self.settings.target is None else f" and was set {times}."
+        elif self._num_times:
+            said = f"the weights were rescaled {times} before they were frozen."
         self._release()
         announce(trainer, type(self).__name__, "end", said)
 
@@ -241,6 +247,7 @@ class WeightRescaling(Callback):
             return {}
         return {
             "layers": [layer.state_dict() for layer in self._layers],
+            "unchecked": [layer.state_dict() for layer in self._unchecked],
             "steps": [[own.num_steps, own.num_since] for own in self._optimizers],
             "num_epochs": self._num_epochs,
             "num_times": self._num_times,
@@ -252,24 +259,28 @@ class WeightRescaling(Callback):
         self._restored = dict(state_dict) or None
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave out what belongs to one training."""
+        """Leave out what belongs to one run."""
         # `ddp_spawn` pickles callbacks; layers and hooks would bring the module along.
-        return {**self.__dict__, "_layers": [], "_optimizers": [], "_has_begun": False}
+        return {
+            **self.__dict__,
+            "_layers": [],
+            "_unchecked": [],
+            "_optimizers": [],
+            "_has_begun": False,
+        }
 
     def _begin(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
     ) -> None:
         restored, self._restored = self._restored, None
         if restored is None:
-            self._layers = find_layers(
-                trainer, pl_module, batch, batch_idx, self.patterns, self.settings.granularity
-            )
-            self._set_targets()
+            self._add_layers(trainer, pl_module, batch, batch_idx)
             self._num_epochs = trainer.current_epoch
         else:
-            self._layers = [
-                NormalizedLayer.from_state(pl_module, state) for state in restored["layers"]
-            ]
+            self._layers, self._unchecked = (
+                [NormalizedLayer.from_state(pl_module, state) for state in restored.get(key, ())]
+                for key in ("layers", "unchecked")
+            )
             self._num_epochs, self._num_times = restored["num_epochs"], restored["num_times"]
             self._first_norm = restored["first_norm"]
         self._optimizers = [
@@ -278,21 +289,40 @@ class WeightRescaling(Callback):
         ]
         for own, saved in zip(self._optimizers, (restored or {}).get("steps", ()), strict=False):
             own.num_steps, own.num_since = saved
+        self._start_layers()
+        announce(trainer, type(self).__name__, "start", self._describe_start(trainer))
+
+    def _add_layers(
+        self,
+        trainer: Trainer,
+        pl_module: LightningModule,
+        batch: Any,
+        batch_idx: int,
+        candidates: list[NormalizedLayer] | None = None,
+    ) -> None:
+        granularity = self.settings.granularity
+        layers, self._unchecked = find_layers(
+            trainer, pl_module, batch, batch_idx, self.patterns, granularity, candidates
+        )
+        self._set_targets(layers)
+        self._layers.extend(layers)
+
+    def _start_layers(self) -> None:
+        """Validate the weight decay of the trained layers, and record their initial norm."""
         for own in self._optimizers:
             refuse_decay(own.decays(), own.optimizer, self.settings)
         if self._first_norm is None and (found := self._norms_and_rates()):
             self._first_norm, _ = _geometric_means(found)
-        announce(trainer, type(self).__name__, "start", self._describe_start(trainer))
 
-    def _set_targets(self) -> None:
+    def _set_targets(self, layers: Sequence[NormalizedLayer]) -> None:
         target, granularity = self.settings.target, self.settings.granularity
-        if target in (None, "equilibrium") or not self._layers:
+        if target in (None, "equilibrium") or not layers:
             return
-        weights = [layer.weight for layer in self._layers]
+        weights = [layer.weight for layer in layers]
         norms = weight_norms(weights, granularity).detach()
         if target != "init":
             norms = torch.full_like(norms, 1.0 if target == "unit" else float(target))
-        for layer, part in zip(self._layers, split_norms(norms, weights, granularity), strict=True):
+        for layer, part in zip(layers, split_norms(norms, weights, granularity), strict=True):
             layer.target = part.reshape(-1).clone()
 
     def _end_epochs(self, num_epochs: int) -> None:
@@ -346,12 +376,18 @@ class WeightRescaling(Callback):
     def _describe_start(self, trainer: Trainer) -> str:
         values = f"values go to {logger_names(trainer)}."
         num = len(self._layers)
+        if not num and self._unchecked:
+            return "all normalised layers are frozen; nothing is rescaled until one is unfrozen."
         if not num:
             return "found no layer that is followed at once by a normalisation."
         what = f"{num} layer{'' if num == 1 else 's'} followed by a normalisation ({self._layers[0].name}, …)"
         if self.settings.target is None:
             return f"watches {what}, and changes nothing; {values}"
-        norm = {"unit": "1", "init": "that of now", "equilibrium": "that of weight decay"}
+        norm = {
+            "unit": "1",
+            "init": "its initial value",
+            "equilibrium": "the equilibrium of weight decay",
+        }
         target = norm.get(str(self.settings.target), f"{self.settings.target}")
         count, unit = (
             (self.every_n_epochs, "epoch")

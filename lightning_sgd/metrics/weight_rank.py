@@ -12,7 +12,7 @@ from torchmetrics import Metric
 from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import Words, expect, read_numbers
 from lightning_sgd.functional.spectra.spectral_stats import Measure, SpectralMeasures, StatsMethod
-from lightning_sgd.functional.spectra.weight_matrices import find_weight_matrices
+from lightning_sgd.functional.spectra.weight_matrices import find_weight_matrices, without_frozen
 
 if TYPE_CHECKING:
     from torchmetrics.utilities.plot import _AX_TYPE, _PLOT_OUT_TYPE
@@ -25,18 +25,20 @@ class WeightRank(Metric):
     Each update adds the measures of the weights as they are; the result is the average over updates and, where ranks
     hold different weights, over ranks. The mean over matrices leaves out those that are zero or not finite, because a
     dead layer says nothing about the rank of the others. They still have their own entries, 0 and NaN.
+    A LoRA adapter counts as one matrix, its update B·A.
 
     Args:
         measures: Which measures to take, see :func:`~lightning_sgd.spectral_stats`.
         tol: Thresholds of ``rank`` [τ].
         tol_norm: Norm that the thresholds refer to, ``"fro"`` or ``"spectral"``.
-        eta: Shares of ``energy_rank`` [η].
+        eta: Energy fractions of ``energy_rank`` [η].
         method: How to compute the singular values.
         power: Exponent of ``effective_rank``.
         dtype: Type to compute in; by default float32 where it is accurate enough and else float64.
         include: Patterns such as ``encoder.*``; only matrices whose name matches one are taken. By default all.
         exclude: Patterns of names to leave out.
         min_side: Smallest number of rows and of columns.
+        include_frozen: Whether to measure frozen matrices too. ``False`` selects the same matrices as ``RankMonitor``.
         **kwargs: Settings of every ``torchmetrics.Metric``.
 
     Raises:
@@ -73,6 +75,7 @@ class WeightRank(Metric):
         include: Sequence[str] | None = None,
         exclude: Sequence[str] | None = None,
         min_side: int = 8,
+        include_frozen: bool = True,
         **kwargs: Any,
     ) -> None:
         super().__init__(**kwargs)
@@ -94,6 +97,7 @@ class WeightRank(Metric):
             "exclude": exclude,
             "min_side": min_side,
         }
+        self.include_frozen = include_frozen
         self.names: tuple[str, ...] = ()
         # The scalar takes the shape of the first update by broadcasting, also when ranks are summed.
         self.add_state("total", torch.zeros(()), dist_reduce_fx="sum")
@@ -125,8 +129,9 @@ class WeightRank(Metric):
         self, weights: nn.Module | Tensor | Mapping[str, Tensor]
     ) -> tuple[tuple[str, ...], Iterator[Tensor]]:
         if isinstance(weights, nn.Module):
-            found = find_weight_matrices(weights, **self.choice)
-            return tuple(matrix.name for matrix in found), (matrix.read() for matrix in found)
+            found = find_weight_matrices(weights, **self.choice, lora_updates=True)
+            found = found if self.include_frozen else without_frozen(found)
+            return tuple(each.name for each in found), (each.read_compact() for each in found)
         if isinstance(weights, Tensor):
             weights = {"weight": weights}
         for name, weight in weights.items():

@@ -164,10 +164,12 @@ def test_cheap_looks_go_on_between_full_looks(tmp_path, monkeypatch, caplog):
             expected = [np.mean([by_numpy(w)[key] for w in weights.copies[t]]) for t in times]
             np.testing.assert_allclose(rows[key][there], expected, rtol=1e-3)
     assert (rows["rank/num_dead"][~np.isnan(rows["rank/num_dead"])] == 0).all()
-    assert "in full at most every 10 looks, else only stable_rank, with a bound" in caplog.text
+    assert (
+        "in full at most every 10 measurements, else only stable_rank, with a bound" in caplog.text
+    )
     assert "effective rank of 2 matrices went from" in caplog.text
     assert "in 24 steps" in caplog.text
-    assert ", as of step 24 of 25: `max_overhead` allowed no full look since." in caplog.text
+    assert ", as of step 24 of 25." in caplog.text
 
 
 @pytest.mark.slow
@@ -192,7 +194,7 @@ def test_a_training_too_short_for_a_second_look_says_so(tmp_path, monkeypatch, c
         run.fit(Wide(), batches())
     assert monitor.history.times == [0]
     assert "the next one after 4 s" in caplog.text
-    expected = "as of step 0 of 3: `max_overhead` allowed no full look since."
+    expected = "as of step 0 of 3."
     assert f"RankMonitor: effective rank of 2 matrices was 6.0, {expected}" in caplog.text
 
 

@@ -47,7 +47,7 @@ def test_the_line_names_the_deepest_fall_and_the_dead():
     line = describe_falls("effective rank", ["a", "b", "c"], [0, 100, 200], values, alive)
     assert line == (
         "effective rank went from 39.7 in 3 matrices to 29.0 in 2 in 200 steps; "
-        "most in b, from 50.0 to 10.0, half of it by step 100; dead: c"
+        "largest drop in b, from 50.0 to 10.0, half of it by step 100; dead: c"
     )
 
 
@@ -66,7 +66,7 @@ def test_a_matrix_that_starts_at_zero_counts_from_its_first_step_as_in_the_log()
     line = describe_falls("effective rank", ["a", "lora"], [0, 10, 20], values, alive)
     assert line == (
         "effective rank went from 26.0 in 1 matrix to 14.0 in 2 in 20 steps; "
-        "most in a, from 26.0 to 24.0, half of it by step 10"
+        "largest drop in a, from 26.0 to 24.0, half of it by step 10"
     )
 
 
@@ -88,16 +88,14 @@ def history(*entries):
 def test_the_line_is_about_full_looks_where_there_are_two():
     made = history((0, 1.0, 4.0, 8.0), (5, 1.0, 3.0, NAN), (9, 1.0, 2.0, 6.0), (12, 1.0, 2.0, NAN))
     assert made.headline().times == [0, 9]
-    expected = "effective rank of 1 matrices went from 8.0 to 6.0 in 9 steps"
+    expected = "effective rank of 1 matrix went from 8.0 to 6.0 in 9 steps"
     assert made.describe(["a"], 9).startswith(expected)
-    assert made.describe(["a"], 12).endswith(
-        "half of it by step 9, as of step 9 of 12: `max_overhead` allowed no full look since"
-    )
+    assert made.describe(["a"], 12).endswith("half of it by step 9, as of step 9 of 12")
 
 
 def test_the_line_is_about_the_stable_rank_where_only_that_has_a_history():
     made = history((0, 1.0, 4.0, 8.0), (5, 1.0, 3.0, NAN))
-    expected = "stable rank of 1 matrices went from 4.0 to 3.0 in 5 steps"
+    expected = "stable rank of 1 matrix went from 4.0 to 3.0 in 5 steps"
     assert made.describe(["a"], 5).startswith(expected)
 
 

@@ -19,6 +19,8 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 from torch.nn.utils.weight_norm import WeightNorm
 
 from lightning_sgd._validation import Words, expect, warn_no_effect, warn_outside_intended_use
+from lightning_sgd.functional.layers import is_transposed_linear
+from lightning_sgd.functional.spectra.lora import FACTOR, FactorPair, pair_factors, product_core
 
 GATES = {
     nn.LSTM: ("input", "forget", "cell", "output"),
@@ -51,6 +53,29 @@ class WeightMatrix:
     block: int = field(default=0, repr=False)
     num_blocks: int = field(default=1, repr=False)
 
+    @property
+    def max_rank(self) -> int:
+        """The largest rank that the matrix can have."""
+        return min(self.shape)
+
+    @property
+    def is_transposed(self) -> bool:
+        """Whether the module stores the transpose of this matrix."""
+        return self.weight == "weight" and is_transposed_linear(self.module)
+
+    @property
+    def is_trainable(self) -> bool:
+        """Whether the weight currently requires gradients; LoRA factors count for their :class:`LoRAUpdate` only."""
+        sources = _sources(self.module).get(self.weight, {})
+        return any(
+            param.requires_grad and (name == self.weight or not FACTOR.search(name))
+            for name, param in sources.items()
+        )
+
+    def read_compact(self) -> Tensor:
+        """Read a matrix with the same nonzero singular values, which may be much smaller; see :meth:`read`."""
+        return self.read()
+
     def read(self) -> Tensor:
         """Read the current values, as a detached tensor that shares memory with the parameter if possible.
 
@@ -59,14 +84,55 @@ class WeightMatrix:
         collective operation that all its ranks must call.
         """
         with torch.no_grad():
-            weight = _effective_weight(self.module, self.weight).detach()
-            # Asked by an attribute, because DTensor is not part of every build of torch.
-            if hasattr(weight, "full_tensor"):
-                weight = weight.full_tensor()
+            weight = _gathered(_effective_weight(self.module, self.weight))
             # The unfolding of the authors' code for convolutions. The operator on the input grid has far more singular
             # values.
-            rows: Tensor = weight.flatten(1)
+            rows = weight.mT if self.is_transposed else weight.flatten(1)
             return rows.tensor_split(self.num_blocks)[self.block]
+
+
+@dataclass(frozen=True, slots=True)
+class LoRAUpdate(WeightMatrix):
+    """The update B·A of a LoRA adapter, multiplied by the ``scaling`` attribute of its layer if there is one.
+
+    Attributes:
+        factors: The factors, named relative to ``module``.
+    """
+
+    factors: FactorPair = field(repr=False, kw_only=True)
+
+    @property
+    def max_rank(self) -> int:
+        """The adapter's r, or the short side of the layer if that is smaller."""
+        return min(*self.shape, self.factors.rank)
+
+    @property
+    def is_trainable(self) -> bool:
+        """Whether either factor currently requires gradients."""
+        return any(factor.requires_grad for factor in self._parameters())
+
+    def read(self) -> Tensor:
+        """Compute the dense update."""
+        left, right = map(_gathered, self._parameters())
+        return self._scaling() * left.flatten(1) @ right.flatten(1)
+
+    def read_compact(self) -> Tensor:
+        """Compute an r × r matrix with the singular values of the update."""
+        return self._scaling() * product_core(*map(_gathered, self._parameters()))
+
+    def _parameters(self) -> Iterator[nn.Parameter]:
+        return map(self.module.get_parameter, (self.factors.left, self.factors.right))
+
+    def _scaling(self) -> float:
+        scaling = getattr(self.module.get_submodule(self.factors.layer), "scaling", None)
+        if isinstance(scaling, dict):
+            scaling = scaling.get(self.factors.adapter)
+        return scaling if isinstance(scaling, (int, float)) else 1.0
+
+
+def without_frozen(matrices: Sequence[WeightMatrix]) -> list[WeightMatrix]:
+    """Return the trainable matrices, or all of them if none is trainable."""
+    return [matrix for matrix in matrices if matrix.is_trainable] or list(matrices)
 
 
 def find_weight_matrices(
@@ -75,6 +141,7 @@ def find_weight_matrices(
     include: Sequence[str] | None = None,
     exclude: Sequence[str] | None = None,
     min_side: int = 8,
+    lora_updates: bool = False,
 ) -> list[WeightMatrix]:
     """Find every weight of a module that acts as a matrix.
 
@@ -82,6 +149,7 @@ def find_weight_matrices(
     weight of                             matrices
     ===================================== ==================================================================
     ``Linear``                            the weight as it is
+    Hugging Face's ``Conv1D``             the transposed weight, so that rows are outputs as for ``Linear``
     convolution                           C_out × (C_in·kernel), with groups one matrix per group
     transposed convolution                C_in × (C_out·kernel), with groups one matrix per group
     ``MultiheadAttention``                ``in_proj_weight.q``, ``.k`` and ``.v``
@@ -99,9 +167,11 @@ def find_weight_matrices(
         include: Patterns such as ``encoder.*``; only matrices whose name matches one are taken. By default all.
         exclude: Patterns of names to leave out.
         min_side: Smallest number of rows and of columns; depthwise convolutions have a single row per group.
+        lora_updates: Return each LoRA adapter as one matrix B·A, named ``lora_BA``, instead of its two factors.
+            ``min_side`` then applies to the layer, not to r. Patterns that match only a factor still select it.
 
     Returns:
-        The matrices in the order of ``module.named_modules()``.
+        The matrices in the order of ``module.named_modules()``, LoRA updates first.
 
     Raises:
         ValueError: If an argument is out of range, or a weight has no shape yet.
@@ -114,18 +184,26 @@ def find_weight_matrices(
     _validate(include, exclude, min_side)
     patterns = {*(include or ()), *(exclude or ())}
     found: dict[tuple[int, ...], WeightMatrix] = {}
-    for candidate in _candidates(module):
+    updates = list(_lora_candidates(module)) if lora_updates else []
+    factors = {
+        source
+        for update in updates
+        if _is_chosen(update.matrix.name, include, None)
+        for source in update.sources
+    }
+    for candidate in (*updates, *_candidates(module)):
         matrix = candidate.matrix
         if min(matrix.shape) < min_side or (candidate.is_embedding and include is None):
             continue
         # Before the choice: a pattern that matches what another one excludes is no typing error.
         patterns -= {pattern for pattern in patterns if fnmatchcase(matrix.name, pattern)}
-        if not _is_chosen(matrix.name, include, exclude):
+        is_factor = not isinstance(matrix, LoRAUpdate) and factors.issuperset(candidate.sources)
+        if is_factor or not _is_chosen(matrix.name, include, exclude):
             continue
         if candidate.is_complex:
             warn_outside_intended_use(f"The complex weight `{matrix.name}` is left out.")
         else:
-            found.setdefault(candidate.sources, matrix)
+            found.setdefault((*candidate.sources, matrix.block), matrix)
     for pattern in sorted(patterns):
         warn_no_effect(
             f"The pattern {pattern!r} matches no weight matrix with at least {min_side} rows and columns."
@@ -155,7 +233,7 @@ class _Candidate(NamedTuple):
 
     Attributes:
         matrix: The matrix.
-        sources: Identities of the parameters that it is made from, and its block.
+        sources: Identities of the parameters that it is made from.
         is_embedding: Whether a row is a vector of its own.
         is_complex: Whether it has complex elements.
     """
@@ -166,6 +244,17 @@ class _Candidate(NamedTuple):
     is_complex: bool
 
 
+def _lora_candidates(root: nn.Module) -> Iterator[_Candidate]:
+    params = dict(root.named_parameters(remove_duplicate=False))
+    shapes = {name: param.shape for name, param in params.items() if not is_lazy(param)}
+    for pair in pair_factors(shapes):
+        # peft stacks the factors of all experts of a layer; their product is no expert's update.
+        if getattr(root.get_submodule(pair.layer), "num_experts", 1) == 1:
+            left, right = params[pair.left], params[pair.right]
+            update = LoRAUpdate(_uncompiled(pair.name), pair.shape, root, "", factors=pair)
+            yield _Candidate(update, (id(left), id(right)), False, left.is_complex())
+
+
 def _candidates(root: nn.Module) -> Iterator[_Candidate]:
     for path, module, name, parameters in _weights(root):
         for parameter in parameters:
@@ -174,12 +263,14 @@ def _candidates(root: nn.Module) -> Iterator[_Candidate]:
             weight = _effective_weight(module, name)
         if weight.ndim < 2 or not (weight.is_floating_point() or weight.is_complex()):
             continue
+        if name == "weight" and is_transposed_linear(module):
+            weight = weight.mT
         blocks = _blocks(module, name) or ("",)
         shape = (weight.shape[0] // len(blocks), weight.shape[1:].numel())
         for index, block in enumerate(blocks):
             yield _Candidate(
                 WeightMatrix(path + block, shape, module, name, index, len(blocks)),
-                (*map(id, parameters), index),
+                tuple(map(id, parameters)),
                 isinstance(module, (nn.Embedding, nn.EmbeddingBag)),
                 weight.is_complex(),
             )
@@ -194,21 +285,37 @@ def _weights(root: nn.Module) -> Iterator[tuple[str, nn.Module, str, tuple[nn.Pa
         # Modules inside parametrizations hold the sources of a weight, not weights of their own.
         if module in hidden:
             continue
-        # Compiled or not, a layer has one name in patterns and logs.
-        prefix = f"{path}.".replace("_orig_mod.", "").removeprefix(".")
-        behind = {name: (parameter,) for name, parameter in module.named_parameters(recurse=False)}
-        for name in _computing_hooks(module):
-            # Parameters of torch's hooks: weight norm has g and v, spectral norm and pruning have orig.
-            sources = [f"{name}{suffix}" for suffix in ("_g", "_v", "_orig")]
-            behind[name] = tuple(behind.pop(source)[0] for source in sources if source in behind)
         if parametrize.is_parametrized(module):
-            parametrizations = module.get_submodule("parametrizations")
-            hidden.update(parametrizations.modules())
-            for name, parts in parametrizations.named_children():
-                behind[name] = tuple(parts.parameters())
-        for name, parameters in behind.items():
-            if parameters:  # a parametrized buffer has none
-                yield prefix + name, module, name, parameters
+            hidden.update(module.get_submodule("parametrizations").modules())
+        prefix = _uncompiled(f"{path}.").removeprefix(".")
+        for name, sources in _sources(module).items():
+            if sources:  # a parametrized buffer has none
+                yield prefix + name, module, name, tuple(sources.values())
+
+
+def _sources(module: nn.Module) -> dict[str, dict[str, nn.Parameter]]:
+    """Return, for each weight of one module, the named parameters that it is computed from."""
+    found = {name: {name: param} for name, param in module.named_parameters(recurse=False)}
+    for name in _computing_hooks(module):
+        # Parameters of torch's hooks: weight norm has g and v, spectral norm and pruning have orig.
+        found[name] = {}
+        for suffix in ("_g", "_v", "_orig"):
+            found[name] |= found.pop(name + suffix, {})
+    if parametrize.is_parametrized(module):
+        for name, parts in module.get_submodule("parametrizations").named_children():
+            found[name] = dict(parts.named_parameters())
+    return found
+
+
+def _uncompiled(name: str) -> str:
+    """Return the name without the prefix of ``torch.compile``, so that patterns and logs do not depend on it."""
+    return name.replace("_orig_mod.", "")
+
+
+def _gathered(weight: Tensor) -> Tensor:
+    weight = weight.detach()
+    # Checked by attribute, because DTensor is not part of every build of torch.
+    return weight.full_tensor() if hasattr(weight, "full_tensor") else weight
 
 
 def _effective_weight(module: nn.Module, name: str) -> Tensor:

@@ -1,0 +1,104 @@
+r"""The spectrum of a LoRA update, computed from its factors.
+
+With the QR decompositions :math:`B = Q_B R_B` and :math:`A^\top = Q_A R_A`, the m × n update is
+:math:`BA = Q_B (R_B R_A^\top) Q_A^\top`. Its nonzero singular values are those of the r × r core
+:math:`R_B R_A^\top`, which takes O((m + n)r²) operations and O((m + n)r) memory.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from lightning_sgd.functional.precision import full_precision
+from lightning_sgd.functional.spectra.gram import as_wide
+
+PARTNERS = {
+    "lora_A": "lora_B",
+    "lora_a": "lora_b",
+    "lora_down": "lora_up",
+    "lora_embedding_A": "lora_embedding_B",
+}
+"""Names of the input factor A and the output factor B."""
+FACTOR = re.compile(rf"\b(?:{'|'.join([*PARTNERS, *PARTNERS.values()])})\b")
+
+
+class FactorPair(NamedTuple):
+    """The two factors of one adapter.
+
+    Attributes:
+        name: Name of the update: that of a factor, with ``lora_BA`` in place of ``lora_A``.
+        layer: Name of the module that holds the factors.
+        adapter: Name of the adapter in peft, such as ``default``; otherwise empty.
+        left: Name of the factor of shape (m, r).
+        right: Name of the factor of shape (r, n).
+        shape: Shape (m, n) of the update.
+        rank: Inner dimension r.
+    """
+
+    name: str
+    layer: str
+    adapter: str
+    left: str
+    right: str
+    shape: tuple[int, int]
+    rank: int
+
+
+def pair_factors(shapes: Mapping[str, Sequence[int]]) -> Iterator[FactorPair]:
+    """Find the LoRA adapters among the parameters of a module or a checkpoint.
+
+    Args:
+        shapes: Shape of each parameter, by name.
+
+    Example:
+        >>> (pair,) = pair_factors({"q.lora_A.weight": (2, 16), "q.lora_B.weight": (32, 2)})
+        >>> pair.name, pair.shape, pair.rank
+        ('q.lora_BA.weight', (32, 16), 2)
+    """
+    for a in shapes:
+        if not (match := FACTOR.search(a)) or match[0] not in PARTNERS:
+            continue
+        prefix, suffix = a[: match.start()], a[match.end() :]
+        b = prefix + PARTNERS[match[0]] + suffix
+        # AdaLoRA has a third factor, so its update is not B·A.
+        if min(len(shapes[a]), len(shapes.get(b, ()))) < 2 or f"{prefix}lora_E{suffix}" in shapes:
+            continue
+        # Bare parameters may be laid out for `x @ A @ B`. If both products exist, r is the smaller inner dimension.
+        orders = [(b, a)] if suffix else [(b, a), (a, b)]
+        products = [
+            (shapes[right][0], left, right)
+            for left, right in orders
+            if math.prod(shapes[left][1:]) == shapes[right][0] > 0
+        ]
+        if products:
+            rank, left, right = min(products, key=lambda product: product[0])
+            shape = shapes[left][0], math.prod(shapes[right][1:])
+            layer, adapter = prefix.rstrip("."), suffix.removesuffix(".weight").lstrip(".")
+            yield FactorPair(f"{prefix}lora_BA{suffix}", layer, adapter, left, right, shape, rank)
+
+
+def product_core(left: Tensor, right: Tensor) -> Tensor:
+    """Compute a matrix of at most r × r with the same nonzero singular values as ``left @ right``.
+
+    Args:
+        left: Shape (m, r); further dimensions are flattened.
+        right: Shape (r, n); further dimensions are flattened.
+
+    Example:
+        >>> product_core(torch.ones(9, 1), torch.ones(1, 4))
+        tensor([[6.]])
+    """
+    dtype = torch.promote_types(torch.result_type(left, right), torch.float32)
+    with full_precision():
+        first, second = (
+            torch.linalg.qr(as_wide(factor, dtype), mode="r").R
+            for factor in (left.flatten(1), right.flatten(1).mT)
+        )
+        core: Tensor = first @ second.mT
+    return core
