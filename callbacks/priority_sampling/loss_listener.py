@@ -11,6 +11,7 @@ from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
+from lightning_sgd._batches import map_leaves
 from lightning_sgd.sampling.loss_recorder import (
     LossInterceptor,
     LossRecorder,
@@ -66,7 +67,7 @@ class LossListener:
             recorder.drop_unreached(output)
         if not is_trial:
             self._compare_logged(recorder)
-        return _untracked(output)
+        return map_leaves(_untracked, output)
 
     def stop(self) -> None:
         """Remove all hooks."""
@@ -129,8 +130,8 @@ class LossListener:
         self._is_settled = True
         recorder.was_missed = True
         rank_zero_warn(
-            "PrioritySampling did not find the loss of a batch, because `training_step` took another way than in the "
-            "first batch; that batch had no weights. From now on it looks everywhere, which takes longer."
+            "PrioritySampling did not find the loss of a batch, because `training_step` took another code path than in the "
+            "first batch; that batch had no weights. It now intercepts every torch call, which is slower."
         )
 
 
@@ -143,10 +144,5 @@ def _visible_parts(module: nn.Module) -> Iterator[nn.Module]:
             yield from _visible_parts(child)
 
 
-def _untracked(output: Any) -> Any:
-    """Convert tracked tensors in the output of a step to plain ones."""
-    if isinstance(output, TrackedTensor):
-        return output.as_subclass(Tensor)
-    if isinstance(output, dict):
-        return {key: _untracked(value) for key, value in output.items()}
-    return output
+def _untracked(leaf: Any) -> Any:
+    return leaf.as_subclass(Tensor) if isinstance(leaf, TrackedTensor) else leaf

@@ -70,7 +70,7 @@ class PrioritySampling(Callback):
     helps. Batches may have any structure, with one row for each sample in the order of the draw.
 
     All ranks draw the same batches as one process would, and exchange the scores in one all-gather per batch of
-    4 bytes per sample. Scores, generator and prefetched draws are in the checkpoint, so training resumes exactly in
+    8 bytes per sample. Scores, generator and prefetched draws are in the checkpoint, so training resumes exactly in
     mid-epoch.
 
     Logged every ``log_every_n_steps`` of the Trainer, and the last two at the end of every epoch and of the training;
@@ -90,8 +90,9 @@ class PrioritySampling(Callback):
 
     Args:
         score: ``grad_norm_bound``: norm of the gradient with respect to the outputs, in closed form. ``last_layer``:
-            with respect to the last linear layer. ``loss``. ``grad_norm``: exactly, by a backward pass per sample, to
-            check the others. ``rho``: loss less ``irreducible_losses``. Or a function of batch and outputs.
+            with respect to the last linear layer. ``loss``. ``loss_per_token``: mean over the labels that are not
+            ignored; use it for text, where the other scores grow with length. ``grad_norm``: exact, with one backward
+            pass per sample. ``rho``: loss minus ``irreducible_losses``. Or a function of batch and outputs.
         beta: 1 for an unbiased gradient, 0 for no weights [β].
         beta_end: Let β change evenly from ``beta`` to this over the training.
         uniform_mix: Share of draws that are uniform; weights are at most its −β-th power [λ]. With ``beta: 1`` and a
@@ -446,7 +447,7 @@ class PrioritySampling(Callback):
                 f"λ = {self.settings['uniform_mix']:g}, β = {beta}"
             )
         ranks = sampler.num_replicas
-        exchange = f"{4 * size} bytes gathered per batch, " if ranks > 1 else ""
+        exchange = f"{8 * size} bytes gathered per batch, " if ranks > 1 else ""
         norms = any(
             isinstance(m, torch.nn.modules.batchnorm._BatchNorm) for m in pl_module.modules()
         )

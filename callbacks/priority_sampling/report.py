@@ -58,7 +58,7 @@ def draw_priorities(history: PriorityHistory, probabilities: Tensor) -> Figure:
     shares = torch.cat([torch.zeros(1, dtype=torch.float64), _descending(probabilities).cumsum(0)])
     right.plot(torch.linspace(0, 1, len(shares)), shares / shares[-1], color="#0072B2")
     right.plot([0, 1], [0, 1], color="#999999", linewidth=0.8)
-    right.set(xlabel="share of samples, likeliest first", ylabel="share of draws at the end")
+    right.set(xlabel="fraction of samples, likeliest first", ylabel="fraction of draws at the end")
     return figure
 
 
@@ -79,6 +79,14 @@ def hardest(
         for what, rows in found.items()
         if rows
     )
+
+
+def hardest_sequences(token_losses: Tensor, num: int = 10) -> str:
+    """Name the samples with the largest loss per token; unmeasured ones have ``-inf``."""
+    top = token_losses.topk(min(num, int(token_losses.isfinite().sum())))
+    rows = zip(top.indices.tolist(), top.values.tolist(), strict=True)
+    named = ", ".join(f"{index} ({loss:.3g})" for index, loss in rows)
+    return f"hardest samples by loss per token: {named}"
 
 
 def hardest_samples(scores: Tensor, measured_at: Tensor, num: int) -> list[tuple[int, float]]:

@@ -10,14 +10,16 @@ import torch
 from lightning.pytorch import LightningModule
 from torch import Tensor
 
+from lightning_sgd._batches import clone_batch, take_rows
 from lightning_sgd._distributed import gather
-from lightning_sgd.callbacks.priority_sampling.borrowed import (
-    fresh,
-    side_effect_free_eval,
-    take_rows,
-)
+from lightning_sgd.callbacks.priority_sampling.borrowed import side_effect_free_eval
 from lightning_sgd.callbacks.priority_sampling.loss_listener import LossListener
-from lightning_sgd.callbacks.priority_sampling.report import PriorityHistory, hardest
+from lightning_sgd.callbacks.priority_sampling.report import (
+    PriorityHistory,
+    hardest,
+    hardest_sequences,
+)
+from lightning_sgd.callbacks.priority_sampling.settings import check_selectable
 from lightning_sgd.functional.sampling.priority_sampling import (
     WeightNorm,
     batch_size_gain,
@@ -66,12 +68,15 @@ class PriorityRun:
         self.listener = LossListener(module)
         self.history = PriorityHistory()
         self.classes = np.full(sampler.num_in_dataset, -1, dtype=np.int32)
+        self.token_losses: Tensor | None = None
+        """Latest loss per token of each sample, for the closing message; ``None`` unless samples are sequences."""
         self.num_batches = self.num_by_priority = self.num_rows = self.num_trained = 0
         self._generator = torch.Generator().manual_seed(seed)
         self._draw: Draw | None = None
         self._rows = BatchRows(0)
         self._weights: Tensor | None = None
         self._scores: Tensor | None = None
+        self._token_losses: Tensor | None = None
         self._numbers = torch.zeros(0)
         self._selects = False
         self._needs_graph = score == "grad_norm"
@@ -90,7 +95,7 @@ class PriorityRun:
             rows: The samples of the rows; by default one row each, in order.
         """
         draw, sampler = self.sampler.take(), self.sampler
-        self._draw, self._scores = draw, None
+        self._draw, self._scores, self._token_losses = draw, None, None
         num_drawn = draw.indices.numel() // sampler.num_replicas
         # `__getitems__` of a data set may make the batch itself, in order by contract; then the number is not known.
         is_counted = rows is not None and rows.num_items == num_drawn
@@ -137,10 +142,9 @@ class PriorityRun:
                 "Expected the strategy to call `training_step`, got another way of training. Leave "
                 "PrioritySampling out."
             )
-        # One for each sample that was drawn, so that all ranks send as many, whatever rows a `collate_fn` dropped.
-        scores = self._rows.of_samples(self._scores, UNKNOWN)
-        if sampler.num_replicas > 1:
-            scores = gather(scores, sampler.num_replicas)
+        scores, token_losses = self._exchange(self._scores, self._token_losses)
+        if token_losses is not None:
+            self._keep_token_losses(draw.indices, token_losses.flatten().cpu())
         scores = self._reduced(scores.flatten().cpu(), draw.indices)
         values = self._values(draw, scores) if wants_values else {}
         sampler.update(draw, scores)
@@ -151,6 +155,26 @@ class PriorityRun:
         self.num_batches += 1
         self.num_by_priority += not draw.is_uniform
         return values
+
+    def _exchange(self, scores: Tensor, losses: Tensor | None) -> tuple[Tensor, Tensor | None]:
+        """Gather scores and losses per token of all ranks in one collective."""
+        # One for each sample that was drawn, so that all ranks send as many, whatever rows a `collate_fn` dropped.
+        scores = self._rows.of_samples(scores, UNKNOWN)
+        losses = None if losses is None else self._rows.of_samples(losses, UNKNOWN)
+        if self.sampler.num_replicas == 1:
+            return scores, losses
+        # Always both: a rank that skipped its step cannot know whether the others saw tokens.
+        both = torch.stack([scores, torch.full_like(scores, UNKNOWN) if losses is None else losses])
+        gathered = gather(both.flatten(), self.sampler.num_replicas).cpu().view(-1, *both.shape)
+        return gathered[:, 0], gathered[:, 1]
+
+    def _keep_token_losses(self, indices: Tensor, losses: Tensor) -> None:
+        known = losses.isfinite()
+        if known.any():
+            if self.token_losses is None:
+                self.token_losses = losses.new_full((self.sampler.num_in_dataset,), UNKNOWN)
+            # In NumPy, where the last of repeated indices wins on every rank.
+            self.token_losses.numpy()[indices[known].numpy()] = losses[known].numpy()
 
     def measured(self, step: Callable[[Any], Any], batch: Any, num_rows: int) -> Tensor:
         """Measure the scores of the rows of a batch without training; in ``side_effect_free_eval``."""
@@ -197,7 +221,7 @@ class PriorityRun:
         return values / values.sum()
 
     def conclusion(self) -> str:
-        """Name the share of draws by priority, the effective sample size, and what is hardest."""
+        """Report how concentrated sampling was and which samples are hardest, then what to do."""
         table, spread = self.sampler.table, self.spread()
         share = effective_sample_size(spread) / len(spread)
         never = table.never_drawn
@@ -207,8 +231,25 @@ class PriorityRun:
         else:
             rows = f"{self.num_trained} of {self.num_rows} rows"
             drawn = f"{rows} trained on in {self.num_batches} batches"
-        named = hardest(table.scores, table.measured_at, torch.from_numpy(self.classes))
-        return f"{drawn}; effective sample size {share:.0%} of {len(spread)}, {never:.1%} never drawn; {named}."
+        if self.token_losses is None:
+            named = hardest(table.scores, table.measured_at, torch.from_numpy(self.classes))
+        else:
+            named = hardest_sequences(self.token_losses)
+        concentration = (
+            f"effective sample size {share:.0%} of {len(spread)}, {never:.1%} never drawn"
+        )
+        return f"{'; '.join(filter(None, [drawn, concentration, named]))}. {self._advice()}"
+
+    def _advice(self) -> str:
+        if self.selection is None and self.num_by_priority == 0 and self.sampler.is_warming_up:
+            return "Train for more epochs or lower `warmup_epochs`."
+        if (
+            self.token_losses is not None
+            and isinstance(self.score, str)
+            and self.score != "loss_per_token"
+        ):
+            return f"`{self.score}` favors long sequences; set `score` to `loss_per_token` to sample by difficulty."
+        return "Check these dataset indices for wrong labels or corrupt data."
 
     def state_dict(self) -> dict[str, Any]:
         """Return scores, prefetched draws, generators and history."""
@@ -218,6 +259,7 @@ class PriorityRun:
             "generator": self._generator.get_state(),
             "counts": [self.num_batches, self.num_by_priority, self.num_rows, self.num_trained],
             "history": self.history.state_dict(),
+            **({} if self.token_losses is None else {"token_losses": self.token_losses.clone()}),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -229,6 +271,7 @@ class PriorityRun:
         self._generator.set_state(state["generator"])
         self.num_batches, self.num_by_priority, self.num_rows, self.num_trained = state["counts"]
         self.history.load_state_dict(state["history"])
+        self.token_losses = state["token_losses"].clone() if "token_losses" in state else None
 
     # Within a training step.
 
@@ -242,6 +285,7 @@ class PriorityRun:
         """Measure the scores of all rows, and train on some."""
         assert self.selection is not None
         assert self._draw is not None
+        check_selectable(batch, num_rows)
         part, num, weights, looked_at = batch, num_rows, self._own_weights(), None
         if self._selects:
             precision = self.module.trainer.precision_plugin
@@ -277,13 +321,16 @@ class PriorityRun:
         recorder = LossRecorder(num_rows, self.score, weights, batch, params, logged)
         # A step that runs once more may have taken its batch apart.
         return recorder, self.listener.run(
-            step, fresh(batch) if is_trial else batch, recorder, is_trial
+            step, clone_batch(batch) if is_trial else batch, recorder, is_trial
         )
 
     def _found(self, recorder: LossRecorder, output: Any) -> Tensor:
         scores = recorder.scores
         if scores is not None:
             self._note_classes(recorder)
+            # The first pass sees the whole batch; a later one may see a selection.
+            if self._token_losses is None and recorder.num_samples == len(self._rows):
+                self._token_losses = recorder.token_losses
             return scores
         # A module skips a step by None, for which ByzantineStrategy puts a constant without a graph.
         is_constant = isinstance(output, Tensor) and output.grad_fn is None
@@ -296,7 +343,8 @@ class PriorityRun:
         if rows and self._draw is not None and not self._rows.is_known:
             raise RuntimeError(
                 f"Expected `collate_fn` to make one row for each of the {recorder.num_samples} samples where it cannot "
-                f"be followed, got {got}. Leave samples out by torch.utils.data.Subset instead."
+                f"be followed, got {got}. Drop samples with torch.utils.data.Subset instead; give packed sequences "
+                "`position_ids`."
             )
         raise RuntimeError(
             f"Expected `training_step` to compute its loss by one of {NAMES} with one row for each of the "

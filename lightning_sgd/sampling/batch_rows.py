@@ -8,9 +8,11 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import default_collate
 from torch.utils.data._utils.pin_memory import pin_memory
 
+from lightning_sgd._batches import map_leaves, packed_lengths
 from lightning_sgd.sampling.collate_follower import CollateFollower
 
 
@@ -97,10 +99,24 @@ class FollowedCollate:
             batch = self.collate(items)
         if batch is None or num == 1:
             return FollowedBatch(batch, BatchRows(num))
-        order = follower.order_of(batch)
+        order = follower.order_of(_unpacked(batch))
         if follower.merges:
             return FollowedBatch(batch, BatchRows(num, problem="rows that mix several samples"))
         if order is None:
             return FollowedBatch(batch, BatchRows(num, is_known=False))
         in_order = order == list(range(num))
         return FollowedBatch(batch, BatchRows(num, None if in_order else tuple(order)))
+
+
+def _unpacked(batch: Any) -> Any:
+    """Give each sequence of a padding-free batch a row of its own, to compare it with the samples."""
+    lengths = packed_lengths(batch)
+    if lengths is None or len(lengths) == 1:
+        return batch
+    sizes = lengths.tolist()
+
+    def unpack(leaf: Any) -> Tensor | None:
+        is_packed = isinstance(leaf, Tensor) and leaf.shape[:2] == (1, sum(sizes))
+        return pad_sequence(leaf[0].split(sizes), batch_first=True) if is_packed else None
+
+    return map_leaves(unpack, batch)

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
+from lightning_sgd._batches import children
 from lightning_sgd.sampling.row_values import Matches, matches_by_value, resolved, value_leaves
 
 Candidates: TypeAlias = int
@@ -275,7 +276,7 @@ class CollateFollower(TorchFunctionMode):
             if all(owners):
                 yield tuple(owners[:1] if len(set(owners)) == 1 else owners)
                 return
-        for each in _children(value):
+        for each in children(value).values():
             yield from self._evidence(each, depth + 1)
 
     def _owner(self, value: Any, depth: int = 0) -> Candidates:
@@ -287,7 +288,9 @@ class CollateFollower(TorchFunctionMode):
             return 0 if origin.dim is not None or origin.merges else origin.rows[0]
         if isinstance(value, Tensor):
             return 0
-        owners = [owner for each in _children(value) if (owner := self._owner(each, depth + 1))]
+        owners = [
+            owner for each in children(value).values() if (owner := self._owner(each, depth + 1))
+        ]
         return _intersection(owners) if owners else 0
 
 
@@ -311,26 +314,12 @@ def _parts(item: Any) -> list[Any]:
         ]
         if not containers:
             return found
-        level = [part for each in containers for part in _children(each)]
+        level = [part for each in containers for part in children(each).values()]
     return found
 
 
 def _is_list_of_plain(value: Any) -> bool:
     return type(value) is list and (not value or type(value[0]) in _PLAIN)
-
-
-def _children(value: Any) -> list[Any]:
-    if type(value) is tuple:  # the most frequent one
-        return list(value)
-    if isinstance(value, Mapping):
-        return list(value.values())
-    if isinstance(value, (list, tuple)):
-        return list(value)
-    if isinstance(value, (Tensor, np.ndarray, np.generic, type)) or callable(value):
-        return []
-    content = dict(getattr(value, "__dict__", {}))
-    content |= {name: getattr(value, name, None) for name in getattr(type(value), "__slots__", ())}
-    return list(content.values())
 
 
 def _intersection(candidates: Sequence[Candidates]) -> Candidates:

@@ -13,6 +13,7 @@ from torch.autograd.graph import Node
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from lightning_sgd._batches import loss_of, packed_lengths
 from lightning_sgd._validation import expect
 from lightning_sgd.functional.sampling.sample_losses import (
     RULES,
@@ -32,9 +33,14 @@ from lightning_sgd.functional.sampling.sample_scores import (
     output_gradient_score,
     parameter_gradient_score,
 )
+from lightning_sgd.functional.sampling.token_losses import TokenLoss, has_class_targets
 
-ScoreName: TypeAlias = Literal["grad_norm_bound", "last_layer", "loss", "grad_norm", "rho"]
+ScoreName: TypeAlias = Literal[
+    "grad_norm_bound", "last_layer", "loss", "grad_norm", "rho", "loss_per_token"
+]
 ScoreFunction: TypeAlias = Callable[[Any, Tensor], Tensor]
+
+_LOSS_SCORES = ("loss", "rho", "loss_per_token")
 
 
 class NeedsGraph(Exception):  # noqa: N818  # a signal, not an error
@@ -47,7 +53,7 @@ class LossRecorder:
     Args:
         num_samples: Rows of the batch [b].
         score: What to measure; ``rho`` is the loss here, the table is subtracted elsewhere.
-        weights: Of the samples, of shape (b,), float32; ``None`` leaves the step as it is, to the last bit.
+        weights: Of the samples, of shape (b,), float32; ``None`` leaves the step bitwise identical.
         batch: What a score function gets first.
         params: For ``grad_norm``.
         logged: Numbers of the losses, in the order of the step, that only go to a log: they get no weights.
@@ -70,6 +76,7 @@ class LossRecorder:
         self.was_missed = False
         self.other_rows: set[int] = set()
         self._found: dict[int, Tensor] = {}
+        self._token_losses: dict[int, Tensor] = {}
         self._results: list[Node | None] = []
         self._unreduced: dict[int, tuple[Tensor, LossFunction, LossRule, Arguments]] = {}
         self._linear: tuple[Tensor, Tensor, bool] | None = None
@@ -81,8 +88,13 @@ class LossRecorder:
         if len(found) <= 1:
             return found[0] if found else None
         stacked = torch.stack(found)
-        adds_up = callable(self.score) or self.score in ("loss", "rho")
+        adds_up = callable(self.score) or self.score in _LOSS_SCORES
         return stacked.sum(0) if adds_up else stacked.square().sum(0).sqrt()
+
+    @property
+    def token_losses(self) -> Tensor | None:
+        """The loss per token of each sample, of shape (b,), if the step trains on a loss over tokens."""
+        return next((each for k, each in self._token_losses.items() if k in self._found), None)
 
     @property
     def num_losses(self) -> int:
@@ -91,7 +103,7 @@ class LossRecorder:
 
     def drop_unreached(self, output: Any) -> None:
         """Forget losses that the training step does not return, alone or as a term, because it only logs them."""
-        loss = output.get("loss") if isinstance(output, Mapping) else output
+        loss = loss_of(output)
         if not isinstance(loss, Tensor) or loss.grad_fn is None:
             return  # in manual optimization a step may return nothing
         if self._results == [loss.grad_fn] and not self.logged:
@@ -128,9 +140,10 @@ class LossRecorder:
         arguments = bound(rule, args, kwargs)
         original = arguments["input"]
         reduction = arguments.get("reduction", "mean")
+        tokens = None if reduction == "none" else self._as_tokens(function, arguments)
         if reduction != "none" and _is_flattened(arguments["input"], self.num_samples):
             arguments = dict(fold_positions(rule, arguments, self.num_samples))
-        if not self._counts(arguments):
+        if not _is_trained(arguments) or (tokens is None and not self._has_sample_rows(arguments)):
             return function(*args, **kwargs)
         if reduction == "none":
             losses = function(*args, **kwargs)
@@ -140,8 +153,11 @@ class LossRecorder:
         self.inputs.append(original)
         if number in self.logged:
             return self._returned(function(*args, **kwargs))
-        apart = self._apart(function, rule, arguments)
-        self._note(function, rule, arguments, apart)
+        if tokens is None:
+            apart = self._apart(function, rule, arguments)
+            self._note(function, rule, arguments, apart)
+        else:
+            apart = self._note_tokens(tokens, arguments["input"])
         if self.weights is None or apart is None:
             return self._returned(function(*args, **kwargs))
         return self._returned(apart.reduced(self._weights_on(apart.losses), reduction))
@@ -163,12 +179,35 @@ class LossRecorder:
         weighted = losses if self.weights is None else self._weights_on(losses) * losses
         return self._returned(weighted.mean())
 
-    def _counts(self, arguments: Arguments) -> bool:
+    def _as_tokens(self, function: LossFunction, arguments: Arguments) -> TokenLoss | None:
+        """Recognize a cross-entropy over padded or packed sequences."""
+        if not has_class_targets(function, arguments):
+            return None
+        logits, num = arguments["input"], self.num_samples
+        if logits.ndim == 3 and len(logits) == num:
+            rows = {"input": logits.mT.flatten(0, 1), "target": arguments["target"].flatten()}
+            return TokenLoss(function, {**arguments, **rows}, [logits.shape[2]] * num)
+        if logits.ndim != 2 or len(logits) <= num:
+            return None
+        packed = packed_lengths(self.batch)
+        if packed is not None and len(packed) == num > 1:
+            lengths = packed.tolist()
+            # A causal model that shifts its logits instead of its labels drops the last position.
+            num_dropped = sum(lengths) - len(logits)
+            lengths[-1] -= num_dropped
+            return TokenLoss(function, arguments, lengths) if num_dropped in (0, 1) else None
+        if _is_flattened(logits, num):
+            return TokenLoss(function, arguments, [len(logits) // num] * num)
+        return None
+
+    def _note_tokens(self, tokens: TokenLoss, outputs: Tensor) -> SampleLosses:
+        apart = tokens.losses(with_graph=self.weights is not None or self.score == "grad_norm")
+        self._token_losses[len(self._results)] = apart.per_position()
+        self._note_score(tokens.gradient_norms, apart, outputs)
+        return apart
+
+    def _has_sample_rows(self, arguments: Arguments) -> bool:
         outputs = arguments["input"]
-        if torch.is_grad_enabled() and not outputs.requires_grad:
-            return False  # a metric
-        if any(arguments.get(name) is not None for name in ("size_average", "reduce")):
-            return False
         rows = outputs.shape[0] if outputs.ndim else 0
         if rows != self.num_samples:
             self.other_rows.add(rows)
@@ -177,7 +216,7 @@ class LossRecorder:
     def _apart(
         self, function: LossFunction, rule: LossRule, arguments: Arguments
     ) -> SampleLosses | None:
-        needs_losses = self.score in ("loss", "rho", "grad_norm")
+        needs_losses = self.score in (*_LOSS_SCORES, "grad_norm")
         if self.weights is None and not needs_losses:
             return None
         return sample_losses(function, rule, arguments)
@@ -189,13 +228,21 @@ class LossRecorder:
         arguments: Arguments,
         apart: SampleLosses | None,
     ) -> None:
-        outputs = arguments["input"]
         classes = classes_of(arguments)
         self.classes = self.classes if classes is None else classes
+        self._note_score(
+            lambda: sample_scores(function, rule, arguments), apart, arguments["input"]
+        )
+
+    def _note_score(
+        self, gradient_norms: Callable[[], Tensor], apart: SampleLosses | None, outputs: Tensor
+    ) -> None:
         if self.score in ("grad_norm_bound", "last_layer"):
-            score = sample_scores(function, rule, arguments)
+            score = gradient_norms()
             if self.score == "last_layer":
                 score = self._with_inputs(score, outputs)
+        elif self.score == "loss_per_token" and apart is not None:
+            score = apart.per_position()
         else:
             losses = None if apart is None else apart.losses
             score = self._score_of(losses, outputs)
@@ -209,7 +256,7 @@ class LossRecorder:
         assert losses is not None
         if self.score == "grad_norm":
             return parameter_gradient_score(losses, self.params)
-        if self.score in ("loss", "rho") or outputs is None:
+        if self.score in _LOSS_SCORES or outputs is None:
             return losses
         if not torch.is_grad_enabled():
             raise NeedsGraph
@@ -238,6 +285,12 @@ class LossRecorder:
         return self.weights.to(like.device, non_blocking=True)
 
 
+def _is_trained(arguments: Arguments) -> bool:
+    """Return whether a call can be a training loss: not a metric, and without deprecated reduction arguments."""
+    is_metric = torch.is_grad_enabled() and not arguments["input"].requires_grad
+    return not is_metric and all(arguments.get(name) is None for name in ("size_average", "reduce"))
+
+
 def _is_flattened(outputs: Tensor, num_samples: int) -> bool:
     """Return whether the rows are the positions of the samples, those of the first sample first.
 
@@ -248,7 +301,8 @@ def _is_flattened(outputs: Tensor, num_samples: int) -> bool:
     if rows <= num_samples or rows % num_samples:
         return False
     node = outputs.grad_fn
-    while node is not None and node.name().startswith("ToCopyBackward"):  # to another type
+    # Skip casts, to another dtype or to `TrackedTensor`.
+    while node is not None and node.name().startswith(("ToCopyBackward", "AliasBackward")):
         node = node.next_functions[0][0]
     if node is None:
         # Without a graph nothing tells; the same step has been run with one.

@@ -12,33 +12,29 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-Path: TypeAlias = tuple[Any, ...]
+from lightning_sgd._batches import Place, is_column, leaves
+
 Matches: TypeAlias = NDArray[np.bool_]
 """Whether a row [m] may come from an item [n], of shape (m, n)."""
 
 _NUM_COMPARED = 32
 """Elements of each row that are compared; all rows of a large image take longer than the collate itself."""
 _MAX_LEAVES = 8
-_MAX_DEPTH = 4
 
 
-def value_leaves(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
-    """Iterate over tensors, arrays, text, numbers and lists of numbers within mappings, lists and tuples."""
-    if _is_number(value) or isinstance(value, (str, Tensor, np.ndarray)):
-        yield path, value
-    elif isinstance(value, Mapping) and len(path) < _MAX_DEPTH:
-        for key, part in value.items():
-            yield from value_leaves(part, (*path, key))
-    elif isinstance(value, (list, tuple)) and len(path) < _MAX_DEPTH:
-        if value and isinstance(value, list) and all(map(_is_number, value)):
-            yield path, value
-            return
-        for number, part in enumerate(value[: 2 * _MAX_LEAVES]):
-            yield from value_leaves(part, (*path, number))
+def value_leaves(item: Any) -> Iterator[tuple[Place, Any]]:
+    """Yield the tensors, arrays, strings, numbers and lists of numbers of a sample."""
+    for place, leaf in islice(leaves(item, _is_vector), _MAX_LEAVES**2):
+        if _is_number(leaf) or _is_vector(leaf) or isinstance(leaf, (str, Tensor, np.ndarray)):
+            yield place, leaf
+
+
+def _is_vector(value: Any) -> bool:
+    return isinstance(value, list) and bool(value) and all(map(_is_number, value))
 
 
 def matches_by_value(
-    items: Sequence[Mapping[Path, Any]], batch: Any, num_rows: int | None = None
+    items: Sequence[Mapping[Place, Any]], batch: Any, num_rows: int | None = None
 ) -> Matches | None:
     """Compare the rows of a batch with the items by value; ``None`` if that tells nothing.
 
@@ -61,7 +57,7 @@ def matches_by_value(
     return None
 
 
-def resolved(matches: Matches, items: Sequence[Mapping[Path, Any]]) -> list[int] | None:
+def resolved(matches: Matches, items: Sequence[Mapping[Place, Any]]) -> list[int] | None:
     """Return the item of each row, if only one order is possible, or if the rows may be in the order of the items."""
     num_rows, num_items = matches.shape
     if num_rows == num_items and matches.diagonal().all():
@@ -77,9 +73,9 @@ def resolved(matches: Matches, items: Sequence[Mapping[Path, Any]]) -> list[int]
 
 
 def _matches_of_size(
-    items: Sequence[Mapping[Path, Any]],
-    shared: Sequence[Path],
-    columns: Sequence[tuple[Path, Any]],
+    items: Sequence[Mapping[Place, Any]],
+    shared: Sequence[Place],
+    columns: Sequence[tuple[Place, Any]],
     num_rows: int,
 ) -> Matches | None:
     found: Matches = np.ones((num_rows, len(items)), dtype=bool)
@@ -100,7 +96,7 @@ def _matches_of_size(
     return None if found.all() else found
 
 
-def _are_same(one: Mapping[Path, Any], other: Mapping[Path, Any]) -> bool:
+def _are_same(one: Mapping[Place, Any], other: Mapping[Place, Any]) -> bool:
     """Return whether two items are draws of the same sample, as far as their values tell."""
     if one.keys() != other.keys():
         return False
@@ -114,23 +110,11 @@ def _are_same(one: Mapping[Path, Any], other: Mapping[Path, Any]) -> bool:
     return True
 
 
-def _columns(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
-    """Iterate over what may hold one entry for each row: tensors, arrays, and lists of text or numbers."""
-    if isinstance(value, (Tensor, np.ndarray)):
-        if value.ndim:
-            yield path, value
-    elif isinstance(value, Mapping) and len(path) < _MAX_DEPTH:
-        for key, part in value.items():
-            yield from _columns(part, (*path, key))
-    elif isinstance(value, (list, tuple)) and value and len(path) < _MAX_DEPTH:
-        if all(_is_number(each) or isinstance(each, str) for each in value):
-            yield path, value
-            return
-        for number, part in enumerate(value[: 2 * _MAX_LEAVES]):
-            yield from _columns(part, (*path, number))
-    elif hasattr(value, "__dict__") and not callable(value) and len(path) < _MAX_DEPTH:
-        for key, part in vars(value).items():
-            yield from _columns(part, (*path, key))
+def _columns(batch: Any) -> Iterator[tuple[Place, Any]]:
+    """Yield what may hold one entry per row: tensors, arrays, and lists of strings or numbers."""
+    for place, leaf in leaves(batch, is_column):
+        if leaf.ndim if isinstance(leaf, (Tensor, np.ndarray)) else is_column(leaf) and leaf:
+            yield place, leaf
 
 
 def _matches(column: Any, values: Sequence[Any]) -> tuple[Matches | None, bool]:
@@ -161,7 +145,18 @@ def _matches(column: Any, values: Sequence[Any]) -> tuple[Matches | None, bool]:
     num = min(*sizes, _NUM_COMPARED)  # padded, on the right or on the left
     right = _equal(rows[:, :num], np.stack([each[:num] for each in found]))
     left = _equal(rows[:, width - num :], np.stack([each[-num:] for each in found]))
+    if len(rows) < len(found) and _has_concatenation(rows, found, right):
+        return None, is_single
     return (right if right.any(1).all() else left), is_single
+
+
+def _has_concatenation(rows: NDArray[Any], values: Sequence[NDArray[Any]], starts: Matches) -> bool:
+    """Return whether a row begins with an item and continues with more than an end token and padding."""
+    for row, candidates in zip(rows, starts, strict=True):
+        end = max((len(values[each]) for each in np.flatnonzero(candidates)), default=len(row))
+        if len(np.unique(row[end:])) > 2:
+            return True
+    return False
 
 
 def _equal(rows: NDArray[Any], values: NDArray[Any]) -> Matches:

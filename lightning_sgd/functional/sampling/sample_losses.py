@@ -43,6 +43,11 @@ class SampleLosses:
     losses: Tensor
     masses: Tensor | None = None
 
+    def per_position(self) -> Tensor:
+        """Return each sample's mean loss over the positions that count, detached; 0 where there are none."""
+        losses = self.losses.detach().float()
+        return losses if self.masses is None else losses / self.masses.where(self.masses > 0, 1.0)
+
     def reduced(self, weights: Tensor, reduction: str) -> Tensor:
         """Compute the weighted sum or mean.
 
@@ -140,7 +145,7 @@ def plain_cross_entropy(
 ) -> tuple[Tensor, Tensor] | None:
     """Compute the weighted mean and the scores of the most common loss in one go.
 
-    They equal those of :func:`sample_losses` and :func:`sample_scores` to the last bit, in about half of the time.
+    They are bitwise identical to those of :func:`sample_losses` and :func:`sample_scores`, in about half the time.
 
     Args:
         args: Of a call of ``cross_entropy``, as torch hands them to ``__torch_function__``.
