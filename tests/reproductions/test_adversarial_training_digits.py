@@ -46,10 +46,10 @@ def test_the_robust_training_loss_falls_with_the_width(saved, norm):
     assert losses[3] < losses[1] / 2
 
 
-def test_the_card_knows_how_far_apart_the_images_are(root, digits):
+def test_the_results_page_says_how_far_apart_the_images_are(root, digits):
     (x, y), _ = digits.split_digits()
     x, y = x[digits.NUM_HELD_OUT :], y[digits.NUM_HELD_OUT :]
-    card = " ".join((root / "docs/methods/adversarial_training.md").read_text().split())
+    card = " ".join((root / "docs/experiments/adversarial_training.md").read_text().split())
     assert f"the closest two are {separation_margin(x):.2f} apart" in card
     assert f"different classes are {separation_margin(x, y):.2f} apart" in card
 
