@@ -209,7 +209,7 @@ def test_it_looks_every_50_steps_by_default(tmp_path):
     assert GradientErrorMonitor().unit == "step"
     assert GradientErrorMonitor(every_n_epochs=2).unit == "epoch"
     monitor = GradientErrorMonitor(max_overhead=None)
-    trainer(tmp_path, callbacks=[monitor], max_epochs=15).fit(Regression(SGD), batches())
+    trainer(tmp_path, callbacks=[monitor], max_epochs=30).fit(Regression(SGD), batches())
     assert len(monitor.grad_sq) == 5  # at 50, 100, 150, 200 and the end
 
 
