@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import zipfile
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -17,9 +17,16 @@ from torch.serialization import get_unsafe_globals_in_checkpoint, safe_globals
 
 from lightning_sgd._terminal import Name, console, printable, spell
 from lightning_sgd.cli.errors import UsageError
+from lightning_sgd.cli.pretrained import SAFETENSORS, SafeTensors, find_weight_files
 from lightning_sgd.cli.settings import missing_file
+from lightning_sgd.functional.spectra.lora import pair_factors, product_core
 from lightning_sgd.functional.spectra.power_law import fit_power_law
-from lightning_sgd.functional.spectra.rank_measures import energy_rank, stable_rank, threshold_rank
+from lightning_sgd.functional.spectra.rank_measures import (
+    effective_rank,
+    energy_rank,
+    stable_rank,
+    threshold_rank,
+)
 from lightning_sgd.functional.spectra.singular_values import singular_values
 from lightning_sgd.report.files import ReportError, open_binary
 
@@ -28,7 +35,7 @@ MIN_SIDE = 2
 MIN_EIGENVALUES = 50
 """From fewer eigenvalues no exponent can be told."""
 VANISHED = 1e-6
-"""A matrix is dead whose typical element is smaller than this share of the model's median."""
+"""A matrix is dead whose typical element is smaller than this fraction of the model's median."""
 PLACES = ("state_dict", "model_state_dict", "model", "module")
 """Keys below which a checkpoint holds its weights; otherwise it is the dictionary of weights."""
 LEGEND = {
@@ -62,11 +69,13 @@ class Measured:
         name: Its name in the checkpoint.
         shape: Rows and columns.
         spectrum: Singular values, in descending order; NaN if an element is not finite.
+        is_adapter: Whether it is the update B·A of a LoRA adapter, which has r singular values.
     """
 
     name: str
     shape: tuple[int, int]
     spectrum: Tensor
+    is_adapter: bool = False
 
     @property
     def typical(self) -> float:
@@ -78,24 +87,23 @@ def inspect(file: str) -> None:
     """Print a table of the weight matrices in a checkpoint.
 
     Args:
-        file: What ``torch.save`` or Lightning wrote: a checkpoint, or a dictionary of weights.
+        file: A Lightning checkpoint, a saved ``state_dict``, a safetensors file or a Hugging Face folder.
 
     Raises:
         UsageError: If the file cannot be read or holds no weight matrix.
     """
-    checkpoint = read_checkpoint(Path(file))
-    matrices = find_matrices(checkpoint)
-    if not matrices:
+    checkpoint = _read_shards(find_weight_files(Path(file)))
+    weights, out = weights_in(checkpoint), console()
+    measured: list[Measured] = []
+    with out.status("Measuring") as status:
+        for matrix in _measure(weights):
+            measured.append(matrix)
+            status.update(f"Measured {len(measured)} matrices")
+    if not measured:
         raise UsageError(_nothing_found(file, checkpoint))
-    out = console()
-    with out.status(f"Measuring {len(matrices)} matrices"):
-        spectra = singular_values(iter(matrices.values()))
-    measured = [
-        Measured(name, (matrix.shape[0], matrix.shape[1]), spectrum.double())
-        for (name, matrix), spectrum in zip(matrices.items(), spectra, strict=True)
-    ]
     out.print(_table(measured))
-    for line in (_describe(file, checkpoint, len(measured)), _dead(measured)):
+    summary = _describe(file, checkpoint, len(measured))
+    for line in filter(None, (summary, _adapters(measured), _dead(measured), _quantized(weights))):
         out.print(spell(printable(line), out.encoding), markup=False, highlight=False)
     legend = Table.grid(padding=(0, 2, 0, 0))
     for column, meaning in LEGEND.items():
@@ -103,8 +111,30 @@ def inspect(file: str) -> None:
     out.print(legend)
 
 
+def _read_shards(files: Sequence[Path]) -> object:
+    if len(files) == 1:
+        return read_checkpoint(files[0])
+    if files[0].suffix == SAFETENSORS:
+        return SafeTensors(files)
+    return dict(item for file in files for item in weights_in(read_checkpoint(file)).items())
+
+
+def _measure(weights: Mapping[Any, Any]) -> Iterator[Measured]:
+    """Measure one matrix at a time, each LoRA adapter as its update B·A."""
+    factors: set[str] = set()
+    for pair in pair_factors({name: weight.shape for name, weight in _dense_weights(weights)}):
+        if min(pair.shape) > 0:
+            factors |= {pair.left, pair.right}
+            core = product_core(weights[pair.left], weights[pair.right])
+            yield Measured(pair.name, pair.shape, singular_values([core])[0].double(), True)
+    for name, matrix in _matrices(weights):
+        if name not in factors:
+            rows, columns = matrix.shape
+            yield Measured(name, (rows, columns), singular_values([matrix])[0].double())
+
+
 def read_checkpoint(file: Path) -> object:
-    """Read a file of ``torch.save`` without running code that it names.
+    """Read a safetensors or ``torch.save`` file without running code that it names.
 
     Args:
         file: The file.
@@ -117,6 +147,8 @@ def read_checkpoint(file: Path) -> object:
             f"'{file}' is a folder: turn a sharded checkpoint into a file with "
             "`python -m lightning.pytorch.utilities.consolidate_checkpoint FOLDER`"
         )
+    if file.suffix == SAFETENSORS:
+        return SafeTensors([file])
     try:
         open_binary(file).close()
         is_zip = zipfile.is_zipfile(file)
@@ -157,22 +189,30 @@ def find_matrices(checkpoint: object) -> dict[str, Tensor]:
         >>> {name: tuple(matrix.shape) for name, matrix in find_matrices({"state_dict": weights}).items()}
         {'a.weight': (16, 72)}
     """
-    found: dict[str, Tensor] = {}
+    return dict(_matrices(weights_in(checkpoint)))
+
+
+def _matrices(weights: Mapping[Any, object]) -> Iterator[tuple[str, Tensor]]:
     seen: set[tuple[int, torch.Size]] = set()
-    for name, weight in weights_in(checkpoint).items():
-        if not (isinstance(weight, Tensor) and _is_dense(weight)) or weight.ndim < 2:
-            continue
+    for name, weight in _dense_weights(weights):
         place = (weight.data_ptr(), weight.shape)
         matrix = weight.detach().flatten(1)
         if place in seen or min(matrix.shape) < MIN_SIDE:
             continue
-        seen.add(place)
-        if str(name).endswith("in_proj_weight"):
-            parts = zip("qkv", matrix.tensor_split(3), strict=True)
-            found |= {f"{name}.{letter}": part for letter, part in parts}
+        # Tensors in safetensors files never share memory, and the address of a freed one is reused.
+        if not isinstance(weights, SafeTensors):
+            seen.add(place)
+        if name.endswith("in_proj_weight"):
+            for letter, part in zip("qkv", matrix.tensor_split(3), strict=True):
+                yield f"{name}.{letter}", part
         else:
-            found[str(name)] = matrix
-    return found
+            yield name, matrix
+
+
+def _dense_weights(weights: Mapping[Any, object]) -> Iterator[tuple[str, Tensor]]:
+    for name, weight in weights.items():
+        if isinstance(weight, Tensor) and weight.ndim >= 2 and _is_dense(weight):
+            yield str(name), weight
 
 
 def weights_in(checkpoint: object) -> Mapping[Any, object]:
@@ -186,9 +226,34 @@ def weights_in(checkpoint: object) -> Mapping[Any, object]:
 def _is_dense(weight: Tensor) -> bool:
     """Return whether every element has memory of its own: a hostile file may name more than a machine has."""
     is_plain = weight.layout == torch.strided and weight.device.type == "cpu"
-    if not (is_plain and weight.is_floating_point()):
+    if not (is_plain and _is_unquantized(weight)):
         return False
     return weight.numel() * weight.element_size() <= weight.untyped_storage().nbytes()
+
+
+def _is_unquantized(weight: Tensor) -> bool:
+    return weight.is_floating_point() and weight.element_size() > 1
+
+
+def _quantized(weights: Mapping[Any, object]) -> str:
+    num = sum(
+        isinstance(weight, Tensor) and not (_is_unquantized(weight) or weight.is_complex())
+        for name, weight in weights.items()
+        if str(name).endswith("weight")
+    )
+    return f"Quantized weights skipped: {num}. Dequantize the model to measure them." if num else ""
+
+
+def _adapters(measured: list[Measured]) -> str:
+    spectra = [matrix.spectrum for matrix in measured if matrix.is_adapter]
+    if not spectra:
+        return ""
+    if not any(spectrum.any() for spectrum in spectra):
+        return "All LoRA updates B·A are zero: the adapters were saved before training or got no gradients."
+    used = sum(float(effective_rank(spectrum)) / len(spectrum) for spectrum in spectra) / len(
+        spectra
+    )
+    return f"LoRA adapters use {_number(100 * used, 0)}% of their rank (effective rank of B·A / r)."
 
 
 def _nothing_found(file: str, checkpoint: object) -> str:
@@ -196,6 +261,8 @@ def _nothing_found(file: str, checkpoint: object) -> str:
         return (
             f"'{file}' holds a whole model, whose code is not run: save its `state_dict()` instead"
         )
+    if _quantized(weights_in(checkpoint)):
+        return f"'{file}' holds only quantized weights: dequantize the model first"
     return f"'{file}' holds no weight matrix with {MIN_SIDE} or more rows and columns: is it the state of an optimizer?"
 
 
@@ -206,7 +273,9 @@ def _table(measured: list[Measured]) -> Table:
         table.add_column(heading, justify="right", no_wrap=True)
     for matrix in measured:
         spectrum = matrix.spectrum
-        shape = "×".join(map(str, matrix.shape))
+        shape = "×".join(map(str, matrix.shape)) + (
+            f" r={len(spectrum)}" if matrix.is_adapter else ""
+        )
         cells = [
             _count(threshold_rank(spectrum)),
             _count(energy_rank(spectrum, 0.99)),

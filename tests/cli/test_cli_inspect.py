@@ -140,6 +140,7 @@ def test_other_files_are_refused_in_one_line(tmp_path, complaint, content, line)
 def test_files_that_are_none_are_refused_in_one_line(tmp_path, complaint):
     (tmp_path / "model.ckpt").write_bytes(b"")
     assert "did you mean" in complaint("inspect", tmp_path / "modell.ckpt")
-    assert "consolidate_checkpoint" in complaint("inspect", tmp_path)
+    (tmp_path / "sharded").mkdir()
+    assert "consolidate_checkpoint" in complaint("inspect", tmp_path / "sharded")
     os.mkfifo(tmp_path / "pipe")
     assert "is not a regular file" in complaint("inspect", tmp_path / "pipe")
