@@ -19,12 +19,13 @@ from lightning_sgd._distributed import (
 )
 from lightning_sgd._validation import expect, expect_switch, read_numbers, warn_outside_intended_use
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
+from lightning_sgd.callbacks._monitoring.look_schedule import Sizes
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.callbacks.rank_monitor.adapters import AdapterRank, describe_adapters
 from lightning_sgd.callbacks.rank_monitor.bound import BoundTracker
 from lightning_sgd.callbacks.rank_monitor.heat_map import STEM, draw_heat_map
 from lightning_sgd.callbacks.rank_monitor.history import RankHistory, mean_over_alive
-from lightning_sgd.callbacks.rank_monitor.rotation import Rotation
+from lightning_sgd.callbacks.rank_monitor.rotation import Rotation, estimate_cost
 from lightning_sgd.functional.spectra.rank_measures import SpectralNorm
 from lightning_sgd.functional.spectra.spectral_stats import (
     CHEAPEST,
@@ -43,6 +44,8 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 NORM: Literal["frobenius_norm"] = "frobenius_norm"
+SIZES = Sizes(full=16, smallest=4, final=16)
+"""In sixteenths of the work. With less than a quarter, a mean would consist almost entirely of old values."""
 
 
 @read_numbers
@@ -98,7 +101,7 @@ class RankMonitor(Monitor):
         exclude: Patterns of names to leave out.
         min_side: Minimum number of rows and of columns of a matrix; an adapter's r may be smaller.
         every_n_steps: Measurement interval in optimizer steps, instead of ``every_n_epochs``.
-        every_n_epochs: Measurement interval in epochs.
+        every_n_epochs: Measurement interval in epochs; by default 1, or a quarter of a short run.
         full_every_n_looks: Take all measures at every n-th measurement, and only stable rank and norms in between.
             Measurements that take less than 0.1 s always include all measures.
         method: How to get the singular values: ``auto`` for the cheapest way that is accurate enough, ``gram``,
@@ -171,6 +174,8 @@ class RankMonitor(Monitor):
         cheap = tuple(measure for measure in wanted if measure in CHEAPEST)
         self.norms = SpectralMeasures(measures=cheap, method="cheap")
         self.schedule.has_cheap_look = cheap != wanted
+        if not log_bound:  # the bound needs the current norm of every matrix
+            self.schedule.sizes = SIZES
         self.include, self.exclude, self.min_side = include, exclude, min_side
         self.log_layers = log_layers
         self.log_bound = log_bound
@@ -264,8 +269,13 @@ class RankMonitor(Monitor):
 
     def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Take all measures, of as many matrices as the budget allows."""
-        self._track_unfrozen(pl_module)
-        chosen = self._rotation.take(self.matrices)
+        has_new = self._track_unfrozen(pl_module)
+        if self.schedule.begin is None:
+            seconds, num_bytes = estimate_cost(self.matrices, self.spectra)
+            self.expect_cost(trainer, seconds / trainer.world_size, num_bytes)
+        if has_new or not self.history.times:  # every matrix needs a first value
+            self.size = self.schedule.sizes.full
+        chosen = self._rotation.take(self.matrices, self.size / self.schedule.sizes.full)
         table = self._measure(trainer, pl_module, self.spectra, chosen)
         # Frozen matrices that were asked for may change without gradients, as a moving average does.
         if not self.include_frozen and any(matrix.is_trainable for matrix in self.matrices):
@@ -480,7 +490,7 @@ class RankMonitor(Monitor):
 
     def _read_own(self, chosen: list[int], rank: int, world_size: int) -> Iterator[Tensor]:
         """Yield those of the chosen matrices that this rank measures."""
-        for position, index in enumerate(chosen):
+        for position, index in enumerate(self.progress(chosen, len(chosen), "matrices")):
             if position % world_size == rank:
                 yield self.matrices[index].read_compact()
             elif self._is_sharded:

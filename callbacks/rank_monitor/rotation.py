@@ -1,11 +1,16 @@
-"""Choose the matrices that each measurement of a rank monitor covers."""
+"""Choose the matrices that each measurement of a rank monitor covers, and estimate its cost."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from typing import Any
 
+from lightning_sgd.functional.spectra.spectral_stats import SpectralMeasures
 from lightning_sgd.functional.spectra.weight_matrices import WeightMatrix
+
+NEGLIGIBLE_WORK = 1e10
+"""Operations that take less than a second, and are not worth a timing."""
 
 
 class Rotation:
@@ -45,6 +50,23 @@ class Rotation:
     def state_dict(self) -> dict[str, Any]:
         """Return the arguments that restore this rotation."""
         return {"cursor": self.cursor, "unchanged": sorted(self.unchanged)}
+
+
+def estimate_cost(
+    matrices: Sequence[WeightMatrix], measures: SpectralMeasures
+) -> tuple[float, int]:
+    """Estimate seconds (0 if negligible) and peak bytes of measuring all matrices; a collective if they are sharded."""
+    # The largest matrix in float64 and its scaled copy, and three copies of the queued Gram matrices.
+    largest = max(matrix.max_rank * max(matrix.shape) for matrix in matrices)
+    squares = [matrix.max_rank**2 for matrix in matrices]
+    num_bytes = 8 * (2 * largest + 3 * min(sum(squares), 2**24 + max(squares)))
+    total = sum(map(_work, matrices))
+    if total < NEGLIGIBLE_WORK:
+        return 0.0, num_bytes
+    typical = min(matrices, key=lambda matrix: abs(_work(matrix) - total / len(matrices)))
+    begin = time.perf_counter()
+    measures.of([typical.read_compact()])["frobenius_norm"].item()  # waits for the device
+    return (time.perf_counter() - begin) * total / _work(typical), num_bytes
 
 
 def _work(matrix: WeightMatrix) -> int:

@@ -11,8 +11,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.modules.conv import _ConvTransposeNd
-from torch.utils._pytree import tree_leaves
 
+from lightning_sgd._batches import tensors_in
 from lightning_sgd.functional.layers import is_linear_or_convolution, is_transposed_linear
 from lightning_sgd.functional.optim.weight_rescaling import Granularity, scale_, scale_variances_
 from lightning_sgd.optimizers.param_groups import NORMS, WRAPPERS
@@ -158,8 +158,8 @@ def record_outputs(module: nn.Module, run: Callable[[], object]) -> list[Output]
         source = getattr(args[0], _MARK, None) if args else None
         outputs.extend(
             Output(name, getattr(leaf, _MARK, None), source, _sample(leaf))
-            for leaf in tree_leaves(output)
-            if isinstance(leaf, Tensor) and leaf.is_floating_point()
+            for leaf in tensors_in(output).values()
+            if leaf.is_floating_point()
         )
 
     parts = module.named_modules()

@@ -5,14 +5,16 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.settings import missing_file
 from lightning_sgd.report.files import ReportError, open_binary, read_text
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 SAFETENSORS, INDEX = ".safetensors", ".index.json"
 PATTERNS = (

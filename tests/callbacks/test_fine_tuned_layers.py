@@ -120,6 +120,21 @@ def test_a_matrix_is_read_only_while_it_is_trained(tmp_path, monkeypatch):
     assert run.callback_metrics["rank/effective_rank"] == pytest.approx(expected, rel=1e-5)
 
 
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:The loaded checkpoint was produced with Lightning")
+def test_a_history_of_factors_and_frozen_matrices_is_continued(root, tmp_path):
+    path = root / "tests/checkpoints/RankMonitor/lora_factors.ckpt"
+    (old,) = torch.load(path, weights_only=True)["callbacks"].values()
+    monitor = rank_monitor()
+    run = trainer(tmp_path, callbacks=[monitor], limit_train_batches=2)
+    run.fit(CausalLM(tiny_gpt2(8), torch.optim.SGD), ckpt_path=path)
+    new = monitor.state_dict()
+    assert new["times"] == [0, 1, 2, 3, 4]
+    assert new["names"][:-2] == old["names"]
+    assert torch.equal(torch.stack(new["history"])[:3, :, :-2], torch.stack(old["history"]))
+    assert run.callback_metrics["rank/rank_utilization"] > 0
+
+
 def test_measuring_only_frozen_matrices_warns(tmp_path):
     callbacks = [rank_monitor(include=["net.0.*"], min_side=4), TrainsFirstLayer(None)]
     with pytest.warns(UserWarning, match="All matrices that RankMonitor measures are frozen"):

@@ -11,13 +11,16 @@ import pytest
 import torch
 from lightning.pytorch import LightningModule
 from lightning.pytorch.strategies import DDPStrategy
+from support.pretrained import CausalLM, tiny_gpt2
 from support.training import trainer
 from support.watching import Lines, Record
 from torch import nn
 from torch.nn.functional import mse_loss
 from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.flop_counter import FlopCounterMode
 
 from lightning_sgd import InputSpanMonitor
+from lightning_sgd.functional.spectra import input_span_plan
 
 SIZE, RANK, ROWS = 12, 5, 52
 
@@ -65,7 +68,16 @@ def fit(folder, module, x=None, **settings):
     return series, said
 
 
-MONITOR = ("max_batches", "tol", "include", "exclude", "max_inputs", "loss_fn", "log_layers")
+MONITOR = (
+    "max_batches",
+    "tol",
+    "include",
+    "exclude",
+    "max_inputs",
+    "loss_fn",
+    "log_layers",
+    "max_cost",
+)
 
 
 def orthogonal(weight):
@@ -91,7 +103,7 @@ def test_sgd_leaves_the_orthogonal_part_to_weight_decay(tmp_path, optimizer, fac
     whole = float(module.net[0].weight.detach().norm())
     ratio = series["input_span/orthogonal_ratio/net.0.weight"][-1]
     assert ratio == pytest.approx(expected[-1] / whole, rel=1e-5)
-    assert "spans of the inputs of 1 layer, from up to 64 batches" in first
+    assert "spans of the inputs of 1 layer, from up to 7 batches" in first
     assert "the inputs of net.0.weight span 5 of 12 directions" in last
     assert f"norm {begin:.4g} at step 0 and {expected[-1]:.4g} at step 14" in last
 
@@ -160,7 +172,7 @@ class Reader(TensorDataset):
 
 @pytest.mark.parametrize(("max_batches", "expected"), [(64, ROWS), (2, 15)])
 def test_every_look_takes_the_same_rows_once(tmp_path, max_batches, expected):
-    monitor = InputSpanMonitor(max_batches, max_overhead=None)
+    monitor = InputSpanMonitor(max_batches, every_n_epochs=1, max_overhead=None)
     loader = DataLoader(Reader(inputs()), batch_size=8, shuffle=True)
     Reader.rows.clear()
     run = trainer(tmp_path, callbacks=[monitor], max_epochs=1)
@@ -200,6 +212,57 @@ def test_large_layers_are_left_out_with_a_warning(tmp_path):
         pytest.raises(ValueError, match=r"^Expected `include`.* at least one linear layer"),
     ):
         fit(tmp_path, Net(*layers), max_inputs=4)
+
+
+def test_layers_with_fewer_samples_than_inputs_are_skipped(tmp_path):
+    with pytest.warns(UserWarning, match="skips 1 of 1 layers: 1 with fewer samples than inputs"):
+        series, (_, last) = fit(tmp_path, Net(), max_batches=1)
+    assert not series
+    assert "all layers were skipped" in last
+    series, _ = fit(tmp_path, Net(), inputs()[:3])  # the span of a whole data set is a result
+    assert series["input_span/rank"][0] == 3
+
+
+@pytest.mark.slow
+def test_max_cost_bounds_the_operations_and_keeps_the_span(tmp_path, monkeypatch):
+    monkeypatch.setattr(input_span_plan, "FREE_OPERATIONS", 0)
+    module = Net(partial(nn.Conv2d, 3, 16, 3), nn.ReLU, partial(nn.Conv2d, 16, 4, 3))
+    module.training_step = lambda batch, batch_idx: module.net(batch[0]).square().mean()
+    grey = torch.randn(512, 1, 16, 16).expand(-1, 3, -1, -1)
+    with FlopCounterMode(display=False) as step:
+        module.training_step([grey[:8]], 0).backward()
+    gram = {torch.ops.aten.baddbmm_: lambda _, a, b, **__: 2 * math.prod(a) * b[-1]}
+    with (
+        pytest.warns(UserWarning, match="skips 1 of 2 layers: 1 for time or memory"),
+        FlopCounterMode(display=False, custom_mapping=gram) as run,
+    ):
+        series, _ = fit(tmp_path, module, grey, max_steps=1)
+    assert run.get_total_flops() <= (1 + 2 * 20) * step.get_total_flops()
+    assert series["input_span/rank"] == [9, 9]
+    series, _ = fit(tmp_path, module, grey[:64], max_steps=1, max_cost=None)
+    assert "input_span/rank/net.2.weight" in series
+
+
+def test_gram_matrices_take_no_more_memory_than_the_model():
+    layers = [input_span_plan.LayerSize(1, inputs, 10**4) for inputs in (4608, 147, 1152, 2304)]
+    settings = {"max_batches": 8, "epoch_batches": 100, "num_ranks": 1, "forward": 1e15}
+    plan = input_span_plan.plan_spans(layers, **settings, max_steps=20, model_bytes=1e8)
+    assert plan.fractions == {1: 1.0, 2: 1.0}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("lora_rank", "name", "num"), [(None, "", 9), (2, "lora_A.default.", 4)])
+def test_the_trainable_layers_of_gpt2_are_measured(tmp_path, lora_rank, name, num):
+    monitor = InputSpanMonitor(tol=1e-10)
+    trainer(tmp_path, callbacks=[monitor], max_steps=1).fit(CausalLM(tiny_gpt2(lora_rank)))
+    first = monitor.looks[0]["layers"]
+    assert len(first) == num
+    assert torch.tensor(list(first.values())).isfinite().all()
+    # A new LayerNorm removes one of the 16 directions: the mean.
+    assert [row[0] for key, row in first.items() if key.endswith(f"c_attn.{name}weight")] == [
+        15,
+        15,
+    ]
 
 
 def test_manual_optimization_needs_a_loss_function(tmp_path):
@@ -244,7 +307,9 @@ def test_ranks_share_the_work(tmp_path):
     )
 
 
-@pytest.mark.parametrize("settings", [{"max_batches": 0}, {"tol": 1.0}, {"max_inputs": 0}])
+@pytest.mark.parametrize(
+    "settings", [{"max_batches": 0}, {"tol": 1.0}, {"max_inputs": 0}, {"max_cost": 0}]
+)
 def test_wrong_settings(settings):
     with pytest.raises(ValueError, match=f"^Expected `{next(iter(settings))}` to be"):
         InputSpanMonitor(**settings)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import logging
 from functools import partial
+from itertools import compress
 from time import process_time
 
 import numpy as np
@@ -95,9 +96,9 @@ def test_values_are_those_of_the_weights_at_that_step(tmp_path):
 
 def test_by_default_it_looks_at_the_start_and_after_every_epoch(tmp_path):
     monitor = watch()
-    run = trainer(tmp_path, callbacks=[monitor], max_epochs=3)
+    run = trainer(tmp_path, callbacks=[monitor], max_epochs=4)
     run.fit(Wide(), batches())
-    assert monitor.history.times == [0, 7, 14, 21]
+    assert monitor.history.times == [0, 7, 14, 21, 28]
     expected = by_numpy(run.lightning_module.net[0].weight)["rank/effective_rank"]
     assert monitor.history.tables[-1][
         monitor.spectra.keys.index("effective_rank"), 0
@@ -146,9 +147,9 @@ def test_cheap_looks_go_on_between_full_looks(tmp_path, monkeypatch, caplog):
     )
     with caplog.at_level(logging.INFO):
         run.fit(Wide(), batches())
-    # By hand in the test of the schedule.
-    full = [0, 14, 24]
-    assert monitor.history.times == [0, 4, 6, 7, 8, 10, 12, 14, 15, 16, 18, 20, 22, 24, 25]
+    full = list(compress(monitor.history.times, monitor.history.full))
+    assert (full[0], full[-1]) == (0, 25)
+    assert len(full) < len(monitor.history.times)
     rows = np.genfromtxt(tmp_path / "metrics.csv", delimiter=",", names=True, deletechars="")
     for key, times in (
         ("rank/stable_rank", monitor.history.times),
@@ -168,34 +169,39 @@ def test_cheap_looks_go_on_between_full_looks(tmp_path, monkeypatch, caplog):
         "in full at most every 10 measurements, else only stable_rank, with a bound" in caplog.text
     )
     assert "effective rank of 2 matrices went from" in caplog.text
-    assert "in 24 steps" in caplog.text
-    assert ", as of step 24 of 25." in caplog.text
+    assert "in 25 steps" in caplog.text
 
 
-@pytest.mark.slow
-def test_where_only_the_first_look_is_full_the_end_is_about_the_stable_rank(
-    tmp_path, monkeypatch, caplog
-):
-    monitor = watch(every_n_steps=1, max_overhead=1 / 8 / 0.8, save_figure=True)
-    run = trainer(tmp_path, callbacks=[SlowClock(monkeypatch), monitor], max_steps=7, max_epochs=-1)
-    with caplog.at_level(logging.INFO):
-        run.fit(Wide(), batches())
-    assert monitor.history.full == [True, False, False, False]
-    assert "stable rank of 2 matrices went from" in caplog.text
-    assert "as of" not in caplog.text
-    assert (tmp_path / "rank_heat_map.png").exists()
+@pytest.mark.parametrize("epochs", [1, 3, 20])
+@pytest.mark.parametrize("cost", [0.001, 0.003, 0.01])
+def test_defaults_give_five_points_for_three_percent(tmp_path, monkeypatch, cost, epochs):
+    """On a simulated clock, with a complete measurement that takes ``cost`` times the training time."""
+    num_steps, num_layers, seconds = 60, 8, 1000
+    module, monitor = Wide(), RankMonitor(save_figure=False)
+    hidden = [torch.nn.Linear(8, 8) for _ in range(num_layers)]
+    module.net = torch.nn.Sequential(torch.nn.Linear(4, 8), *hidden, torch.nn.Linear(8, 1))
+    run = trainer(tmp_path, callbacks=[monitor], max_epochs=epochs)
+    measure, spent, covered = monitor._measure, [], []
 
+    def timed(trainer, module, measures, chosen):
+        is_cheap = measures is monitor.norms
+        spent.append(cost * len(chosen) / num_layers / (2 if is_cheap else 1))
+        covered.extend([] if is_cheap else [set(chosen)])
+        return measure(trainer, module, measures, chosen)
 
-@pytest.mark.slow
-def test_a_training_too_short_for_a_second_look_says_so(tmp_path, monkeypatch, caplog):
-    monitor = watch(max_overhead=1 / 8 / 0.8, save_figure=True)
-    run = trainer(tmp_path, callbacks=[SlowClock(monkeypatch), monitor], max_steps=3, max_epochs=-1)
-    with caplog.at_level(logging.INFO):
-        run.fit(Wide(), batches())
-    assert monitor.history.times == [0]
-    assert "the next one after 4 s" in caplog.text
-    expected = "as of step 0 of 3."
-    assert f"RankMonitor: effective rank of 2 matrices was 6.0, {expected}" in caplog.text
+    monkeypatch.setattr(monitor, "_measure", timed)
+    monkeypatch.setattr(
+        "time.perf_counter", lambda: seconds * (run.global_step / num_steps + sum(spent))
+    )
+    run.fit(
+        module, torch.utils.data.DataLoader([next(iter(batches()))] * (num_steps // epochs), None)
+    )
+    assert len(covered) >= 5
+    assert sum(spent) <= 0.03
+    assert len(set.union(*covered[1:-1])) >= 6, "layers take turns"
+    assert monitor.history.headline().alive.all()
+    expected = np.mean([by_numpy(layer.weight)["rank/effective_rank"] for layer in hidden])
+    assert run.callback_metrics["rank/effective_rank"] == pytest.approx(expected, rel=1e-5)
 
 
 def test_measures_that_are_all_cheap_leave_no_cheap_look():

@@ -16,7 +16,9 @@ float64: squares of float32 numbers would hide singular values of the inputs bel
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -24,8 +26,10 @@ from torch.nn.functional import pad
 from torch.nn.modules.conv import _ConvNd, _ConvTransposeNd
 from torch.nn.modules.linear import NonDynamicallyQuantizableLinear
 
-MAX_ELEMENTS = 2**22
-"""Numbers of patches that are in memory at a time, 32 MB."""
+from lightning_sgd.functional.layers import is_linear, is_transposed_linear
+
+MAX_ELEMENTS = 2**20
+"""Elements of input vectors that are converted at a time: 8 MB in float64."""
 
 
 def input_span_projector(gram: Tensor, tol: float | None = None) -> Tensor:
@@ -33,7 +37,7 @@ def input_span_projector(gram: Tensor, tol: float | None = None) -> Tensor:
 
     Args:
         gram: Gram matrices of shape (…, d, d), float64.
-        tol: Eigenvalues up to this share of the largest count as zero; by default d times the machine epsilon.
+        tol: Eigenvalues up to this fraction of the largest count as zero; by default d times the machine epsilon.
 
     Returns:
         Projectors of shape (…, d, d), whose traces are the ranks; NaN where the Gram matrix is not finite.
@@ -102,13 +106,22 @@ def decompose_weight(weight: Tensor, projector: Tensor) -> tuple[Tensor, Tensor]
 
 
 def has_input_span(layer: nn.Module) -> bool:
-    """Return whether a layer multiplies its inputs, or patches of them, by a weight with one row per output."""
+    """Return whether a layer multiplies its inputs, or patches of them, by a weight matrix."""
     is_convolution = isinstance(layer, _ConvNd) and not isinstance(layer, _ConvTransposeNd)
     # Attention reads the weight of its last layer, and never calls it.
-    is_linear = isinstance(layer, nn.Linear) and not isinstance(
-        layer, NonDynamicallyQuantizableLinear
-    )
-    return is_convolution or is_linear
+    is_called = not isinstance(layer, NonDynamicallyQuantizableLinear)
+    return is_convolution or (is_linear(layer) and is_called)
+
+
+def layer_dimensions(layer: Any) -> tuple[int, int, int]:
+    """Return the groups, the inputs per group and the outputs of a linear layer or a convolution."""
+    if is_transposed_linear(layer):
+        return 1, len(layer.weight), layer.nf
+    # Not from the weight, which a parametrization computes anew at every access.
+    if isinstance(layer, _ConvNd):
+        num_inputs = layer.in_channels // layer.groups * math.prod(layer.kernel_size)
+        return layer.groups, num_inputs, layer.out_channels
+    return 1, layer.in_features, layer.out_features
 
 
 class InputGram:
@@ -117,19 +130,17 @@ class InputGram:
     Args:
         layer: A linear layer or a convolution.
         device: Where to keep it; the CPU in place of MPS, which has no float64.
+        fraction: Use only a random fraction of the input vectors, drawn with a fixed seed.
 
     Attributes:
         gram: Of shape (groups, d, d), float64, with a single group for a linear layer.
         num_rows: Number of inputs, or of patches.
     """
 
-    def __init__(self, layer: nn.Module, device: torch.device) -> None:
-        self.layer, self.num_rows = layer, 0
-        # Not the weight, which a parametrization computes anew at every access.
-        groups, size = 1, getattr(layer, "in_features", 0)
-        if isinstance(layer, _ConvNd):
-            groups = layer.groups
-            size = layer.in_channels // groups * torch.Size(layer.kernel_size).numel()
+    def __init__(self, layer: nn.Module, device: torch.device, fraction: float = 1.0) -> None:
+        self.layer, self.fraction, self.num_rows = layer, fraction, 0
+        self._generator = torch.Generator().manual_seed(0)
+        groups, size, _ = layer_dimensions(layer)
         device = torch.device("cpu") if device.type == "mps" else device
         self.gram = torch.zeros(groups, size, size, dtype=torch.float64, device=device)
 
@@ -139,26 +150,35 @@ class InputGram:
         parts: Iterable[Tensor] = [x.reshape(1, -1, x.shape[-1])]
         if isinstance(self.layer, _ConvNd):
             parts = _patches(x, self.layer)
-        for rows in parts:
-            wide = rows.to(self.gram.dtype)
-            self.gram.baddbmm_(wide.mT, wide)
-            self.num_rows += rows.shape[1]
+        for part in parts:
+            for rows in self._chunks(part):
+                wide = rows.to(self.gram.dtype)
+                self.gram.baddbmm_(wide.mT, wide)
+                self.num_rows += rows.shape[1]
+
+    def _chunks(self, windows: Tensor) -> Iterator[Tensor]:
+        """Copy the chosen vectors of a view such as :func:`_patches` yields, in chunks of shape (groups, rows, d)."""
+        grid = windows.shape[1 : 1 + windows.ndim // 2]
+        chosen = torch.arange(grid.numel())
+        if self.fraction < 1:
+            chosen = chosen[torch.rand(len(chosen), generator=self._generator) < self.fraction]
+        chunk_size = max(1, MAX_ELEMENTS // self.gram.shape[:2].numel())
+        for chunk in chosen.to(windows.device).split(chunk_size):
+            yield windows[(slice(None), *torch.unravel_index(chunk, grid))].flatten(2)
 
 
 def _patches(x: Tensor, conv: _ConvNd) -> Iterator[Tensor]:
-    """Yield the patches of some samples at a time, of shape (groups, patches, d)."""
+    """Yield views of the patches of a few samples, of shape (groups, samples, positions…, channels, kernel…)."""
     num_dims = len(conv.kernel_size)
     x = x if x.ndim == num_dims + 2 else x[None]
     mode = "constant" if conv.padding_mode == "zeros" else conv.padding_mode
-    each = x[:1].numel() * torch.Size(conv.kernel_size).numel()
+    each = x[:1].numel()
     for part in x.split(max(1, MAX_ELEMENTS // max(1, each))):
         # The padding that torch itself applies, also for `padding="same"`, which need not be symmetric.
         windows = pad(part, conv._reversed_padding_repeated_twice, mode)
         sizes = zip(conv.kernel_size, conv.stride, conv.dilation, strict=True)
         for dim, (size, stride, dilation) in enumerate(sizes, start=2):
             windows = windows.unfold(dim, dilation * (size - 1) + 1, stride)[..., ::dilation]
-        # From (samples, groups, channels, positions…, kernel…) to one row for each sample and position.
         windows = windows.unflatten(1, (conv.groups, -1))
         positions, kernel = range(3, 3 + num_dims), range(3 + num_dims, 3 + 2 * num_dims)
-        windows = windows.permute(1, 0, *positions, 2, *kernel)
-        yield windows.flatten(2 + num_dims).flatten(1, 1 + num_dims)
+        yield windows.permute(1, 0, *positions, 2, *kernel)

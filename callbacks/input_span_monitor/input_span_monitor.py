@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from functools import partial
+from itertools import chain, islice
 from statistics import fmean
-from typing import Any, ClassVar, NamedTuple, TypeAlias
+from typing import Any, ClassVar, TypeAlias
 
 import torch
+from lightning.fabric.utilities.data import sized_len
 from lightning.pytorch import LightningModule, Trainer
-from torch import Tensor, nn
+from torch import Tensor
 from torch.utils.data import DataLoader
 
-from lightning_sgd._distributed import reduce_sum, refuse_sharded_model
+from lightning_sgd._batches import clone_batch
+from lightning_sgd._distributed import reduce_max, reduce_sum, refuse_sharded_model
 from lightning_sgd._validation import expect, read_numbers, warn_outside_intended_use
 from lightning_sgd.callbacks._monitoring.extra_batches import (
     compute_loss,
@@ -25,14 +29,21 @@ from lightning_sgd.callbacks._monitoring.extra_batches import (
     spread_batches,
 )
 from lightning_sgd.callbacks._monitoring.gradient_collector import holds_whole_model
+from lightning_sgd.callbacks._monitoring.module_state import random_states_kept
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
+from lightning_sgd.callbacks.input_span_monitor.layer_inputs import (
+    Layer,
+    count_rows,
+    find_layers,
+    recording,
+)
 from lightning_sgd.functional.spectra.input_span import (
     InputGram,
     decompose_weight,
-    has_input_span,
     input_span_projector,
+    layer_dimensions,
 )
-from lightning_sgd.functional.spectra.weight_matrices import WeightMatrix, find_weight_matrices
+from lightning_sgd.functional.spectra.input_span_plan import LayerSize, SpanPlan, plan_spans
 
 QUANTITIES = ("rank", "orthogonal_norm", "orthogonal_ratio")
 MAX_INPUTS = 4608
@@ -43,19 +54,6 @@ NEGLIGIBLE = 1e-6
 
 Look: TypeAlias = dict[str, Any]
 """The optimizer step, and by layer the three quantities."""
-
-
-class Layer(NamedTuple):
-    """A layer with its weight, which groups divide into several matrices."""
-
-    name: str
-    module: nn.Module
-    matrices: list[WeightMatrix]
-
-    @property
-    def num_inputs(self) -> int:
-        """Inputs, or numbers of a patch, of all groups together."""
-        return sum(matrix.shape[1] for matrix in self.matrices)
 
 
 @read_numbers
@@ -81,29 +79,30 @@ class InputSpanMonitor(Monitor):
         * - ``input_span/<quantity>/<layer>``
           - of one layer, with ``log_layers``
 
-    Linear layers and convolutions are watched. The same samples are taken at every look, with random numbers that are
-    the same, too, so that a change is one of the weights. Batch normalisation and dropout behave as in training.
+    Trainable linear layers and convolutions are measured, LoRA factors included; frozen ones only if no selected layer
+    is trainable. Every measurement uses the same samples and random numbers, so changes come from the weights. Batch
+    normalisation and dropout behave as in training.
 
-    Cost: up to ``max_batches`` forward passes per look, shared out over the ranks; for a layer with d inputs 2d²
-    operations for each of them, and d³/3 for the decomposition, or 10d³ where the inputs leave out a direction; memory
-    for d² numbers in float64. The monitor looks as far as ``max_overhead`` allows. Training is not changed, to the last
-    bit.
+    Cost: up to ``max_batches`` forward passes, divided among the ranks. A layer with d inputs takes 2d² operations per
+    input vector, up to 10d³ for the decomposition, and 8d² bytes. ``max_cost`` bounds the total. Training is bitwise
+    identical with and without the monitor.
 
     Args:
-        max_batches: Largest number of batches for a look, spread over the data set; all of it, if an epoch has no more.
-            Where they hold fewer samples than a layer has inputs, the span looks smaller than it is.
-        tol: Eigenvalues of the Gram matrix of the inputs up to this share of the largest count as zero; by default the
-            rounding of float64.
-        include: Patterns such as ``encoder.*``; only layers whose weight matches one are watched. By default all.
+        max_batches: Maximum number of batches per measurement, spread over the data set. Unless they cover all of it, a
+            layer that gets fewer vectors than it has inputs is skipped with a warning.
+        tol: Eigenvalues of the inputs' Gram matrix up to this fraction of the largest count as zero; by default the
+            rounding error of float64.
+        include: Patterns such as ``encoder.*``; only layers whose weight matches one are measured. By default all.
         exclude: Patterns of names to leave out.
-        max_inputs: Layers with more inputs are left out, with a warning; null watches them, too.
+        max_inputs: Skip layers with more inputs, with a warning. Null measures them all, regardless of ``max_cost``.
         loss_fn: Function of module and batch that returns the loss; by default what ``training_step`` returns, with
             logging switched off. Manual optimization needs it.
         log_layers: Log every layer, not only the mean.
-        every_n_steps: Look after so many optimizer steps; instead of ``every_n_epochs``.
-        every_n_epochs: Look after so many epochs; by default after every epoch.
-        max_overhead: Largest share of the training time for looking, which the interval is stretched to keep; null
-            never stretches it.
+        every_n_steps: Measurement interval in optimizer steps, instead of ``every_n_epochs``.
+        every_n_epochs: Measurement interval in epochs; by default 1, or a quarter of a short run.
+        max_overhead: Time budget, as a fraction of the training time; null measures at every interval.
+        max_cost: Limit one measurement to the operations of this many training steps, and its Gram matrices to the size
+            of the model, by using fewer samples and skipping the widest layers. Null sets no limit.
 
     Raises:
         ValueError: If an argument is out of range, there is no layer to watch, or parameters are sharded.
@@ -134,7 +133,15 @@ class InputSpanMonitor(Monitor):
         every_n_steps: int | None = None,
         every_n_epochs: int | None = None,
         max_overhead: float | None = 0.01,
+        max_cost: float | None = 20.0,
     ) -> None:
+        expect(
+            max_cost is None or max_cost > 0,
+            "max_cost",
+            "positive",
+            max_cost,
+            "None sets no limit.",
+        )
         expect(max_batches >= 1, "max_batches", "at least 1", max_batches, "The default is 64.")
         remedy = "None takes the rounding of float64; try 1e-4 for inputs in bfloat16."
         expect(tol is None or 0 <= tol < 1, "tol", "in [0, 1)", tol, remedy)
@@ -146,12 +153,15 @@ class InputSpanMonitor(Monitor):
         self.max_batches, self.tol, self.max_inputs = max_batches, tol, max_inputs
         self.include, self.exclude = include, exclude
         self.loss_fn, self.log_layers = loss_fn, log_layers
+        self.max_cost = max_cost
+        self._candidates: list[Layer] = []  # frozen ones included
         self.layers: list[Layer] = []
         self.reset()
 
     def reset(self) -> None:
-        """Clear the first and the last look."""
+        """Clear the first and the last measurement."""
         self.looks: list[Look] = []
+        self._num_batches, self._warned = self.max_batches, False
 
     def identity(self) -> dict[str, Any]:
         """Return the selection of layers, the samples and the interval."""
@@ -164,13 +174,18 @@ class InputSpanMonitor(Monitor):
         super().on_fit_start(trainer, pl_module)
         remedy = "Measure with a strategy that replicates parameters, such as `ddp`."
         refuse_sharded_model(pl_module, type(self).__name__, remedy)
-        self.layers = self._small(find_layers(pl_module, self.include, self.exclude))
+        self._candidates = self._small(find_layers(pl_module, self.include, self.exclude))
+        self.layers = self._trainable()
         if not self.layers:
             raise ValueError(
                 f"Expected `include`, `exclude` and `max_inputs` to leave InputSpanMonitor at least one linear layer "
                 f"or convolution, got {self.include}, {self.exclude} and {self.max_inputs} for "
                 f"{type(pl_module).__name__}. Widen the patterns, or raise `max_inputs`."
             )
+
+    def _trainable(self) -> list[Layer]:
+        trainable = [layer for layer in self._candidates if layer.matrices[0].is_trainable]
+        return trainable or self._candidates
 
     def _small(self, layers: Sequence[Layer]) -> list[Layer]:
         """Leave out layers whose decomposition would take longer than anybody expects of a monitor."""
@@ -186,11 +201,15 @@ class InputSpanMonitor(Monitor):
             )
         return [layer for layer in layers if layer.name not in large]
 
+    def can_measure(self, trainer: Trainer, pl_module: LightningModule) -> bool:
+        """Return whether extra forward passes are possible."""
+        return self._obstacle(trainer, pl_module) is None
+
     def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Add up the inputs of every layer, and split its weight."""
-        if self._obstacle(trainer, pl_module) is not None:
+        if not (grams := self._collect(trainer, pl_module)):
             return {}
-        table = self._measure(trainer, self._collect(trainer, pl_module)).tolist()
+        table = self._measure(trainer, grams).tolist()
         # Of layers that the forward pass does not call there is nothing to say.
         found = {layer.name: row for layer, row in zip(self.layers, table, strict=True) if any(row)}
         if not found:
@@ -207,19 +226,17 @@ class InputSpanMonitor(Monitor):
         }
 
     def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return how many layers are watched and how much memory that takes, or the reason why none are."""
+        """Return how many layers are measured, or the reason why none are."""
         obstacle = self._obstacle(trainer, pl_module)
         if obstacle is not None:
             return f"nothing can be measured, because {obstacle}."
-        sizes = (matrix.shape[1] for layer in self.layers for matrix in layer.matrices)
-        return (
-            f"spans of the inputs of {_count(len(self.layers))}, from up to {self.max_batches} batches and with "
-            f"{8e-6 * sum(size**2 for size in sizes):.3g} MB of Gram matrices"
-        )
+        return f"spans of the inputs of {_count(len(self.layers))}, from up to {self._num_batches} batches"
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return the layer whose inputs leave out the largest part of its weight, and what became of that part."""
         few = self.too_few(trainer, len(self.looks), enough=2)
+        if not self.layers:
+            return "all layers were skipped. Raise `max_batches`, or set `max_cost=None`."
         if not self.looks:
             return f"no inputs were measured.{few}"
         first, last = self.looks[0], self.looks[-1]
@@ -230,17 +247,18 @@ class InputSpanMonitor(Monitor):
         rank, norm, ratio = last["layers"][name]
         if ratio < NEGLIGIBLE:
             return f"the inputs of {_count(len(ratios))} span all directions.{few}"
-        (num_inputs,) = (layer.num_inputs for layer in self.layers if layer.name == name)
+        (num_inputs,) = (layer.num_inputs for layer in self._candidates if layer.name == name)
         begin = first["layers"].get(name, [math.nan] * 3)[1]
         has_changed = first is not last and math.isfinite(begin)
         before = f"{begin:.4g} at step {first['step']} and " if has_changed else ""
         return (
             f"the inputs of {name} span {rank:.0f} of {num_inputs} directions; the part of the weight orthogonal to "
-            f"them had the norm {before}{norm:.4g} at step {last['step']}, {ratio:.1%} of the whole.{few}"
+            f"them had the norm {before}{norm:.4g} at step {last['step']}, {ratio:.1%} of the whole. That part does "
+            f"not affect the outputs on these samples; use weight decay to shrink it.{few}"
         )
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the first and the last look, and the state of the schedule."""
+        """Return the first and the last measurement, and the state of the schedule."""
         return {**super().state_dict(), "looks": copy.deepcopy(self.looks)}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -256,33 +274,93 @@ class InputSpanMonitor(Monitor):
     def _collect(self, trainer: Trainer, pl_module: LightningModule) -> list[InputGram]:
         """Return the Gram matrices of the inputs over the batches of all ranks."""
         loader: DataLoader[Any] = trainer.train_dataloader  # type: ignore[assignment]  # see `_obstacle`
-        grams = [InputGram(layer.module, pl_module.device) for layer in self.layers]
-        # So that augmentation and dropout are those of the last look.
+        # So that augmentation and dropout are those of the last measurement.
         seed_transforms(trainer.global_rank)
         batches = spread_batches(trainer, loader, self.max_batches)
         with (
             side_effect_free(pl_module, True, loader),
-            recording(grams),
             # A module that was compiled before there were hooks would not call them.
             torch.compiler.set_stance("force_eager"),
             closing(batches),  # ends its workers
         ):
-            for batch in batches:
-                compute_loss(trainer, pl_module, batch, self.loss_fn)
+            first = next(batches)
+            plan = self._plan(trainer, pl_module, clone_batch(first))
+            if not self.layers:
+                return []
+            pairs = zip(self.layers, plan.fractions.values(), strict=True)
+            grams = [
+                InputGram(layer.module, pl_module.device, fraction) for layer, fraction in pairs
+            ]
+            planned = islice(chain([first], batches), plan.num_batches)
+            with recording(grams):
+                for batch in self.progress(planned, plan.num_batches):
+                    compute_loss(trainer, pl_module, batch, self.loss_fn)
         for total in grams:
             reduce_sum(total.gram, trainer.world_size)
         return grams
 
+    def _plan(self, trainer: Trainer, pl_module: LightningModule, batch: Any) -> SpanPlan:
+        """Choose layers and samples from one forward pass; a collective with the same result on all ranks."""
+        layers, begin = self._trainable(), time.perf_counter()
+        with random_states_kept():
+            rows, operations = count_rows(
+                pl_module, partial(compute_loss, trainer, pl_module, batch, self.loss_fn)
+            )
+        seconds = time.perf_counter() - begin
+        length = sized_len(trainer.train_dataloader) or math.inf
+        forward, length, *counts = reduce_max(
+            trainer, [operations, length, *(rows[each.module] for each in layers)]
+        )
+        sizes = [
+            LayerSize(*layer_dimensions(layer.module)[:2], int(count))
+            for layer, count in zip(layers, counts, strict=True)
+        ]
+        plan = plan_spans(
+            sizes,
+            max_batches=math.ceil(self.max_batches / trainer.world_size),
+            epoch_batches=length,
+            num_ranks=trainer.world_size,
+            forward=forward,
+            max_steps=math.inf
+            if self.max_cost is None or self.max_inputs is None
+            else self.max_cost,
+            model_bytes=sum(param.nbytes for param in pl_module.parameters()),
+        )
+        self.layers = [layers[index] for index in plan.fractions]
+        self._num_batches = plan.num_batches * trainer.world_size
+        if len(self.layers) < len(layers) and not self._warned:
+            self._warned = True
+            warn_outside_intended_use(_describe_skipped(plan, len(layers)))
+        snapshot = sum(param.nbytes for param in pl_module.parameters() if param.requires_grad)
+        # The time of a tiny forward pass is overhead, and says nothing about the speed of the device.
+        passes = plan.num_batches + plan.operations / max(forward, 1e8)
+        self.expect_cost(trainer, seconds * passes, plan.num_bytes + snapshot)
+        return plan
+
     def _measure(self, trainer: Trainer, grams: Sequence[InputGram]) -> Tensor:
         """Return a table of shape (layers, quantities), equal on all ranks, which share the decompositions."""
         table = grams[0].gram.new_zeros(len(grams), len(QUANTITIES))
-        for index, (layer, total) in enumerate(zip(self.layers, grams, strict=True)):
+        pairs = self.progress(zip(self.layers, grams, strict=True), len(grams), "layers")
+        for index, (layer, total) in enumerate(pairs):
             if index % trainer.world_size == trainer.global_rank and total.gram.any():
                 weight = torch.stack([matrix.read() for matrix in layer.matrices])
                 # A pattern may have chosen some of the groups only.
                 gram = total.gram[[matrix.block for matrix in layer.matrices]]
                 table[index] = _split(weight, gram, self.tol, total.num_rows * trainer.world_size)
         return reduce_sum(table, trainer.world_size)
+
+
+def _describe_skipped(plan: SpanPlan, num_layers: int) -> str:
+    num_skipped, reasons = num_layers - len(plan.fractions), []
+    if plan.undersampled:
+        reasons.append(
+            f"{len(plan.undersampled)} with fewer samples than inputs (raise `max_batches` and `max_cost`)"
+        )
+    if num_costly := num_skipped - len(plan.undersampled):
+        reasons.append(
+            f"{num_costly} for time or memory (select fewer with `include`, or set `max_cost=None`)"
+        )
+    return f"InputSpanMonitor skips {num_skipped} of {num_layers} layers: {' and '.join(reasons)}."
 
 
 def _count(num_layers: int) -> str:
@@ -296,34 +374,5 @@ def _split(weight: Tensor, gram: Tensor, tol: float | None, num_rows: int) -> Te
     projector = input_span_projector(gram, tol)
     inside, orthogonal = (part.norm() for part in decompose_weight(weight, projector))
     rank = projector.diagonal(dim1=-2, dim2=-1).sum().round()
-    return torch.stack([rank, orthogonal, orthogonal / torch.hypot(inside, orthogonal)])
-
-
-def find_layers(
-    module: nn.Module, include: Sequence[str] | None, exclude: Sequence[str] | None
-) -> list[Layer]:
-    """Find the linear layers and convolutions whose weights match the patterns."""
-    found: dict[nn.Module, Layer] = {}
-    for matrix in find_weight_matrices(module, include=include, exclude=exclude, min_side=1):
-        if has_input_span(matrix.module) and matrix.weight == "weight":
-            name = matrix.name.removesuffix(f".group{matrix.block}")
-            found.setdefault(matrix.module, Layer(name, matrix.module, [])).matrices.append(matrix)
-    return list(found.values())
-
-
-@contextmanager
-def recording(grams: Sequence[InputGram]) -> Iterator[None]:
-    """Add to each Gram matrix what its layer gets in forward passes."""
-    handles = [
-        total.layer.register_forward_pre_hook(partial(_record, total), with_kwargs=True)
-        for total in grams
-    ]
-    try:
-        yield
-    finally:
-        for handle in handles:
-            handle.remove()
-
-
-def _record(total: InputGram, _: nn.Module, inputs: tuple[Any, ...], named: dict[str, Any]) -> None:
-    total.add(inputs[0] if inputs else named["input"])
+    whole = torch.hypot(inside, orthogonal)  # zero for a new LoRA factor B
+    return torch.stack([rank, orthogonal, torch.where(whole == 0, 0.0, orthogonal / whole)])
