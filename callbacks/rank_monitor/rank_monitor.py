@@ -102,8 +102,8 @@ class RankMonitor(Monitor):
         min_side: Minimum number of rows and of columns of a matrix; an adapter's r may be smaller.
         every_n_steps: Measurement interval in optimizer steps, instead of ``every_n_epochs``.
         every_n_epochs: Measurement interval in epochs; by default 1, or a quarter of a short run.
-        full_every_n_looks: Take all measures at every n-th measurement, and only stable rank and norms in between.
-            Measurements that take less than 0.1 s always include all measures.
+        full_every_n_looks: Take all measures at every n-th interval and every quarter of the run, and only stable rank
+            and norms in between. Applies only if taking all measures takes more than 0.1 s.
         method: How to get the singular values: ``auto`` for the cheapest way that is accurate enough, ``gram``,
             ``svd``, ``sketch`` for lower bounds, or ``cheap`` for stable rank and participation ratio without any.
         log_layers: Log every matrix, not only the mean.
@@ -368,7 +368,7 @@ class RankMonitor(Monitor):
         if self.schedule.alternates:
             cheap = ", ".join(key for key in self.norms.keys if key != NORM) or "norms"
             parts.append(
-                f"in full at most every {self.schedule.full_every} measurements, else only {cheap}"
+                f"at some intervals only {cheap}"
             )
         if self.bound is not None:
             applies = sum(owner is not None for owner in self.bound.owners)

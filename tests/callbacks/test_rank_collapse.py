@@ -166,7 +166,7 @@ def test_cheap_looks_go_on_between_full_looks(tmp_path, monkeypatch, caplog):
             np.testing.assert_allclose(rows[key][there], expected, rtol=1e-3)
     assert (rows["rank/num_dead"][~np.isnan(rows["rank/num_dead"])] == 0).all()
     assert (
-        "in full at most every 10 measurements, else only stable_rank, with a bound" in caplog.text
+        "at some intervals only stable_rank, with a bound" in caplog.text
     )
     assert "effective rank of 2 matrices went from" in caplog.text
     assert "in 25 steps" in caplog.text
