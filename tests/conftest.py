@@ -25,7 +25,7 @@ from lightning.fabric.utilities import data as lightning_data
 from lightning.fabric.utilities import registry
 from lightning_utilities.core.inheritance import get_all_subclasses
 from support.compatibility import COMPLETE, FILE, PAIRS
-from support.markers import forbid_processes
+from support.markers import forbid_processes, only_in_full_matrix
 from support.warm_up import warm_up_training
 
 # How long an example takes depends on what else the machine does.
@@ -39,6 +39,11 @@ ROOT = Path(__file__).resolve().parent.parent
 
 
 def pytest_addoption(parser):
+    parser.addoption(
+        "--full-matrix",
+        action="store_true",
+        help="run every combination instead of a covering subset",
+    )
     parser.addoption(
         "--write-compatibility",
         action="store_true",
@@ -64,11 +69,13 @@ def pytest_configure(config):
         "compatible(feature, status='works'): the test shows that a plug-in and a feature go together, "
         "or, with status 'refused', that the combination is refused with a remedy",
     )
+    config.addinivalue_line("markers", "matrix: runs a subset with every value of every parameter")
+    config.addinivalue_line("markers", "full_matrix: runs only with --full-matrix")
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
-    """Record what the suites test, before any selection by ``-k`` or ``-m``."""
+    """Record what the suites test, before any selection; then reduce the matrices."""
     table: dict[str, dict[str, str]] = {}
     for item in items:
         mark = item.get_closest_marker("compatible")
@@ -83,6 +90,10 @@ def pytest_collection_modifyitems(config, items):
         (ROOT / FILE).write_text(
             json.dumps(config.stash[PAIRS], indent=2, ensure_ascii=False) + "\n"
         )
+    if not config.getoption("--full-matrix"):
+        omitted = only_in_full_matrix(items)
+        config.hook.pytest_deselected(items=list(omitted))
+        items[:] = [item for item in items if item not in omitted]
 
 
 @pytest.hookimpl(wrapper=True)

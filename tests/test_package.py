@@ -10,6 +10,8 @@ import subprocess
 import sys
 import tarfile
 import zipfile
+from importlib.util import find_spec
+from pathlib import Path
 
 import pytest
 
@@ -30,10 +32,17 @@ LINKS = {
 }
 
 
-@pytest.mark.parametrize("name", ["lightning_sgd", *MODULES])
+def test_every_module_imports_and_has_a_docstring():
+    assert [name for name in MODULES if not importlib.import_module(name).__doc__] == []
+
+
+def has_examples(name):
+    return b">>>" in Path(find_spec(name).origin).read_bytes()
+
+
+@pytest.mark.parametrize("name", list(filter(has_examples, ["lightning_sgd", *MODULES])))
 def test_examples_in_docstrings_run(name):
     module = importlib.import_module(name)
-    assert module.__doc__, "a module begins with what it is for"
     assert doctest.testmod(module, optionflags=doctest.NORMALIZE_WHITESPACE).failed == 0
 
 

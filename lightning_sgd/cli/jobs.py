@@ -24,10 +24,15 @@ from pathlib import Path
 
 import torch
 
-PRELOADED = ("torch._dynamo", "sklearn.datasets", "matplotlib.figure")
+PRELOADED = (
+    "torch._dynamo",
+    "sklearn.datasets",
+    "matplotlib.figure",
+    "matplotlib.backends.backend_agg",
+)
 """Slow imports that most scripts come to; torch makes the first with its first optimizer."""
-QUICK_SECONDS = 120
-"""After this time an example or a quick run is taken to hang."""
+QUICK_SECONDS = 900
+"""Hang guard for an example or a quick run, far above what a slow machine needs."""
 CAN_FORK = hasattr(os, "fork")
 
 

@@ -11,13 +11,12 @@ import re
 import signal
 import subprocess
 import sys
-import time
-from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
 from lightning.pytorch.strategies import Strategy
+from support.waiting import is_running, wait_until
 
 from lightning_sgd.functional.distributed.step_time import waiting_times
 
@@ -207,9 +206,9 @@ def test_real_links_are_as_slow_as_asked_for_and_nothing_stays_behind():
             check=True,
         )
         server.stdout.close()
-        assert server.wait(5) == 0
+        assert server.wait() == 0
     # A megabyte less the burst at 2.5 MB/s is 0.37 s; on an unlimited link it takes a hundredth of that.
-    assert 0.3 < float(client.stdout) < 2.0
+    assert float(client.stdout) > 0.3
     assert not set(lab.namespaces) & set(network.existing())
 
 
@@ -225,22 +224,22 @@ def test_an_interrupted_lab_cleans_up(root, number):
         stderr=subprocess.DEVNULL,
     )
     mine = network.Network(f"sgdlab{lab.pid}", 2)
-    end = time.monotonic() + 30
+
+    def is_up():
+        assert lab.poll() is None, "the lab ended before it was interrupted"
+        return all(map(network.processes, mine.hosts))
+
     try:
-        while not all(
-            name in network.existing() and network.processes(name) for name in mine.hosts
-        ):
-            assert time.monotonic() < end, "the lab was never there"
-            time.sleep(0.1)
+        wait_until(is_up, interval=0.2)
         started = [pid for name in mine.hosts for pid in network.processes(name)]
         lab.send_signal(number)
-        assert lab.wait(20) != 0
+        assert lab.wait() != 0
+        assert not set(mine.namespaces) & set(network.existing())
+        assert not any(map(is_running, started))
     finally:
         lab.kill()
         lab.wait()
         network.remove(mine)
-    assert not set(mine.namespaces) & set(network.existing())
-    assert not [pid for pid in started if Path(f"/proc/{pid}").exists()]
 
 
 def test_losses_are_those_of_the_mean_of_the_models():

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import multiprocessing
 import os
 import re
 import subprocess
 import sys
+import warnings
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -16,14 +19,15 @@ from support.rank_processes import free_port
 from support.settings import REFUSED, SETTINGS
 from support.strategy_training import Run, spread
 from support.training import trainer
+from support.waiting import PROCESS_SECONDS
 
 from lightning_sgd.catalogue import plugins
+from lightning_sgd.cli.jobs import Job, run_jobs
 
 SCRIPT = Path(__file__).resolve().parent.parent / "support" / "train_script.py"
-SECONDS = 200
 
 
-def start(*arguments, **variables):
+def start(*arguments):
     """Start a process as a shell would, in an environment without traces of earlier launches."""
     left = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "NODE_RANK", "MASTER_ADDR", "MASTER_PORT")
     environment = {key: value for key, value in os.environ.items() if key not in left}
@@ -32,7 +36,7 @@ def start(*arguments, **variables):
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        env=environment | {"OMP_NUM_THREADS": "1", **variables},
+        env=environment | {"OMP_NUM_THREADS": "1"},
     )
 
 
@@ -40,7 +44,7 @@ def finish(*processes):
     """What they print; they must succeed."""
     outputs = []
     for process in processes:
-        output, _ = process.communicate(timeout=SECONDS)
+        output, _ = process.communicate(timeout=PROCESS_SECONDS)
         outputs.append(output)
     for process, output in zip(processes, outputs, strict=True):
         assert process.returncode == 0, output[-4000:]
@@ -133,17 +137,47 @@ def test_two_nodes_are_refused_by_the_constructor_of_the_trainer(make, tmp_path)
         trainer(tmp_path, strategy=make(), num_nodes=2)
 
 
+def strategies_started(cheaply, in_new_interpreters, always):
+    """Every strategy with both start methods; new interpreters take seconds, so by default only for one strategy."""
+    cases = [
+        pytest.param(
+            plugin,
+            method,
+            id=f"{plugin.name}-{method}",
+            marks=() if method == cheaply or plugin.name == always else pytest.mark.full_matrix,
+        )
+        for method in (cheaply, in_new_interpreters)
+        for plugin in plugins("strategy")
+    ]
+    return pytest.mark.parametrize(("plugin", "method"), cases)
+
+
+def run_forked(folder, *arguments):
+    """The output of ``python *arguments``, run in a fork of this process, which has imported everything."""
+    job = Job("torchrun", list(map(str, arguments)), folder / "output.txt")
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        (outcome,) = chain.from_iterable(run_jobs([job], 1, PROCESS_SECONDS))
+    assert not outcome.problem
+    return job.log.read_text()
+
+
 @pytest.mark.ranks
+@strategies_started("fork", "popen", always="LocalSGDStrategy")
 @pytest.mark.compatible("torchrun --max-restarts")
 def test_torchrun_restarts_after_a_rank_was_killed_as_if_nothing_had_happened(
-    plugin, request, tmp_path
+    plugin, method, request, tmp_path, monkeypatch
 ):
     run = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "--max-restarts=1")
     script = (SCRIPT, tmp_path, *with_strategies([plugin.name]), "--kill-at-step=13")
     # torch 2.13 keeps the addresses of the first attempt where all attempts share a store.
-    output = finish(start(*run, *script, TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1"))
+    monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
+    if method == "fork":
+        output = run_forked(tmp_path, *run, "--run-path", "--start-method=fork", *script)
+    else:
+        output = finish(start(*run, *script))
     assert "Rank 1 does not answer: killed, stopped, or out of reach." in output
-    assert "Restoring states from the checkpoint path" in output
+    assert "resumes at step 10" in output
     # Both end after two epochs, wherever they have paused.
     one_host = plugin.name in ON_ONE_HOST
     _, undisturbed = request.getfixturevalue("one_script" if one_host else "two_nodes")
@@ -152,6 +186,9 @@ def test_torchrun_restarts_after_a_rank_was_killed_as_if_nothing_had_happened(
 
 @pytest.mark.ranks
 @pytest.mark.compatible("spawned processes")
-def test_spawned_processes(make, tmp_path):
-    run = Run(tmp_path, make(start_method="spawn"))
+@strategies_started("forkserver", "spawn", always="HogwildStrategy")
+def test_spawned_processes(make, method, tmp_path):
+    # Children of a fork server get everything by pickle, as spawned ones do.
+    multiprocessing.set_forkserver_preload(["lightning_sgd", "torch._dynamo"])
+    run = Run(tmp_path, make(start_method=method))
     assert spread([record["final"] for record in run.ranks]) == 0.0

@@ -71,6 +71,7 @@ def signs(params):
         param.grad.sign_()
 
 
+@pytest.mark.matrix
 @pairs(plugins("optimizer"))
 @pytest.mark.parametrize("settings", [{}, TOGETHER], ids=["plain", "together"])
 def test_ranks_with_equal_batches_train_as_one_process(strategy, plugin, settings, tmp_path):
@@ -157,6 +158,7 @@ def _imported(tmp_path_factory):
 
 
 @pytest.mark.usefixtures("_imported")
+@pytest.mark.matrix
 @pairs(plugins("optimizer"), "all monitors and settings")
 def test_all_monitors_leave_every_pair_as_it_is(strategy, plugin, tmp_path):
     found = watch(tmp_path, strategy, partial(Compiled, build(plugin)), max_epochs=1)

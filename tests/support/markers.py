@@ -1,9 +1,10 @@
-"""The guard that keeps tests which start processes out of the quick suite."""
+"""What the markers ``ranks``, ``matrix`` and ``full_matrix`` do."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
+from collections import Counter, defaultdict
 from contextlib import contextmanager
 from multiprocessing.process import BaseProcess
 
@@ -27,3 +28,25 @@ def forbid_processes():
         patch.setattr(BaseProcess, "start", fail)
         patch.setattr(subprocess.Popen, "__init__", checked_popen)
         yield
+
+
+def covering(cases):
+    """Select cases, each a set of parameter values, until every value occurs; prefer the least used values."""
+    uses = Counter({value: 0 for values in cases.values() for value in values})
+    selected = []
+    while not all(uses.values()):
+        best = min(cases, key=lambda case: sorted(uses[value] for value in cases[case]))
+        selected.append(best)
+        uses.update(cases[best])
+    return selected
+
+
+def only_in_full_matrix(items):
+    """The cases marked ``full_matrix``, and those of ``matrix`` tests that a covering subset omits."""
+    matrices = defaultdict(dict)
+    for item in items:
+        if item.get_closest_marker("matrix"):
+            values = {(name, id(value)) for name, value in item.callspec.params.items()}
+            matrices[item.function][item] = values
+    omitted = {item for item in items if item.get_closest_marker("full_matrix")}
+    return omitted.union(*(cases.keys() - covering(cases) for cases in matrices.values()))

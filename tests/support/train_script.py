@@ -10,6 +10,7 @@ import gc
 import json
 import os
 import signal
+import traceback
 from datetime import timedelta
 from pathlib import Path
 
@@ -29,6 +30,9 @@ class Killed(Callback):
 
     def __init__(self, step: int) -> None:
         self.step = step
+
+    def on_train_start(self, trainer: Trainer, *_: object) -> None:
+        print(f"resumes at step {trainer.global_step}")  # noqa: T201
 
     def on_train_batch_start(self, trainer: Trainer, *_: object) -> None:
         first = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") == "0"
@@ -65,7 +69,7 @@ def main() -> None:
 def train(name: str, folder: Path, args: argparse.Namespace) -> None:
     """Train for two epochs, or what is left of them, then once more, then test."""
     seed_everything(0, verbose=False)
-    settings = {**args.settings.get(name, {}), "timeout": timedelta(seconds=60)}
+    settings = {**args.settings.get(name, {}), "timeout": timedelta(seconds=300)}
     strategy = getattr(lightning_sgd, name)(**settings)
     checkpoints = ModelCheckpoint(
         folder, "last", every_n_train_steps=5, enable_version_counter=False
@@ -92,4 +96,8 @@ def train(name: str, folder: Path, args: argparse.Namespace) -> None:
 
 if __name__ == "__main__":
     gc.freeze()  # or collections, also those at the exit, search all that was imported
-    main()
+    try:
+        main()
+    except Exception:
+        traceback.print_exc()  # `torchrun --run-path` would only write it to a file
+        raise SystemExit(1) from None

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from datetime import timedelta
+from pathlib import Path
 
 HANG_SECONDS = 120
 HANG_TIMEOUT = timedelta(seconds=HANG_SECONDS)
@@ -22,3 +23,20 @@ def wait_until(condition, interval=0.02):
     while not condition():
         assert time.monotonic() < end, f"still waiting after {PROCESS_SECONDS} s"
         time.sleep(interval)
+
+
+def process_state(pid):
+    """The state of a Linux process: ``T`` if it is stopped, ``Z`` or ``X`` if it has ended."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
+    except (FileNotFoundError, ProcessLookupError):
+        return "X"
+
+
+def is_running(pid):
+    return process_state(pid) not in "ZX"
+
+
+def wait_until_stopped(process):
+    """Wait until the process has received SIGSTOP, or has ended instead."""
+    wait_until(lambda: process_state(process.pid) in "TZX")
