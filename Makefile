@@ -1,18 +1,21 @@
 # Everything happens in .venv, which is made on first use. `make help` lists the targets.
 PYTHON ?= python3
+CORES  := $(shell getconf _NPROCESSORS_ONLN)
 VENV   := .venv
 BIN    := $(VENV)/bin
-PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
+PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --constraint constraints.txt
+# pip would compile on one core. Like pip, ignore files that are written for another Python version.
+COMPILE := $(BIN)/python -m compileall -qq -j0 -x /tests/ $(VENV)/lib || true
 OLDEST   := $(shell sed -n 's/^  "\(lightning\|torch\)>=\([0-9.]*\).*/\1==\2/p' pyproject.toml)
 
 export OMP_NUM_THREADS ?= 1
 # Containers often set this; every process of the tests would then compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
-# One process for tests more than there are cores: many tests wait for ranks.
-export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr `getconf _NPROCESSORS_ONLN` + 1)
+# One more test worker than cores, because many tests wait for ranks.
+export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr $(CORES) + 1)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check test lint docs oldest bench netlab examples reproduce build installs clean
+.PHONY: help demo check test matrix lint docs oldest bench netlab examples reproduce build installs clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-9s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -22,22 +25,28 @@ $(VENV)/.run: pyproject.toml constraints.txt
 	@echo "Installing what training needs into $(VENV) ..."
 	$(PIP) torch
 	$(PIP) --editable '.[examples,report]'
+	@$(COMPILE)
 	@touch $@
 
 $(VENV)/.dev: $(VENV)/.run
 	@echo "Installing the development tools into $(VENV) ..."
 	$(PIP) --editable '.[dev]'
+	@$(COMPILE)
 	@touch $@
 
 demo: $(VENV)/.run ## Train on real data, on 2 ranks with Local SGD, watch the ranks of the weights, show the result
 	$(BIN)/lightning-sgd fit --config examples/local_sgd.yaml --trainer.callbacks+=RankMonitor --test_after_fit true
 	$(BIN)/lightning-sgd report runs/local_sgd
 
-check: lint ## Check style and types and run the quick tests, in 4 minutes on 2 cores: while you work
-	$(BIN)/python -m pytest -m "not slow and not ranks"
+check: lint ## Check style and types, and run the quick tests
+	$(BIN)/python -m pytest -n $(CORES) -m "not slow and not ranks"
 
-test: $(VENV)/.dev ## Run every test
-	$(BIN)/python -m pytest
+test: $(VENV)/.dev ## Run every test, with a covering subset of each matrix
+	$(BIN)/python -m pytest --durations=30
+
+matrix: $(VENV)/.dev ## Run every combination in the compatibility tables, and the example configs at full length
+	$(BIN)/python -m pytest --full-matrix
+	$(BIN)/python examples/run_all.py
 
 lint: $(VENV)/.dev ## Check style, types and the direction of imports
 	$(BIN)/ruff check .
@@ -48,8 +57,8 @@ lint: $(VENV)/.dev ## Check style, types and the direction of imports
 docs: $(VENV)/.dev ## Build the documentation, strictly, into docs/_build/html
 	$(BIN)/sphinx-build --fail-on-warning --keep-going --nitpicky --builder html docs docs/_build/html
 
-examples: $(VENV)/.dev ## Run every example, and every reproduction in its quick form with expected bands
-	$(BIN)/python examples/run_all.py
+examples: $(VENV)/.dev ## Run a short form of every example and reproduction, and check the reproduced numbers
+	$(BIN)/python examples/run_all.py --quick
 	rm -rf runs/reproductions/quick
 	$(BIN)/lightning-sgd reproduce --quick --jobs 2
 

@@ -7,7 +7,7 @@ import importlib.util
 import json
 import os
 import signal
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import cache
 from pathlib import Path
 
@@ -64,6 +64,10 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     # A shell starts background jobs with SIGINT ignored, which the Ctrl-C drills would inherit.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    # With more ranks than cores, gloo's I/O thread preempts the holder of a lock and then spins on it.
+    # Linux's batch policy has no preemption on wake-up.
+    with suppress(AttributeError, OSError):
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     config.addinivalue_line(
         "markers",
         "compatible(feature, status='works'): the test shows that a plug-in and a feature go together, "
@@ -104,6 +108,7 @@ def pytest_collection():
         return (yield)
     finally:
         gc.freeze()
+        gc.set_threshold(20_000)
         gc.enable()
         os.register_at_fork(after_in_child=gc.freeze)
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-from datetime import timedelta
 from functools import partial
 
 import pytest
@@ -11,6 +9,7 @@ import torch
 from lightning.pytorch import Callback
 from lightning.pytorch.strategies import DDPStrategy
 from support.training import Regression, batches, trainer
+from support.waiting import HANG_TIMEOUT, wait_until
 from torch.optim import SGD
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, OneCycleLR
 from torch.utils.data import DataLoader, TensorDataset
@@ -33,7 +32,7 @@ sgd = partial(SGD, lr=0.1)
 
 
 def two_ranks(of=DDPStrategy):
-    return {"devices": 2, "strategy": of(start_method="fork", timeout=timedelta(seconds=20))}
+    return {"devices": 2, "strategy": of(start_method="fork", timeout=HANG_TIMEOUT)}
 
 
 def examined(caplog):
@@ -132,7 +131,11 @@ def test_a_training_that_ends_before_the_shorter_rank_is_not_refused():
 def test_a_rank_that_does_not_come_is_told_before_the_timeout(tmp_path, monkeypatch):
     class Late(Callback):
         def on_train_start(self, trainer, pl_module):
-            time.sleep(3 * trainer.global_rank)
+            if trainer.global_rank:
+                wait_until((tmp_path / "raised").exists)
+
+        def on_exception(self, *_):
+            (tmp_path / "raised").touch()
 
     monkeypatch.setattr(_preflight, "PATIENCE", 0.5)
     run = trainer(tmp_path, callbacks=[Late(), RandomStates()], max_epochs=1, **two_ranks())

@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.waiting import HANG_SECONDS
 
 from lightning_sgd.cli import reproduce
 from lightning_sgd.functional.step_size import diminishing
@@ -107,7 +108,7 @@ def test_a_broken_method_fails_and_is_run_again(status, monkeypatch, capsys):
 
 def test_a_quick_run_that_hangs_is_stopped(status, script, monkeypatch, capsys):
     monkeypatch.setattr(reproduce, "QUICK_SECONDS", 0)
-    script("tra_digits", "time.sleep(100)")
+    script("tra_digits", "time.sleep(1000)")
     assert status("tra", "--quick") == 1
     assert "it took too long" in capsys.readouterr().out
 
@@ -122,13 +123,13 @@ def test_a_signal_leaves_no_process_and_no_half_result(command, status, script, 
     # The pipe ends when the last process that has inherited it has ended.
     reader, writer = os.pipe()
     script(FIRST)
-    script(SECOND, f"if not os.fork(): os.write({writer}, b'a rank runs')\ntime.sleep(100)")
+    script(SECOND, f"if not os.fork(): os.write({writer}, b'a rank runs')\ntime.sleep(1000)")
     process = multiprocessing.get_context("fork").Process(target=in_a_terminal)
     process.start()
     os.close(writer)
     assert os.read(reader, 100) == b"a rank runs"
     os.kill(process.pid, getattr(signal, name))
-    assert select.select([reader], [], [], 60)[0], "a process is left"
+    assert select.select([reader], [], [], HANG_SECONDS)[0], "a process is left"
     os.close(reader)
     process.join()
     assert process.exitcode == expected

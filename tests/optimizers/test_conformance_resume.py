@@ -1,4 +1,4 @@
-"""Every optimizer of the catalogue continues bit by bit after an interruption in the middle of an epoch."""
+"""Every optimizer of the catalogue resumes exactly after an interruption in the middle of an epoch."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from support.waiting import HANG_TIMEOUT
 
 from lightning_sgd import DigitsClassifier, DigitsDataModule
 
-STEPS, INTERRUPTED_AT = 14, 5
+STEPS, INTERRUPTED_AT = 15, 5
 
 
 def classifier(make):
@@ -31,7 +31,9 @@ def fit(make, world_size, folder, resume_from=None):
     # DDP rearranges its buckets after the first step of every start, which changes the order in which three and more
     # ranks are added up; it leaves them alone when it has to look for unused parameters.
     ddp = DDPStrategy(start_method="fork", timeout=HANG_TIMEOUT, find_unused_parameters=True)
-    checkpoints = ModelCheckpoint(folder, "{step}", every_n_train_steps=1, save_top_k=-1)
+    checkpoints = ModelCheckpoint(
+        folder, "{step}", every_n_train_steps=INTERRUPTED_AT, save_top_k=-1
+    )
     data = DigitsDataModule(batch_size=64 // world_size, num_val=897, num_test=500)
     trainer(
         folder,
@@ -43,6 +45,7 @@ def fit(make, world_size, folder, resume_from=None):
         callbacks=[checkpoints],
         accumulate_grad_batches=2 if world_size == 1 else 1,
         val_check_interval=3,
+        limit_val_batches=1,
     ).fit(classifier(make), datamodule=data, ckpt_path=resume_from)
     return folder
 

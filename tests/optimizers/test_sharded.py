@@ -338,6 +338,7 @@ def everything(folder, port, rank):
 
     num_ranks = dist.get_world_size()
     mesh = init_device_mesh("cpu", (num_ranks,))
+    plane = init_device_mesh("cpu", (2, 2)) if num_ranks == 4 else None
     found = {}
     with warnings.catch_warnings():
         # FSDP1 is deprecated, and Lightning and torch use what they have deprecated.
@@ -352,7 +353,6 @@ def everything(folder, port, rank):
             found[name, "columns"] = by_placements(make, mesh, [Shard(1)])
             found[name, "copies"] = by_placements(make, mesh, [Replicate()])
             if num_ranks == 4:
-                plane = init_device_mesh("cpu", (2, 2))
                 found[name, "hybrid"] = by_placements(make, plane, [Replicate(), Shard(0)])
                 found[name, "plane"] = by_placements(make, plane, [Shard(0), Shard(1)])
             found[name, "fsdp1", "flat"] = by_fsdp1(make, use_orig_params=False)

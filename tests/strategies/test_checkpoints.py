@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import warnings
+from functools import partial
 
 import numpy as np
 import pytest
@@ -14,8 +15,9 @@ from lightning.pytorch.callbacks import (
     ModelCheckpoint,
     OnExceptionCheckpoint,
 )
+from support import checkpoint_training
 from support.callback_training import Classifier, digits
-from support.checkpoint_training import INTERRUPTED_AT, STEPS, SaveEvery, content, fit
+from support.checkpoint_training import INTERRUPTED_AT, STEPS, SaveEvery, content
 from support.frozen_checkpoints import train
 from support.settings import SETTINGS
 from support.strategy_training import Run, flat, sgd, spread
@@ -38,6 +40,8 @@ pytestmark = [
     # The resumed run keeps its files apart on purpose.
     pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning"),
 ]
+
+fit = partial(checkpoint_training.fit, only=(INTERRUPTED_AT, STEPS))
 
 
 def parts_of(saved):
@@ -75,7 +79,7 @@ def test_resume_between_two_epochs_is_bit_exact(make, tmp_path, file):
     images, labels = torch.linspace(-1, 1, 64 * 64).sin().reshape(64, 64), torch.arange(64) % 10
     samples = TensorDataset(images, labels)
     data, val = DataLoader(samples, batch_size=8, shuffle=True), DataLoader(samples, batch_size=8)
-    settings = {"max_epochs": 2, "max_steps": -1, "data": data, "val": val}
+    settings = {"max_epochs": 2, "max_steps": -1, "data": data, "val": val, "only": [file]}
     through = fit(make, tmp_path / "through", 2, **settings)
     torch.manual_seed(1)
     end = tmp_path / "through" / f"{file}.ckpt"
@@ -106,7 +110,7 @@ def test_resume_with_two_optimizers(make, tmp_path):
 
     def run(name, resume=None):
         folder = tmp_path / name
-        saving = [SaveEvery(folder)]
+        saving = [SaveEvery(folder, only=[6])]
         data, settings = digits(2), {"max_epochs": 2, "limit_val_batches": 0}
         return Run(folder, make(), Manual(), data=data, resume=resume, callbacks=saving, **settings)
 
@@ -119,10 +123,11 @@ def test_resume_with_two_optimizers(make, tmp_path):
 
 @pytest.mark.compatible("checkpoints that load without us")
 def test_the_checkpoint_is_an_ordinary_one(make, tmp_path):
-    run = fit(make, tmp_path, 2, limit_val_batches=0)
+    run = fit(make, tmp_path, 2, limit_val_batches=0, only=None)
     for step, weights in enumerate(run.trace, start=1):
         module = Classifier()
         saved = content(tmp_path / f"{step}.ckpt")
+        assert set(saved[KEY]) - {"shared"} == {"version", "num_ranks", "ranks"}
         module.load_state_dict(saved["state_dict"])
         mean = torch.stack(weights).double().mean(dim=0).float()
         torch.testing.assert_close(flat(module), mean, rtol=1e-6, atol=1e-7)
@@ -136,7 +141,7 @@ def test_the_checkpoint_is_an_ordinary_one(make, tmp_path):
 
 @pytest.mark.compatible("restart on another number of ranks")
 def test_another_number_of_ranks_starts_from_the_mean_with_one_warning(make, tmp_path):
-    fit(make, tmp_path / "four", 4, limit_val_batches=0)
+    fit(make, tmp_path / "four", 4, limit_val_batches=0, max_steps=INTERRUPTED_AT + 1)
     middle = tmp_path / "four" / f"{INTERRUPTED_AT}.ckpt"
     saved = content(middle)
 
@@ -235,16 +240,10 @@ def test_entries_that_somebody_took_out_stay_out(make, tmp_path):
         def on_save_checkpoint(self, checkpoint):
             del checkpoint["state_dict"]["net.0.weight"]
 
-    Run(tmp_path, make(), Adapter(sgd), callbacks=[SaveEvery(tmp_path)])
+    Run(tmp_path, make(), Adapter(sgd), callbacks=[SaveEvery(tmp_path, only=[5])])
     saved = content(tmp_path / "5.ckpt")
     for state in (saved["state_dict"], *(part["state_dict"] for part in parts_of(saved))):
         assert sorted(state) == ["net.0.bias", "net.2.bias", "net.2.weight"]
-
-
-def test_nothing_but_plain_containers_is_written(make, tmp_path):
-    fit(make, tmp_path, 2, limit_val_batches=0)
-    keys = set(content(tmp_path / "3.ckpt")[KEY])
-    assert keys - {"shared"} == {"version", "num_ranks", "ranks"}
 
 
 def test_a_checkpoint_of_another_strategy_is_taken_as_it_is(make, tmp_path):

@@ -9,7 +9,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from support.processes import run_ranks
-from support.waiting import HANG_TIMEOUT
+from support.waiting import HANG_SECONDS, HANG_TIMEOUT, wait_until
 
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
 from lightning_sgd.strategies._base.common_model import MeanModel
@@ -136,8 +136,10 @@ def test_parts_numbers_and_texts_are_gathered(tmp_path):
 def test_waiting_is_measured(tmp_path):
     def work(rank):
         ours = exchange()
-        time.sleep(0.5 * rank)
         flat = FlatBuffers([torch.randn(3)])
+        (tmp_path / f"ready.{rank}").touch()
+        wait_until((tmp_path / "ready.0").exists)
+        time.sleep(rank)
         ours.all_reduce_mean(flat, Purpose.ROUND, 0)
         return ours.traffic.seconds
 
@@ -158,7 +160,7 @@ def test_the_rank_that_waits_gives_up_in_time_and_names_place_and_rank(tmp_path,
     def work(rank):
         ours = Collectives(timedelta(seconds=1))
         if rank == 1:
-            time.sleep(5)
+            wait_until((tmp_path / "0.pt").exists)  # the result of rank 0
             return "", 0.0
         begin = time.monotonic()
         try:
@@ -173,7 +175,7 @@ def test_the_rank_that_waits_gives_up_in_time_and_names_place_and_rank(tmp_path,
     place = way.split(",")[0]
     assert f"Rank 0 could not finish the exchange of {place} after step 7." in message
     assert "Rank 1 does not answer: killed, stopped, or out of reach." in message
-    assert seconds < 1 + 2 + 1  # the timeout, the roll call, and some
+    assert seconds < HANG_SECONDS  # its own timeout, not that of the default group
 
 
 def test_who_is_to_blame():

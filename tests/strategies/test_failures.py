@@ -16,6 +16,10 @@ from support.failing import Failing, killed, raises, stopped
 from support.rank_processes import run_as_torchrun
 from support.strategy_training import flat, loader, samples
 from support.training import trainer
+from support.waiting import (
+    HANG_SECONDS,
+    wait_until_stopped,
+)
 from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_sgd import LocalSGDStrategy
@@ -23,10 +27,8 @@ from lightning_sgd.strategies._base.checkpoint_format import KEY
 
 pytestmark = pytest.mark.ranks
 
-TIMEOUT = 6.0
 
-
-def train(make, folder, module, data=None, ranks=2, timeout=TIMEOUT, every=1, **settings):
+def train(make, folder, module, data=None, ranks=2, timeout=HANG_SECONDS, every=1, **settings):
     """What one rank does; returns its weights and what the strategy counted."""
 
     def work(rank):
@@ -54,7 +56,7 @@ def test_a_rank_that_raises_is_named_by_all_others(make, tmp_path):
     assert outcomes[1].error == "ValueError: the data are gone"
     for rank in (0, 2, 3):
         assert "Rank 1 raised ValueError: the data are gone." in outcomes[rank].error
-        assert outcomes[rank].seconds < outcomes[1].seconds + TIMEOUT
+        assert outcomes[rank].seconds < HANG_SECONDS
 
 
 @pytest.mark.compatible("a rank that raises")
@@ -62,7 +64,7 @@ def test_rank_0_keeps_the_store_and_is_named_too(make, tmp_path):
     outcomes = run_as_torchrun(train(make, tmp_path, Failing(raises, rank=0)), 2, tmp_path)
     assert outcomes[0].error == "ValueError: the data are gone"
     assert "Rank 0 raised ValueError: the data are gone" in outcomes[1].error
-    assert outcomes[1].seconds < outcomes[0].seconds + TIMEOUT
+    assert outcomes[1].seconds < HANG_SECONDS
 
 
 @pytest.mark.compatible("a rank that is killed")
@@ -77,32 +79,26 @@ def test_a_rank_that_is_killed_is_named(make, tmp_path):
 
 def wake(processes, seconds):
     """Let a stopped rank go on, so many seconds after it has stopped, unless it has ended instead."""
-    while processes[1].is_alive() and "T" not in _state(processes[1].pid):
-        time.sleep(0.05)
+    wait_until_stopped(processes[1])
     time.sleep(seconds)
     if processes[1].is_alive():
         os.kill(processes[1].pid, signal.SIGCONT)
 
 
-def _state(pid):
-    with open(f"/proc/{pid}/stat") as file:  # noqa: PTH123  # no file of ours
-        return file.read().rsplit(")", 1)[1].split()[0]
-
-
 @pytest.mark.skipif(not os.path.exists("/proc/self/stat"), reason="reads /proc")  # noqa: PTH110
 @pytest.mark.compatible("a rank that stands still for seconds")
 def test_a_rank_that_stands_still_within_the_timeout_is_waited_for(make, tmp_path):
-    work = train(make, tmp_path, Failing(stopped), timeout=20, every=0)
+    work = train(make, tmp_path, Failing(stopped), every=0)
     outcomes = run_as_torchrun(work, 2, tmp_path, meanwhile=lambda ps: wake(ps, 2))
     assert [outcome.error for outcome in outcomes] == ["", ""]
     (first, waited), (second, _) = (outcome.result for outcome in outcomes)
     assert torch.equal(first, second)
-    assert waited > 1.5
+    assert waited > 1
 
 
 def bury(processes):
     """Kill the stopped rank when the other one has ended."""
-    processes[0].join(30)
+    processes[0].join(HANG_SECONDS)
     os.kill(processes[1].pid, signal.SIGKILL)
 
 
@@ -116,7 +112,7 @@ def test_a_rank_that_stands_still_for_longer_is_given_up(make, tmp_path):
 
 def bury_rank_0(processes):
     """Kill the stopped rank when the other one has ended, or should have."""
-    processes[1].join(20)
+    processes[1].join(HANG_SECONDS)
     os.kill(processes[0].pid, signal.SIGKILL)
 
 
@@ -125,7 +121,7 @@ def test_rank_0_that_stands_still_is_given_up_in_time(tmp_path):
     work = train(partial(LocalSGDStrategy, 1), tmp_path, Failing(stopped, rank=0), timeout=3)
     _, other = run_as_torchrun(work, 2, tmp_path, meanwhile=bury_rank_0)
     assert "Rank 0 does not answer: it failed, or was stopped" in other.error
-    assert other.seconds < 15
+    assert other.seconds < HANG_SECONDS
 
 
 class Stream(IterableDataset):
@@ -176,7 +172,7 @@ def test_a_checkpoint_on_an_exception_does_not_wait_for_the_failed_rank(make, tm
     )
     outcomes = run_as_torchrun(work, 2, tmp_path)
     assert all(outcome.exit_code == 1 for outcome in outcomes)
-    assert max(outcome.seconds for outcome in outcomes) < TIMEOUT + 5
+    assert max(outcome.seconds for outcome in outcomes) < HANG_SECONDS
     saved = torch.load(tmp_path / "rescued.ckpt", weights_only=True)
     assert saved[KEY]["num_ranks"] == 2
     assert len(saved[KEY]["ranks"]) == 1

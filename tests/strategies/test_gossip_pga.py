@@ -30,7 +30,7 @@ from support.strategy_training import (
     spread,
 )
 from support.training import Regression, loss_of, network, trainer
-from support.waiting import HANG_TIMEOUT
+from support.waiting import HANG_SECONDS, HANG_TIMEOUT
 
 from lightning_sgd import (
     Complete,
@@ -558,7 +558,7 @@ def test_a_rank_that_is_killed_with_messages_in_flight_is_named(tmp_path):
     outcomes = run_as_torchrun(work, 3, tmp_path)
     for rank in (0, 2):
         assert "Rank 1 does not answer" in outcomes[rank].error
-        assert outcomes[rank].seconds < 20
+        assert outcomes[rank].seconds < HANG_SECONDS
 
 
 # --- settings

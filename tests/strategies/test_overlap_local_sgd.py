@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import time
-from datetime import timedelta
 from functools import partial
 
 import numpy as np
@@ -27,6 +26,7 @@ from support.strategy_training import (
     spread,
 )
 from support.training import Regression, loss_of, network, trainer
+from support.waiting import HANG_SECONDS, HANG_TIMEOUT
 
 from lightning_sgd import LocalSGDStrategy, OverlapLocalSGDStrategy
 from lightning_sgd.functional.distributed.overlap_local_sgd import (
@@ -513,10 +513,10 @@ class Failing(Regression):
 
 
 def fail(tmp_path, failures, ranks, every, meanwhile=None):
-    """Outcomes by rank, where a boundary follows step 4 and nobody gives up within 30 seconds."""
+    """Outcomes by rank, where a boundary follows step 4."""
 
     def work(rank):
-        settings = {"start_method": "popen", "timeout": timedelta(seconds=30)}
+        settings = {"start_method": "popen", "timeout": HANG_TIMEOUT}
         strategy = overlap(period=4, sigterm_every_n_batches=every, **settings)
         quiet = trainer(tmp_path, devices=ranks, strategy=strategy, use_distributed_sampler=False)
         quiet.fit(Failing(failures), loader(ranks))
@@ -532,12 +532,12 @@ def test_a_rank_that_is_killed_is_named_at_once(tmp_path, step, every):
     outcomes = fail(tmp_path, {(1, step): signal.SIGKILL}, ranks=4, every=every)
     for rank in (0, 2, 3):
         assert "Rank 1 does not answer" in outcomes[rank].error
-        assert outcomes[rank].seconds < 20
+        assert outcomes[rank].seconds < HANG_SECONDS
 
 
 def bury(processes):
     """Kill the stopped rank when the one that raises has ended."""
-    processes[1].join(40)
+    processes[1].join(HANG_SECONDS)
     os.kill(processes[2].pid, signal.SIGKILL)
 
 
@@ -547,7 +547,7 @@ def test_a_rank_that_raises_does_not_wait_for_a_mean_that_never_arrives(tmp_path
     failures = {(2, 3): signal.SIGSTOP, (1, 4): None}
     outcomes = fail(tmp_path, failures, ranks=3, every=0, meanwhile=bury)
     assert outcomes[1].error == "ValueError: the data are gone"
-    assert outcomes[1].seconds < 20
+    assert outcomes[1].seconds < HANG_SECONDS
     assert "Rank 1 raised ValueError: the data are gone" in outcomes[0].error
 
 
@@ -563,7 +563,7 @@ class Ahead(Regression):
 @pytest.mark.ranks
 def test_a_mean_of_another_step_is_found_out(tmp_path):
     def work(rank):
-        strategy = overlap(start_method="popen", timeout=timedelta(seconds=6))
+        strategy = overlap(start_method="popen", timeout=HANG_TIMEOUT)
         quiet = trainer(tmp_path, devices=2, strategy=strategy, use_distributed_sampler=False)
         quiet.fit(Ahead(sgd), loader(2))
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-from datetime import timedelta
 
 import pytest
 import torch
@@ -15,6 +14,7 @@ from support.callback_training import Classifier, digits
 from support.rank_processes import run_as_torchrun
 from support.strategy_training import flat
 from support.training import trainer
+from support.waiting import HANG_TIMEOUT
 
 from lightning_sgd.strategies._base.checkpoint_format import KEY
 
@@ -48,9 +48,7 @@ def train(make, folder, batches, resume=None, every=1, others=(), **settings):
 
     def work(rank):
         seed_everything(rank, verbose=False)
-        strategy = make(
-            start_method="popen", timeout=timedelta(seconds=6), sigterm_every_n_batches=every
-        )
+        strategy = make(start_method="popen", timeout=HANG_TIMEOUT, sigterm_every_n_batches=every)
         module = Classifier(dropout=0.1)
         quiet = trainer(
             folder,

@@ -6,7 +6,6 @@ All trainings of a number of ranks are made in one start of processes; each test
 from __future__ import annotations
 
 import logging
-from datetime import timedelta
 from functools import partial
 
 import pytest
@@ -30,6 +29,7 @@ from support.sharded_step_training import (
 )
 from support.strategy_training import FORK, Run, loader
 from support.training import Regression, batches, trainer
+from support.waiting import HANG_TIMEOUT
 
 import lightning_sgd
 from lightning_sgd.catalogue import plugins
@@ -243,7 +243,7 @@ class Failing(Regression):
 @pytest.mark.filterwarnings("ignore:.*there is no last checkpoint available:UserWarning")
 def test_a_checkpoint_of_a_failure_says_that_it_has_no_state_of_the_optimizer(tmp_path):
     def work(rank):
-        strategy = lightning_sgd.ShardedStepStrategy(timeout=timedelta(seconds=6))
+        strategy = lightning_sgd.ShardedStepStrategy(timeout=HANG_TIMEOUT)
         saving = OnExceptionCheckpoint(tmp_path)
         settings = {"enable_checkpointing": True, "use_distributed_sampler": False}
         run = trainer(tmp_path, devices=2, strategy=strategy, callbacks=[saving], **settings)

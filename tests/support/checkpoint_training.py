@@ -16,29 +16,33 @@ STEPS, INTERRUPTED_AT = 14, 5
 
 
 class SaveEvery(Callback):
-    """Writes a checkpoint after every step, on all ranks as the Trainer wants it."""
+    """Saves a checkpoint after every step, epoch and validation, or ``only`` those with the given names."""
 
-    def __init__(self, folder):
-        self.folder = folder
+    def __init__(self, folder, only=None):
+        self.folder, self.only = folder, only
+
+    def save(self, trainer, name):
+        if self.only is None or name in self.only:
+            trainer.save_checkpoint(f"{self.folder}/{name}.ckpt")
 
     def on_train_batch_end(self, trainer, *_):
-        trainer.save_checkpoint(f"{self.folder}/{trainer.global_step}.ckpt")
+        self.save(trainer, trainer.global_step)
 
     def on_train_epoch_end(self, trainer, *_):
-        trainer.save_checkpoint(f"{self.folder}/epoch-{trainer.current_epoch}.ckpt")
+        self.save(trainer, f"epoch-{trainer.current_epoch}")
 
     def on_validation_end(self, trainer, *_):
-        trainer.save_checkpoint(f"{self.folder}/validated-{trainer.current_epoch}.ckpt")
+        self.save(trainer, f"validated-{trainer.current_epoch}")
 
 
-def fit(make, folder, ranks, resume=None, callbacks=(), **settings):
+def fit(make, folder, ranks, resume=None, callbacks=(), only=None, **settings):
     return Run(
         folder,
         make(),
         Classifier(dropout=0.1),
         ranks=ranks,
         resume=resume,
-        callbacks=[*callbacks, SaveEvery(folder)],  # last, as Lightning does
+        callbacks=[*callbacks, SaveEvery(folder, only)],  # last, as Lightning does
         **{
             "data": digits(ranks),
             "max_epochs": -1,

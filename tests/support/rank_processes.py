@@ -43,8 +43,11 @@ def run_as_torchrun(function, num_ranks, folder, *, seconds=PROCESS_SECONDS, mea
         meanwhile: Called with the processes, to disturb them.
     """
     port, context = free_port(), multiprocessing.get_context("fork")
+    ready = context.Barrier(num_ranks)
     processes = [
-        context.Process(target=_work, args=(function, rank, num_ranks, port, folder), daemon=True)
+        context.Process(
+            target=_work, args=(function, rank, num_ranks, port, folder, ready), daemon=True
+        )
         for rank in range(num_ranks)
     ]
     begin = time.monotonic()
@@ -66,7 +69,7 @@ def _outcome(folder, rank, process):
     return Outcome(*saved, process.exitcode)
 
 
-def _work(function, rank, num_ranks, port, folder):
+def _work(function, rank, num_ranks, port, folder, ready):
     os.environ |= {
         "RANK": str(rank),
         "LOCAL_RANK": str(rank),
@@ -79,6 +82,7 @@ def _work(function, rank, num_ranks, port, folder):
         "TORCHELASTIC_RESTART_COUNT": "0",
         "TORCHELASTIC_MAX_RESTARTS": "0",
     }
+    ready.wait()  # or slow forks would count against the short timeout of a drill
     begin, error, result = time.monotonic(), "", None
     try:
         result = function(rank)

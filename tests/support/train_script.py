@@ -96,6 +96,7 @@ def train(name: str, folder: Path, args: argparse.Namespace) -> None:
 
 if __name__ == "__main__":
     gc.freeze()  # or collections, also those at the exit, search all that was imported
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a forked worker inherits torchrun's handler
     try:
         main()
     except Exception:

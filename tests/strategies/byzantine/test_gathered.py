@@ -17,7 +17,7 @@ from support.processes import run_ranks
 from support.rank_processes import run_as_torchrun
 from support.strategy_training import NUM_BATCHES, Run, flat, loader, sgd
 from support.training import Regression, trainer
-from support.waiting import HANG_TIMEOUT
+from support.waiting import HANG_SECONDS, HANG_TIMEOUT
 
 from lightning_sgd._validation import NoEffectWarning
 from lightning_sgd.strategies._comm import connections
@@ -128,6 +128,8 @@ DRILLS = {
     ),
 }
 """What the liar does, in how many steps its gradient counts nevertheless, and what the others say about it."""
+TIMING_OUT = {"silence", "less than announced", "nothing to one rank"}
+"""Drills in which a rank may wait until its timeout expires."""
 
 
 def become(liar, patch):
@@ -161,8 +163,7 @@ def become(liar, patch):
 def train(folder, **settings):
     """Weights of this rank after an epoch, what it said, and how long it took."""
     module = Regression(sgd)
-    timeout = timedelta(seconds=TIMEOUT)
-    settings = {"exchange": "gathered", "timeout": timeout, **settings}
+    settings = {"exchange": "gathered", "timeout": HANG_TIMEOUT, **settings}
     strategy = byzantine("median", 1, start_method="popen", **settings)
     quiet = trainer(
         folder,
@@ -190,7 +191,8 @@ def outcomes(tmp_path_factory):
             with pytest.MonkeyPatch.context() as patch:
                 if rank == LIAR:
                     become(liar, patch)
-                found[name] = train(folder)
+                timeout = timedelta(seconds=TIMEOUT if name in TIMING_OUT else HANG_SECONDS)
+                found[name] = train(folder, timeout=timeout)
         return found
 
     def drill():
@@ -220,7 +222,7 @@ def test_honest_ranks_go_on_together_and_name_the_liar(outcomes, name):
     ends = [simulate(NUM_RANKS, median(k), epochs=1)[-1] for k in range(NUM_BATCHES + 1)]
     possible = ends if num_counted is None else [ends[num_counted]]
     assert min(float((weights[0] - end).abs().max()) for end in possible) < 1e-5
-    assert max(seconds) < TIMEOUT + 2
+    assert max(seconds) < HANG_SECONDS / 3  # the share of one round
     named = [line for lines in said for line in lines if line.startswith(f"Rank {LIAR} on host ")]
     assert not why or any(why in line for line in named)
 

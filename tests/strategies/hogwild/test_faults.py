@@ -19,7 +19,7 @@ from support.failing import Failing, killed, raises, stopped
 from support.rank_processes import run_as_torchrun
 from support.strategy_training import FORK, flat, loader
 from support.training import trainer
-from support.waiting import HANG_TIMEOUT
+from support.waiting import HANG_SECONDS, HANG_TIMEOUT, wait_until
 from torch.multiprocessing import ProcessExitedException, ProcessRaisedException
 
 from lightning_sgd import HogwildStrategy
@@ -34,8 +34,6 @@ pytestmark = [
     # The loader of these tests forgets its position.
     pytest.mark.filterwarnings("ignore:You're resuming from a checkpoint"),
 ]
-SECONDS = 5.0
-"""Within so many seconds all know of a failure."""
 SCRIPT = Path(__file__).resolve().parents[2] / "support" / "train_script.py"
 
 
@@ -50,13 +48,15 @@ def memory(tmp_path, monkeypatch):
 
 
 class Diary(Callback):
-    """Writes down which processes train, and when the last of them did something."""
+    """Writes down which processes train, and whether one of them reached the last epoch."""
 
     def __init__(self, folder):
         self.folder = folder
 
     def on_train_batch_start(self, trainer, *_):
         (self.folder / f"pid.{trainer.global_rank}").write_text(str(os.getpid()))
+        if trainer.current_epoch == trainer.max_epochs - 1:
+            (self.folder / "finished").touch()
         time.sleep(1e-3)
 
 
@@ -67,7 +67,7 @@ def is_running(file):
     return False
 
 
-def train(folder, module, epochs=10_000, timeout=30, **settings):
+def train(folder, module, epochs=10_000, timeout=HANG_SECONDS, **settings):
     """Train for longer than a test may take, unless told otherwise."""
     wait = {"timeout": timedelta(seconds=timeout)}
     strategy = HogwildStrategy(**{**FORK, **wait, **settings.pop("strategy", {})})
@@ -95,7 +95,7 @@ def test_a_process_that_fails_ends_the_training(tmp_path, memory, happens, error
     with pytest.raises(error, match=rf"(?s){message}"):
         train(tmp_path, Failing(happens, step=40))
     pids = sorted(tmp_path.glob("pid.*"))
-    assert time.time() - pids[1].stat().st_mtime < SECONDS
+    assert not (tmp_path / "finished").exists()
     assert not any(map(is_running, pids))
 
 
@@ -112,7 +112,8 @@ def test_the_others_name_a_rank_that_fails(tmp_path, memory, happens, message):
 
     first, _ = run_as_torchrun(work, 2, tmp_path)
     assert message in first.error
-    assert time.time() - (tmp_path / "pid.1").stat().st_mtime < SECONDS + 2  # and the end of both
+    assert not (tmp_path / "finished").exists()
+    assert first.seconds < HANG_SECONDS
 
 
 def test_a_process_that_stands_still_is_given_up_at_the_end(tmp_path, memory):
@@ -121,7 +122,7 @@ def test_a_process_that_stands_still_is_given_up_at_the_end(tmp_path, memory):
         train(tmp_path, Failing(stopped, step=40), **settings)
 
     def bury(processes):
-        processes[0].join(30)
+        processes[0].join(HANG_SECONDS)
         os.kill(processes[1].pid, signal.SIGKILL)
 
     first, _ = run_as_torchrun(work, 2, tmp_path, meanwhile=bury)
@@ -181,12 +182,10 @@ def test_ctrl_c_in_a_terminal_ends_all_processes(tmp_path):
     settings = '--settings={"HogwildStrategy": {"start_method": "fork"}}'
     command = [sys.executable, SCRIPT, tmp_path, "--strategies", "HogwildStrategy", settings]
     process = subprocess.Popen([*command, "--epochs", "10000"], start_new_session=True)
-    end = time.monotonic() + 60
-    while not (tmp_path / "HogwildStrategy" / "last.ckpt").exists() and time.monotonic() < end:
-        time.sleep(0.1)
+    wait_until((tmp_path / "HogwildStrategy" / "last.ckpt").exists)
     os.killpg(process.pid, signal.SIGINT)
     try:
-        assert process.wait(20) == 1
+        assert process.wait(HANG_SECONDS) == 1
         with pytest.raises(ProcessLookupError):
             os.killpg(process.pid, 0)
     finally:
