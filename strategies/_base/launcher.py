@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from lightning.fabric.strategies.launchers.multiprocessing import _disable_module_memory_sharing
 from lightning.pytorch import Trainer
+from lightning.pytorch.accelerators import CPUAccelerator
 from lightning.pytorch.strategies.launchers import _MultiProcessingLauncher
 
 KEY = "lightning_sgd_progress"
@@ -15,6 +17,14 @@ class ProgressLauncher(_MultiProcessingLauncher):
 
     Lightning brings back weights and metrics, and leaves these at 0.
     """
+
+    def _wrapping_function(self, *args: Any, **kwargs: Any) -> None:
+        # Pickled CPU tensors arrive in shared memory, so all ranks would update the same weights.
+        # Lightning copies them only for "spawn".
+        on_cpu = isinstance(self._strategy.accelerator, CPUAccelerator)
+        if self._start_method == "forkserver" and on_cpu:
+            _disable_module_memory_sharing(self._strategy.lightning_module)
+        super()._wrapping_function(*args, **kwargs)
 
     def get_extra_results(self, trainer: Trainer) -> dict[str, Any]:
         """Return what Lightning sends back, and the progress."""

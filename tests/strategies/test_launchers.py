@@ -192,3 +192,5 @@ def test_spawned_processes(make, method, tmp_path):
     multiprocessing.set_forkserver_preload(["lightning_sgd", "torch._dynamo"])
     run = Run(tmp_path, make(start_method=method))
     assert spread([record["final"] for record in run.ranks]) == 0.0
+    forked = Run(tmp_path / "forked", make())
+    torch.testing.assert_close(run.ranks[0]["final"], forked.ranks[0]["final"], rtol=0, atol=0)
