@@ -41,6 +41,7 @@ def saved(path):
 # A single step ends before the validation that the checkpoint of the example looks at.
 @pytest.mark.filterwarnings("ignore:.*could not find the monitored key:UserWarning")
 @METHODS
+@pytest.mark.ranks
 def test_the_printed_config_is_the_config(method, command, root, capsys, tmp_path):
     example = root / method.example
     with pytest.raises(SystemExit) as stop:
@@ -63,6 +64,7 @@ def test_the_printed_config_is_the_config(method, command, root, capsys, tmp_pat
 @pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning")
 @pytest.mark.filterwarnings("ignore:.*could not find the monitored key:UserWarning")
 @METHODS
+@pytest.mark.ranks
 def test_the_example_resumes_in_the_middle_of_an_epoch(method, command, root, tmp_path):
     base = ("fit", "--config", root / method.example, "--trainer.logger", "false")
     keep = (

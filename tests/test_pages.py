@@ -114,6 +114,7 @@ def test_a_metric_key_without_an_explanation_is_refused(tables, monkeypatch):
         tables.metric_keys()
 
 
+@pytest.mark.ranks
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:`Digits.configure_optimizers` will be overridden:UserWarning")
 def test_the_tutorials_run_as_they_are_written(folder, monkeypatch):

@@ -29,6 +29,7 @@ class Wide(Regression):
             self.net.insert(2, torch.nn.LayerNorm(8))
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("num_steps", [1, 10, pytest.param(1000, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("names", trainings(), ids=lambda names: names[0])
 def test_end_messages_agree_with_the_log(tmp_path, names, num_steps):

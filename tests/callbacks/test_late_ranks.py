@@ -10,7 +10,6 @@ import time
 import warnings
 from contextlib import contextmanager
 from functools import partial
-from pathlib import Path
 
 import pytest
 from lightning.pytorch.loggers import CSVLogger
@@ -19,6 +18,10 @@ from support.rank_processes import run_as_torchrun
 from support.sharding import ShardedRegression
 from support.strategy_training import loader, sgd
 from support.training import Regression, trainer
+from support.waiting import (
+    wait_until,
+    wait_until_stopped,
+)
 
 from lightning_sgd import CommunicationMonitor
 from lightning_sgd.callbacks.communication_monitor.latecomers import Latecomers
@@ -124,8 +127,11 @@ def stand_still(folder, rank):
         folder,
         devices=2,
         strategy=DDPStrategy(),
-        callbacks=[CommunicationMonitor(hang_seconds=0.5, save_table=False)],
+        callbacks=[CommunicationMonitor(hang_seconds=3, save_table=False)],
         use_distributed_sampler=False,
+    )
+    logging.getLogger("lightning_sgd").addHandler(
+        logging.FileHandler(folder / "noticed", delay=True)
     )
     with listening("lightning_sgd") as said:
         run.fit(Stops(sgd), loader(2))
@@ -133,17 +139,10 @@ def stand_still(folder, rank):
 
 
 def go_on(folder, processes):
-    """Let rank 1 continue when rank 0 had the time to notice."""
-    end = time.monotonic() + 20
-    while time.monotonic() < end and state_of(processes[1].pid) != "T":
-        time.sleep(0.05)
-    time.sleep(1.5)
+    """Continue rank 1 once rank 0 has logged the hang."""
+    wait_until_stopped(processes[1])
+    wait_until((folder / "noticed").exists)
     os.kill(processes[1].pid, signal.SIGCONT)
-
-
-def state_of(pid):
-    """The letter by which Linux tells that a process is stopped."""
-    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
 @pytest.mark.ranks
@@ -155,7 +154,7 @@ def test_a_rank_that_stands_still_is_named_while_the_others_wait(tmp_path):
     first, second = results(outcomes)
     host = os.uname().nodename
     [message] = first
-    assert message.startswith("No progress for 0.")
+    assert message.startswith("No progress for ")
     assert f"rank 0 on host {host}: in batch 4, waits in the exchange of gradients;" in message
     assert f"rank 1 on host {host}: no answer: stopped, killed, or out of reach." in message
     assert second == []

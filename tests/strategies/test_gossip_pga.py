@@ -6,7 +6,6 @@ import math
 import os
 import signal
 import warnings
-from datetime import timedelta
 from itertools import pairwise
 
 import networkx as nx
@@ -526,7 +525,7 @@ class Ahead(Regression):
 @pytest.mark.parametrize("order", ["adapt_then_combine", "overlap"])
 def test_a_message_of_another_round_is_found_out(tmp_path, order):
     def work(rank):
-        strategy = gossip("ring", order=order, start_method="popen", timeout=timedelta(seconds=6))
+        strategy = gossip("ring", order=order, start_method="popen", timeout=HANG_TIMEOUT)
         quiet = trainer(tmp_path, devices=2, strategy=strategy, use_distributed_sampler=False)
         quiet.fit(Ahead(sgd), loader(2))
 
@@ -550,7 +549,7 @@ class Killed(Regression):
 @pytest.mark.ranks
 def test_a_rank_that_is_killed_with_messages_in_flight_is_named(tmp_path):
     def work(rank):
-        settings = {"start_method": "popen", "timeout": timedelta(seconds=6)}
+        settings = {"start_method": "popen", "timeout": HANG_TIMEOUT}
         strategy = gossip("ring", order="overlap", sigterm_every_n_batches=0, **settings)
         quiet = trainer(tmp_path, devices=3, strategy=strategy, use_distributed_sampler=False)
         quiet.fit(Killed(sgd), loader(3))

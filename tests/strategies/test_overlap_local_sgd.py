@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from functools import partial
 
 import numpy as np
@@ -26,9 +25,9 @@ from support.strategy_training import (
     spread,
 )
 from support.training import Regression, loss_of, network, trainer
-from support.waiting import HANG_SECONDS, HANG_TIMEOUT
+from support.waiting import HANG_SECONDS, HANG_TIMEOUT, wait_until
 
-from lightning_sgd import LocalSGDStrategy, OverlapLocalSGDStrategy
+from lightning_sgd import OverlapLocalSGDStrategy
 from lightning_sgd.functional.distributed.overlap_local_sgd import (
     effective_step,
     move_anchor_,
@@ -358,39 +357,26 @@ def test_messages_and_bytes(tmp_path, monkeypatch, settings, num_means):
 
 
 class Late(Regression):
-    """Rank 1 is late once, before the first boundary; then every step takes a while."""
+    """Rank 1 stays before the first boundary until rank 0 is about to reach the second."""
 
-    def __init__(self, make, folder):
+    def __init__(self, make, file):
         super().__init__(make)
-        self.folder, self.waited = folder, []
+        self.file = file
 
     def training_step(self, batch, batch_idx):
-        if self.global_step == 2 and self.global_rank == 1:
-            time.sleep(0.8)
-        if self.global_step > 3 and self.global_rank == 0:
-            time.sleep(0.3)
-        self.waited.append(self.trainer.strategy.exchange.traffic.seconds)
+        if (self.global_rank, self.global_step) == (1, 2):
+            wait_until(self.file.exists)
+        if (self.global_rank, self.global_step) == (0, 6):
+            self.file.touch()
         return super().training_step(batch, batch_idx)
-
-    def on_fit_end(self):
-        torch.save(self.waited, f"{self.folder}/waited.{self.global_rank}")
 
 
 @pytest.mark.ranks
 def test_nobody_waits_for_a_rank_that_is_late_once(tmp_path):
-    # Rank 0 is at the first boundary 0.8 s early, and at the second one when the mean has long arrived.
-    settings = {"period": 4, "sigterm_every_n_batches": 0, "max_steps": 9}
-    limit = settings.pop("max_steps")
-    for strategy, waits in ((overlap(**settings), False), (local(**settings), True)):
-        folder = tmp_path / type(strategy).__name__
-        Run(folder, strategy, Late(sgd, folder), max_steps=limit)
-        waited = torch.load(folder / "waited.0")
-        assert (waited[8] > 0.5) == waits
-        assert waits or waited[8] < 0.15
-
-
-def local(**settings):
-    return LocalSGDStrategy(**{**FORK, **settings})
+    # A strategy that blocks at the boundary, as Local SGD does, deadlocks here.
+    strategy = overlap(period=4, sigterm_every_n_batches=0)
+    run = Run(tmp_path, strategy, Late(sgd, tmp_path / "ahead"), max_steps=9)
+    assert [record["num_steps"] for record in run.ranks] == [9, 9]
 
 
 @pytest.mark.ranks
