@@ -367,9 +367,7 @@ class RankMonitor(Monitor):
             parts.append(f"excluding {num_frozen} frozen")
         if self.schedule.alternates:
             cheap = ", ".join(key for key in self.norms.keys if key != NORM) or "norms"
-            parts.append(
-                f"at some intervals only {cheap}"
-            )
+            parts.append(f"at some intervals only {cheap}")
         if self.bound is not None:
             applies = sum(owner is not None for owner in self.bound.owners)
             parts.append(

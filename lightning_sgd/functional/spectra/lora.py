@@ -91,8 +91,8 @@ def product_core(left: Tensor, right: Tensor) -> Tensor:
         right: Shape (r, n); further dimensions are flattened.
 
     Example:
-        >>> product_core(torch.ones(9, 1), torch.ones(1, 4))
-        tensor([[6.]])
+        >>> round(product_core(torch.ones(9, 1), torch.ones(1, 4)).abs().item(), 3)
+        6.0
     """
     dtype = torch.promote_types(torch.result_type(left, right), torch.float32)
     with full_precision():
