@@ -24,7 +24,7 @@ from lightning_sgd.functional.noise.noise_scale import (
     noise_scale,
     power_of_two,
     steps_ratio,
-    total_noise,
+    weighted_noise,
 )
 
 if TYPE_CHECKING:
@@ -47,14 +47,14 @@ class CriticalBatchSizeMonitor(GradientMonitor):
         * - key
           - meaning
         * - ``critical_batch_size/noise_scale``
-          - :math:`\mathrm{Tr}(\Sigma)/\|G\|^2` in samples, from sums over the last ``window`` looks; infinite where no
-            gradient is seen in the noise
+          - :math:`\mathrm{Tr}(\Sigma)/\|G\|^2` in samples, pooled over ``window`` measurements; infinite if the
+            mean gradient cannot be told from zero
         * - ``critical_batch_size/low``, ``critical_batch_size/high``
           - the noise scale less and plus two standard errors
         * - ``critical_batch_size/noise_trace``
-          - Tr(Σ) at this look
+          - Tr(Σ) at this measurement
         * - ``critical_batch_size/gradient_sq``
-          - ‖G‖² at this look
+          - ‖G‖² at this measurement
         * - ``critical_batch_size/noise_scale/<parameter>``
           - noise scale of one parameter, with ``log_layers``
 
@@ -62,29 +62,30 @@ class CriticalBatchSizeMonitor(GradientMonitor):
     The end message compares the batch of a step with the noise scale, recommends the nearest power of two, and says
     what that does to steps, samples and the learning rate. A figure shows the same.
 
-    Cost: ``num_batches`` forward and backward passes per look, shared out over the ranks, as far as ``max_overhead``
-    allows, or none, with another ``source``; memory for ``num_batches`` sketches. Training is not changed, to the last
-    bit.
+    Cost: up to ``num_batches`` forward and backward passes per measurement, split over the ranks. To fit
+    ``max_overhead``, a measurement shrinks to as few as 2 gradients, and the final one to 8.
+    Training stays bitwise identical.
 
     Args:
-        num_batches: Gradients per look [m].
+        num_batches: Gradients per full measurement [m].
         batch_size: Samples per gradient [b]; by default that of training.
         num_coordinates: Width of the sketch that is kept of a gradient; null keeps whole gradients.
         train_mode: Whether dropout and batch statistics are as in training, or as in evaluation.
         loss_fn: Function of module and batch that returns the loss; by default what ``training_step`` returns, with
             logging switched off. Manual optimization needs it.
         log_layers: Also log ``critical_batch_size/noise_scale/<parameter>``.
-        window: Number of last looks that are added up.
-        seed: Decides on batches and sketches.
-        every_n_steps: Look after so many optimizer steps; by default after every 100.
-        every_n_epochs: Look after so many epochs; instead of ``every_n_steps``.
-        max_overhead: Largest share of the training time for looking, which the interval is stretched to keep; null
-            never stretches it.
-        save_figure: Save a figure in the log folder at the end, and hand it to loggers that take figures; needs the
-            extra ``report``.
+        window: Number of recent measurements to pool. With the default interval, only those from the second half of
+            the steps so far count. Freezing or unfreezing layers restarts the window.
+        seed: Random seed for batches and sketches.
+        every_n_steps: Interval in optimizer steps; by default 100, or a quarter of the run if that is shorter.
+        every_n_epochs: Interval in epochs, instead of ``every_n_steps``.
+        max_overhead: Time budget as a fraction of the training time. The first and the final measurement are made
+            even if they exceed it. Null measures in full at every interval.
+        save_figure: Save a figure to the log directory and to loggers that support figures. Requires the
+            ``report`` extra.
         source: Where the gradients come from: ``extra`` are passes over extra batches; ``microbatches`` are the
             ``accumulate_grad_batches`` gradients of one step on all ranks, ``ranks`` the gradient of each rank in one
-            step. The last two cost no pass.
+            step. The last two need no extra pass.
 
     Raises:
         ValueError: If an argument is out of range, or the source has one gradient only.
@@ -109,6 +110,7 @@ class CriticalBatchSizeMonitor(GradientMonitor):
     )
     figure_stem, figure_key = "critical_batch_size", "critical_batch_size/figure"
     headline = "noise_scale"
+    min_final_gradients = 8
 
     def __init__(
         self,
@@ -139,14 +141,15 @@ class CriticalBatchSizeMonitor(GradientMonitor):
 
     @property
     def noise_scale(self) -> NoiseScale | None:
-        """The noise scale over the last looks; ``None`` before the first one."""
+        """The noise scale over the last measurements; ``None`` before the first one."""
         looks = self._looks.get("")
-        return noise_scale(total_noise(looks)) if looks else None
+        return noise_scale(weighted_noise(looks)) if looks else None
 
     def reset(self) -> None:
-        """Clear what was found."""
+        """Clear the results."""
         super().reset()
         self.batch_of_step: int | None = None
+        self._trainable: list[str] = []
         self._looks: dict[str, list[GradientNoise]] = {}  # by parameter; "" for all of them
 
     def identity(self) -> dict[str, Any]:
@@ -157,10 +160,11 @@ class CriticalBatchSizeMonitor(GradientMonitor):
 
     def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Collect gradients, and measure their noise and signal."""
-        sample = self.collector.sample(trainer, pl_module)
+        sample = self.collector.sample(trainer, pl_module, budget=self)
         if sample is None or len(sample.rows) < 2:
             return {}
         self.batch_of_step = _batch_of_step(trainer)
+        self._advance_window(sample)
         values = self._record(sample)
         for name, part in sample.layers.items() if self.log_layers else ():
             noise = gradient_noise(sample.rows[:, part], sample.batch_size)
@@ -175,15 +179,16 @@ class CriticalBatchSizeMonitor(GradientMonitor):
         """Return the noise scale, and the batch size that follows from it."""
         scale = self.noise_scale
         assert scale is not None  # there is a measurement
-        found = describe_noise_scale(scale, self.times[-self.window :])
-        if (
-            len(self.times) < ENOUGH_LOOKS
-        ):  # the noise scale at the start is far below that of later steps
+        times = self.times[-len(self._looks[""]) :]
+        found = describe_noise_scale(scale, times)
+        # The noise scale of the initial weights is far below that of later steps.
+        if times[0] == 0 and len(times) < ENOUGH_LOOKS:
             return f"{found}."
-        return f"{found}{recommend_batch_size(scale, self.batch_of_step)}"
+        more = f" For an upper bound, {self.more_gradients()}." if math.isinf(scale.high) else ""
+        return f"{found}{recommend_batch_size(scale, self.batch_of_step)}{more}"
 
     def plot(self) -> Figure:
-        """Draw the noise scale over time, and the price of a batch size in steps and in samples.
+        """Draw the noise scale over time, and the cost of a batch size in steps and in samples.
 
         Raises:
             ModuleNotFoundError: If matplotlib is not installed.
@@ -192,12 +197,13 @@ class CriticalBatchSizeMonitor(GradientMonitor):
         return draw_batch_sizes(self.times, self.values, self.batch_of_step)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what was found, and the state of the schedule."""
+        """Return the results, and the state of the schedule."""
         looks = {name: [list(astuple(look)) for look in of] for name, of in self._looks.items()}
         return {
             **super().state_dict(),
             **self.history.state_dict(),
             "looks": looks,
+            "trainable": list(self._trainable),
             "batch_of_step": self.batch_of_step,
         }
 
@@ -207,7 +213,21 @@ class CriticalBatchSizeMonitor(GradientMonitor):
         looks = state_dict["looks"].items()
         self._looks = {name: [GradientNoise(*look) for look in of] for name, of in looks}
         self.history = TimeSeries.from_state(state_dict)
+        self._trainable = list(state_dict.get("trainable", ()))
         self.batch_of_step = state_dict["batch_of_step"]
+
+    def _advance_window(self, sample: GradientSample) -> None:
+        """Drop the estimates that should not be pooled with those of this sample."""
+        is_repeat = self.history.discard(sample.step)
+        if self._trainable not in ([], list(sample.layers)):
+            self._looks.clear()
+        self._trainable = list(sample.layers)
+        oldest = sample.step // 2 if self._has_default_interval else 0
+        num_kept = min(sum(step >= oldest for step in self.times), self.window - 1)
+        for estimates in self._looks.values():
+            if is_repeat:
+                del estimates[-1:]
+            del estimates[: max(len(estimates) - num_kept, 0)]
 
     def _record(self, sample: GradientSample) -> dict[str, float]:
         noise = gradient_noise(sample.rows, sample.batch_size)
@@ -223,11 +243,10 @@ class CriticalBatchSizeMonitor(GradientMonitor):
         return values
 
     def _windowed(self, name: str, noise: GradientNoise) -> NoiseScale:
-        """Return the noise scale of the last looks, this one included, of one parameter or of all."""
+        """Return the noise scale of the last measurements, this one included, of one parameter or of all."""
         looks = self._looks.setdefault(name, [])
         looks.append(noise)
-        del looks[: -self.window]
-        return noise_scale(total_noise(looks))
+        return noise_scale(weighted_noise(looks))
 
 
 def _batch_of_step(trainer: Trainer) -> int | None:
@@ -244,42 +263,46 @@ def describe_noise_scale(scale: NoiseScale, times: Sequence[int]) -> str:
     if math.isinf(scale.high):
         value = "" if math.isinf(scale.value) else f" {scale.value:.3g} samples,"
         certain = (
-            f"above {scale.low:.3g} for certain" if scale.low > 0 else "without a certain bound"
+            f"at least {scale.low:.3g}"
+            if scale.low > 0
+            else "with an unbounded confidence interval"
         )
         return f"noise scale{value} {when}, {certain}"
     return f"noise scale {scale.value:.3g} samples (between {scale.low:.3g} and {scale.high:.3g}) {when}"
 
 
 def recommend_batch_size(scale: NoiseScale, batch_size: int | None) -> str:
-    """Return whether another batch size would pay, and which; continues :func:`describe_noise_scale`.
+    """Return whether another batch size would be more efficient, and which; continues :func:`describe_noise_scale`.
 
     Args:
-        scale: The noise scale over the last looks.
+        scale: The noise scale over the last measurements.
         batch_size: Samples of a step; ``None`` where that is not known.
 
     Example:
         >>> recommend_batch_size(NoiseScale(100.0, 80.0, 130.0), batch_size=100).split(":")[0]
-        ', about the 100 of a step, which is a good compromise'
+        ', close to the batch size of 100, which is a good compromise'
         >>> recommend_batch_size(NoiseScale(math.nan, 0.0, math.inf), batch_size=100)
-        '. Nothing follows from that.'
+        '. That is too uncertain to recommend a batch size.'
     """
     is_unbounded = math.isinf(scale.high) and batch_size is not None and scale.low <= batch_size
     if batch_size is None or is_unbounded or math.isnan(scale.value):
         return (
-            ". Nothing follows from that." if batch_size else ". Batches up to about that size pay."
+            ". That is too uncertain to recommend a batch size."
+            if batch_size
+            else ". Batch sizes up to about that value are efficient."
         )
     if scale.low <= batch_size <= scale.high:
         doubled = _price(scale, batch_size, 2 * batch_size, "twice the batch")
-        return f", about the {batch_size} of a step, which is a good compromise: {doubled}."
+        return f", close to the batch size of {batch_size}, which is a good compromise: {doubled}."
     if batch_size < scale.low:
         wanted = scale.low if math.isinf(scale.value) else scale.value
         best = max(power_of_two(wanted), 2 * batch_size)
-        price = _price(scale, batch_size, best, f"{best} samples in a step")
-        return f", above the {batch_size} of a step: a larger batch pays. {price.capitalize()}."
+        price = _price(scale, batch_size, best, f"batch size {best}")
+        return f", above the batch size of {batch_size}: consider a larger batch. {price.capitalize()}."
     best = min(power_of_two(scale.value), max(batch_size // 2, 1))
-    price = _price(scale, batch_size, best, f"{best} samples in a step")
+    price = _price(scale, batch_size, best, f"batch size {best}")
     return (
-        f", below the {batch_size} of a step: a larger batch would not pay. {price.capitalize()}."
+        f", below the batch size of {batch_size}: consider a smaller batch. {price.capitalize()}."
     )
 
 
@@ -287,17 +310,17 @@ def _price(scale: NoiseScale, batch_size: int, other: int, name: str) -> str:
     steps = steps_ratio(scale.value, batch_size, other)
     return (
         f"{name} would take {steps:.2g} times the steps and {steps * other / batch_size:.2g} times the samples, at a "
-        f"learning rate up to {1 / steps:.2g} times today's"
+        f"learning rate up to {1 / steps:.2g} times the current one"
     )
 
 
 def draw_batch_sizes(
     times: Sequence[int], values: Mapping[str, Sequence[float]], batch_size: int | None
 ) -> Figure:
-    """Draw two panels: the noise scale over steps, and the price of a batch size in steps and in samples.
+    """Draw two panels: the noise scale over steps, and the cost of a batch size in steps and in samples.
 
     Args:
-        times: Optimizer steps of the looks.
+        times: Optimizer steps of the measurements.
         values: ``noise_scale``, ``low`` and ``high``, one number for each of ``times``.
         batch_size: Samples of a step; ``None`` where that is not known.
     """
@@ -310,7 +333,7 @@ def draw_batch_sizes(
         _draw_times(left, times, values, max(found))
         _draw_price(right, found[-1], batch_size)
     if batch_size is not None:
-        left.axhline(batch_size, color=GREY, linestyle=":", label="batch of a step")
+        left.axhline(batch_size, color=GREY, linestyle=":", label="batch size")
     left.set(xlabel="optimizer step", ylabel="samples", yscale="log", title="noise scale")
     if left.lines:
         left.legend(fontsize="small", loc="upper right")
@@ -333,5 +356,7 @@ def _draw_price(axes: Axes, scale: float, batch_size: int | None) -> None:
     axes.axvline(scale, color=BLUE, linewidth=0.8, linestyle="--")
     if batch_size is not None:
         axes.axvline(batch_size, color=GREY, linestyle=":")
-    axes.set(xlabel="batch size", ylabel="times the least", title="price, after the last look")
+    axes.set(
+        xlabel="batch size", ylabel="relative to the minimum", title="cost at the final noise scale"
+    )
     axes.legend(fontsize="small", loc="upper center")

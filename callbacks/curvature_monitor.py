@@ -28,9 +28,9 @@ class CurvatureMonitor(Monitor):
         * - ``ml_bfgs/damped_curvature``
           - the same after damping, between ``sigma_low`` and ``sigma_high``
         * - ``ml_bfgs/negative_pairs``
-          - share of all pairs so far that had negative curvature: noise, or a loss that is not convex
+          - fraction of all pairs so far that had negative curvature: noise, or a loss that is not convex
         * - ``ml_bfgs/skipped_pairs``
-          - share of all pairs so far that did not enter the history
+          - fraction of all pairs so far that did not enter the history
         * - ``ml_bfgs/norm_ratio``
           - length of the last direction, relative to that of the gradient
         * - ``ml_bfgs/cosine``
@@ -39,13 +39,13 @@ class CurvatureMonitor(Monitor):
     Values are NaN before the first pair, and with other optimizers. Of several optimizers the first ``MLBFGS`` is
     watched.
 
-    Cost: one pass over the last direction at each look.
+    Cost: one pass over the last direction at each measurement.
 
     Args:
-        every_n_steps: Look after so many optimizer steps; by default after every 50.
-        every_n_epochs: Look after so many epochs; instead of ``every_n_steps``.
-        max_overhead: Largest share of the training time for looking, which the interval is stretched to keep; null
-            never stretches it.
+        every_n_steps: Interval in optimizer steps; by default 50, or a quarter of the run if that is shorter.
+        every_n_epochs: Interval in epochs, instead of ``every_n_steps``.
+        max_overhead: Time budget as a fraction of the training time. The first and the final measurement are made
+            even if they exceed it. Null measures in full at every interval.
 
     Raises:
         ValueError: If an argument is out of range, or both intervals are given.
@@ -94,7 +94,7 @@ class CurvatureMonitor(Monitor):
         optimizer = _optimizer(trainer)
         if optimizer is None:
             names = ", ".join(type(optimizer).__name__ for optimizer in trainer.optimizers)
-            return f"nothing to watch with {names or 'no optimizer'}; use MLBFGS"
+            return f"nothing to measure with {names or 'no optimizer'}; use MLBFGS"
         first = min(2 * group["curvature_every_n_steps"] for group in optimizer.param_groups)
         return f"curvature pairs and directions of MLBFGS, whose first pair comes with step {first}"
 
@@ -102,13 +102,13 @@ class CurvatureMonitor(Monitor):
         """Return how many pairs were found and used."""
         stats = _stats(trainer)
         if stats is None:
-            return "there was no step of MLBFGS."
+            return "no MLBFGS step was taken."
         if not stats.num_pairs:
             return (
-                "the training ended before the first pair, and was that of SGD with momentum. Set a smaller "
-                "`curvature_every_n_steps`."
+                "training ended before the first pair of curvature vectors, so MLBFGS acted as SGD with momentum. "
+                "Set a smaller `curvature_every_n_steps`."
             )
-        found = f"{stats.num_pairs} pairs, {stats.num_negative} of negative curvature, {stats.num_skipped} left out"
+        found = f"{stats.num_pairs} pairs, {stats.num_negative} of negative curvature, {stats.num_skipped} skipped"
         if math.isnan(stats.norm_ratio):  # the last step had no direction of its own
             return f"{found}."
         return (

@@ -30,14 +30,12 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 VERDICTS = {
-    "Gaussian": "nothing speaks against Gaussian noise in",
-    "not Gaussian": "noise is not Gaussian in",
-    "Gaussian on random directions only": (
-        "noise is not Gaussian by coordinate, though nothing speaks against it in sums over coordinates, in"
-    ),
-    "undecided": "there is no noise that could be tested in",
+    "Gaussian": "gradient noise is consistent with a Gaussian",
+    "not Gaussian": "gradient noise is not Gaussian",
+    "Gaussian on random directions only": "gradient noise is Gaussian along random directions, but not by coordinate",
+    "undecided": "there is no gradient noise to test",
 }
-"""By verdict, how a sentence about it begins."""
+"""The beginning of the end message, by verdict."""
 CURVES = {
     "random": ("on random directions", "#0072B2", "o-", ""),
     "coordinate": ("by coordinate", "#D55E00", "s--", "coordinate_"),
@@ -52,7 +50,7 @@ class GaussianityMonitor(GradientMonitor):
     Gradients :math:`g_i` of several batches are taken at the current weights. Their noise
     :math:`u_i = g_i - \bar g` is projected on random directions v, and :math:`\langle u_1, v\rangle, …,
     \langle u_M, v\rangle` are tested for normality; the noise is Gaussian if all projections are. Tests on several
-    directions depend on each other, so the share of rejected directions is calibrated by Gaussian noise of the same
+    directions depend on each other, so the fraction of rejected directions is calibrated by Gaussian noise of the same
     covariance.
 
     .. list-table::
@@ -61,13 +59,13 @@ class GaussianityMonitor(GradientMonitor):
         * - key
           - meaning
         * - ``gaussianity/rejected``
-          - share of random directions rejected at ``level``
+          - fraction of random directions rejected at ``level``
         * - ``gaussianity/expected``
-          - mean of that share for Gaussian noise
+          - mean of that fraction for Gaussian noise
         * - ``gaussianity/limit``
-          - the share that Gaussian noise exceeds with probability ``false_alarm_rate`` / 2
+          - the fraction that Gaussian noise exceeds with probability ``false_alarm_rate`` / 2
         * - ``gaussianity/p_value``
-          - calibrated p-value of the share
+          - calibrated p-value of the fraction
         * - ``gaussianity/coordinate_rejected``, ``…_expected``, ``…_limit``, ``…_p_value``
           - the same for single coordinates: a random direction is a sum over all coordinates, which looks Gaussian
             whatever the law of each
@@ -76,43 +74,44 @@ class GaussianityMonitor(GradientMonitor):
         * - ``gaussianity/expected_statistic``
           - its mean for Gaussian noise and as many gradients; the statistic means nothing without it
         * - ``gaussianity/rejected_anderson_darling``
-          - share rejected by the paper's second test
+          - fraction rejected by the paper's second test
         * - ``gaussianity/norm_kurtosis``
           - how much lengths of the noise differ, as excess kurtosis of random projections
         * - ``gaussianity/effective_dimension``
           - over how many directions the noise spreads
         * - ``gaussianity/rejected/<parameter>``
-          - share of rejected random directions of one parameter, with ``log_layers``
+          - fraction of rejected random directions of one parameter, with ``log_layers``
 
     The end message has the verdict with its reason. A figure has a QQ plot.
 
-    Cost: ``num_batches`` forward and backward passes per look, shared out over the ranks, and about a second on one CPU
-    core for the tests, as far as ``max_overhead`` allows; memory for ``num_batches`` × ``num_coordinates`` numbers.
-    Training is not changed, to the last bit.
+    Cost: up to ``num_batches`` forward and backward passes per measurement, split over the ranks. To fit
+    ``max_overhead``, a measurement shrinks to as few as 20 gradients, and the final one to 60. The tests take
+    about a second on one CPU core.
+    Training stays bitwise identical.
 
     Args:
-        num_batches: Gradients per look [M], 20 to 5000.
+        num_batches: Gradients per full measurement [M], 20 to 5000.
         batch_size: Samples per gradient [b], by default that of training; the answer is for this size alone.
         num_directions: Random directions, and as many coordinates [R].
         test: Test on one direction: ``"shapiro_wilk"``, ``"anderson_darling"`` or ``"jarque_bera"``.
         level: Level of the test on one direction.
-        false_alarm_rate: How often the verdict on Gaussian noise may be another, at one look.
+        false_alarm_rate: How often the verdict on Gaussian noise may be another, at one measurement.
         num_bootstraps: Samples of Gaussian noise for the calibration [B].
         num_coordinates: About how many coordinates to keep, spread over all parameters; null for all.
         train_mode: Whether dropout and batch statistics are as in training, or as in evaluation.
         loss_fn: Function of module and batch that returns the loss; by default what ``training_step`` returns, with
             logging switched off. Manual optimization needs it.
         log_layers: Also log ``gaussianity/rejected/<parameter>``.
-        seed: Decides on batches, coordinates and directions.
-        every_n_steps: Look after so many optimizer steps; by default after every 500.
-        every_n_epochs: Look after so many epochs; instead of ``every_n_steps``.
-        max_overhead: Largest share of the training time for looking, which the interval is stretched to keep; null
-            never stretches it.
-        save_figure: Save a figure in the log folder at the end, and hand it to loggers that take figures; needs the
-            extra ``report``.
+        seed: Random seed for batches, coordinates and directions.
+        every_n_steps: Interval in optimizer steps; by default 500, or a quarter of the run if that is shorter.
+        every_n_epochs: Interval in epochs, instead of ``every_n_steps``.
+        max_overhead: Time budget as a fraction of the training time. The first and the final measurement are made
+            even if they exceed it. Null measures in full at every interval.
+        save_figure: Save a figure to the log directory and to loggers that support figures. Requires the
+            ``report`` extra.
         source: Where the gradients come from: ``extra`` are passes over extra batches; ``microbatches`` are the
             ``accumulate_grad_batches`` gradients of one step on all ranks, ``ranks`` the gradient of each rank in one
-            step. The last two cost no pass, but a step must have 20 gradients or more.
+            step. The last two need no extra pass, but a step must have 20 gradients or more.
 
     Raises:
         ValueError: If an argument is out of range, or the source has one gradient only.
@@ -143,6 +142,7 @@ class GaussianityMonitor(GradientMonitor):
         "gaussianity/rejected/*",
     )
     figure_stem, figure_key, headline = "gaussianity", "gaussianity/quantiles", "rejected"
+    min_gradients, min_final_gradients = MIN_GRADIENTS, 3 * MIN_GRADIENTS
 
     history: GaussianityHistory
 
@@ -182,7 +182,7 @@ class GaussianityMonitor(GradientMonitor):
         )
 
     def reset(self) -> None:
-        """Clear what was found."""
+        """Clear the results."""
         self.history = GaussianityHistory()
 
     def identity(self) -> dict[str, Any]:
@@ -193,33 +193,46 @@ class GaussianityMonitor(GradientMonitor):
 
     def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Collect gradients, and test their noise."""
-        sample = self.collector.sample(trainer, pl_module)
+        sample = self.collector.sample(trainer, pl_module, budget=self)
         if sample is None or len(sample.rows) < MIN_GRADIENTS:
             return {}
         generator = torch.Generator().manual_seed(self.seed)
         layers = sample.layers if self.log_layers else None
         rows = sample.rows[:MAX_SAMPLES]  # ranks may have rounded their number up
         found = gradient_gaussianity(rows, generator, self.settings, layers)
+        self.history.discard(sample.step)
         self.history.record(sample.step, found, sample.batch_size)
+        self.history.sparse_fraction = sample.sparse_fraction
         named = {f"rejected/{name}": share for name, share in found.layers.items()}
         return {f"gaussianity/{name}": value for name, value in (found.values | named).items()}
+
+    def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
+        """Return the reason why nothing can be tested; ``None`` if there is none."""
+        steps = self.collector.steps
+        if steps is not None and (num := steps.num_gradients(trainer)) < MIN_GRADIENTS:
+            return (
+                f"a step has {num} gradients and the tests need {MIN_GRADIENTS}; use source='extra'"
+            )
+        return super().obstacle(trainer, pl_module)
 
     def describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return how many gradients are collected, and how many directions tested."""
         tests = self.settings.num_directions
         num = min(tests, self.collector.coordinates(pl_module).num_coordinates)
-        steps = self.collector.steps
-        is_enough = steps is None or steps.num_gradients(trainer) >= MIN_GRADIENTS
-        few = "" if is_enough else f", too few to test, which takes {MIN_GRADIENTS}"
         collected = super().describe_sample(trainer, pl_module)
-        return f"{collected}, {tests} random directions and {num} coordinates tested{few}"
+        return f"{collected}, {tests} random directions and {num} coordinates tested"
 
     def describe_findings(self) -> str:
         """Return the verdict with its reason, and since when it holds."""
-        return self.history.describe(self.settings)
+        found = self.history.describe(self.settings)
+        if self.history.verdicts[-1] == "not Gaussian":
+            return f"{found} TailIndexMonitor shows whether it is heavy-tailed."
+        if self.size < self.schedule.sizes.full:
+            return f"{found} The test used {self.size} gradients; for more power, {self.more_gradients()}."
+        return found
 
     def plot(self) -> Figure:
-        """Draw a QQ plot of the last look, and the share of rejected directions over time.
+        """Draw a QQ plot of the last measurement, and the fraction of rejected directions over time.
 
         Raises:
             ModuleNotFoundError: If matplotlib is not installed.
@@ -228,7 +241,7 @@ class GaussianityMonitor(GradientMonitor):
         return draw_gaussianity(self.history, self.settings.level)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what was found, and the state of the schedule."""
+        """Return the results, and the state of the schedule."""
         return {**super().state_dict(), "history": self.history.state_dict()}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -245,11 +258,19 @@ class GaussianityHistory(TimeSeries):
         verdicts: The verdict at each of ``times``.
         quantiles: By family of directions, mean order statistics at the last time.
         tested: Batch size, and number of directions of each family, at the last time.
+        sparse_fraction: Fraction of the coordinates that were zero in most batches, at the last time.
     """
 
     verdicts: list[str] = field(default_factory=list)
     quantiles: dict[str, list[float]] = field(default_factory=dict)
     tested: dict[str, int] = field(default_factory=dict)
+    sparse_fraction: float = 0.0
+
+    def discard(self, step: int) -> bool:
+        """Remove the last result if it is of this step, and return whether it was."""
+        if is_removed := super().discard(step):
+            self.verdicts.pop()
+        return is_removed
 
     def record(self, step: int, found: GaussianityResult, batch_size: int) -> None:
         """Append a result on gradients of ``batch_size`` samples, unless there is one of this step already."""
@@ -268,36 +289,38 @@ class GaussianityHistory(TimeSeries):
 
     def describe(self, settings: GaussianitySettings) -> str:
         """Return the last verdict with its reason, and when noise was not Gaussian."""
-        begin = f"at step {self.times[-1]} {VERDICTS[self.verdicts[-1]]} batches of {self.tested['batch_size']}"
+        begin = f"{VERDICTS[self.verdicts[-1]]} (step {self.times[-1]}, batch size {self.tested['batch_size']})"
         if math.isnan(self.values["rejected"][-1]):
             return f"{begin}.{self._past()}"
         random = self._share("random", "random directions", "")
         single = self._share("coordinate", "coordinates", "coordinate_")
-        return (
-            f"{begin}: rejected at the {settings.level:.2g} level are {random} and {single}, calibrated at a rate of "
-            f"false alarms of {settings.false_alarm_rate:.2g}.{self._past()}"
-        )
+        sparse = ""
+        if self.sparse_fraction > settings.level:
+            sparse = (
+                f" Gradients are sparse: {self.sparse_fraction:.0%} of the coordinates are zero in most batches, "
+                "which alone fails the test by coordinate."
+            )
+        rejected = f"normality is rejected at the {settings.level:.2g} level"
+        return f"{begin}: {rejected} for {random} and {single}.{sparse}{self._past()}"
 
     def _share(self, family: str, what: str, prefix: str) -> str:
         names = (f"{prefix}{name}" for name in ("rejected", "limit", "p_value"))
         rejected, limit, p_value = (self.values[name][-1] for name in names)
         if math.isnan(rejected):
-            return f"no {what}, for there is no noise in them,"
+            return f"no {what} (they have no noise)"
         return (
             f"{rejected:.0%} of {self.tested[family]} {what} (Gaussian noise: at most {limit:.0%}, "
             f"p = {p_value:.2g})"
         )
 
     def _past(self) -> str:
-        """Return at how many looks random directions were not Gaussian, if there were several."""
+        """Return at how many measurements random directions were not Gaussian, if there were several."""
         if len(self.times) < 2:
             return ""
         pairs = zip(self.times, self.verdicts, strict=True)
         steps = [time for time, verdict in pairs if verdict == "not Gaussian"]
         first = f", first at step {steps[0]}" if steps else ""
-        return (
-            f" Not Gaussian on random directions at {len(steps)} of {len(self.times)} looks{first}."
-        )
+        return f" Not Gaussian on random directions at {len(steps)} of {len(self.times)} measurements{first}."
 
 
 def draw_gaussianity(history: GaussianityHistory, level: float) -> Figure:
@@ -305,7 +328,7 @@ def draw_gaussianity(history: GaussianityHistory, level: float) -> Figure:
 
     Args:
         history: Results by time.
-        level: Mean share of rejected directions for Gaussian noise.
+        level: Mean fraction of rejected directions for Gaussian noise.
     """
     from matplotlib.figure import Figure
 
@@ -317,9 +340,11 @@ def draw_gaussianity(history: GaussianityHistory, level: float) -> Figure:
             series = history.values.get(f"{prefix}{quantity}", [])
             right.plot(history.times[: len(series)], series, style, color=color, markersize=3)
     left.axline((0, 0), slope=1, color="#999999", linewidth=0.8)
-    left.set(xlabel="normal quantile", ylabel="mean quantile of the noise", title="last look")
+    left.set(
+        xlabel="normal quantile", ylabel="mean quantile of the noise", title="last measurement"
+    )
     right.axhline(level, color="#999999", linewidth=0.8)
-    right.set(xlabel="optimizer step", ylabel="share of directions rejected", ylim=(-0.03, 1.03))
+    right.set(xlabel="optimizer step", ylabel="fraction of directions rejected", ylim=(-0.03, 1.03))
     right.set_title("dotted: limit for Gaussian noise")
     left.legend(fontsize="small", loc="upper left")
     return figure

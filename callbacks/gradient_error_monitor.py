@@ -31,7 +31,7 @@ from lightning_sgd.functional.step_size.compression import (
 
 @read_numbers
 class GradientErrorMonitor(Monitor):
-    r"""Log the error that a compressor makes on the gradients of this training, and an error model that covers it.
+    r"""Log the error that a compressor makes on the gradients of this run, and an error model that covers it.
 
     After an optimizer step, the gradient :math:`u` that it used, reduced over ranks, accumulated, unscaled and clipped,
     is compressed to :math:`C(u)`. The error is :math:`e = C(u) - u`.
@@ -48,26 +48,26 @@ class GradientErrorMonitor(Monitor):
         * - ``gradient_error/delta``, ``gradient_error/c``
           - δ and c of a model ‖e‖² ≤ δ²‖u‖² + c² of the last measurements
         * - ``gradient_error/floor``
-          - with ``problem``: the squared distance to the optimum below which no step size is certain to lead
+          - with ``problem``: the squared distance to the optimum below which no learning rate is certain to lead
 
     Every parameter's gradient is compressed on its own. Training uses the exact gradients: the monitor shows whether
-    one could compress, and which errors :class:`~lightning_sgd.BiasedSGDLR` should allow for. At the first look there
-    is no gradient yet and nothing is logged, nor in manual optimization that zeroes gradients right after a step.
+    one could compress, and which errors :class:`~lightning_sgd.BiasedSGDLR` should allow for. Nothing is logged before
+    the first step, nor in manual optimization that zeroes gradients right after a step.
 
-    Cost: one copy of the largest gradient and a few passes over all of them; one all-reduce of three numbers. Training
-    is not changed, to the last bit.
+    Cost: one copy of the largest gradient, a few passes over all gradients, and an all-reduce of three numbers. The
+    last step's gradients stay in memory during validation. Training stays bitwise identical.
 
     Args:
         compressor: ``bf16``, ``int8``, ``int4``, ``sign`` (times mean magnitude), ``topk``, or a function that returns
             the compressed gradient of one parameter.
-        topk_fraction: Share of the numbers that ``topk`` keeps.
+        topk_fraction: Fraction of the numbers that ``topk`` keeps.
         problem: What is known about the objective; for the floor, and for the best trade of δ against c.
-        quantile: Share of the last measurements that the model must cover.
+        quantile: Fraction of the last measurements that the model must cover.
         window: Number of last measurements that the model must cover.
-        every_n_steps: Look after so many optimizer steps; by default after every 50.
-        every_n_epochs: Look after so many epochs; instead of ``every_n_steps``.
-        max_overhead: Largest share of the training time for looking, which the interval is stretched to keep; null
-            never stretches it.
+        every_n_steps: Interval in optimizer steps; by default 50, or a quarter of the run if that is shorter.
+        every_n_epochs: Interval in epochs, instead of ``every_n_steps``.
+        max_overhead: Time budget as a fraction of the training time. The first and the final measurement are made
+            even if they exceed it. Null measures in full at every interval.
 
     Raises:
         ValueError: If an argument is out of range.
@@ -117,6 +117,7 @@ class GradientErrorMonitor(Monitor):
         self.grad_sq: list[float] = []
         self.err_sq: list[float] = []
         self.last_cosine, self.num_overflows = 1.0, 0
+        self._held: dict[Tensor, Tensor | None] = {}
 
     def identity(self) -> dict[str, Any]:
         """Return the compressor and the interval."""
@@ -124,22 +125,40 @@ class GradientErrorMonitor(Monitor):
         return {**compressor, **super().identity()}
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Refuse gradients that are no longer those of layers."""
+        """Reject gradients that are no longer those of layers."""
         super().on_fit_start(trainer, pl_module)
         refuse_flattened_model(pl_module, "GradientErrorMonitor")
-        refuse_cut_gradients(trainer, "GradientErrorMonitor", "Measure in a training with `ddp`.")
+        refuse_cut_gradients(trainer, "GradientErrorMonitor", "Measure in a run with `ddp`.")
         if isinstance(trainer.strategy, GivesVotes) and trainer.strategy.gives_votes:
             warn_outside_intended_use(
                 f"GradientErrorMonitor measures what the optimizer gets, and {type(trainer.strategy).__name__} gives "
-                "it the outcome of a vote. Measure in a training with `ddp`."
+                "it the outcome of a vote. Measure in a run with `ddp`."
             )
+
+    def on_train_batch_end(
+        self, trainer: Trainer, pl_module: LightningModule, *args: Any, **kwargs: Any
+    ) -> None:
+        """Keep references to the gradients: Lightning drops them before validation, after which training may end."""
+        groups = (group for optimizer in trainer.optimizers for group in optimizer.param_groups)
+        self._held = {param: param.grad for group in groups for param in group["params"]}
+        super().on_train_batch_end(trainer, pl_module, *args, **kwargs)
+
+    def on_train_batch_start(
+        self, trainer: Trainer, pl_module: LightningModule, *args: Any, **kwargs: Any
+    ) -> None:
+        """Release the gradients of the previous step."""
+        self._held = {}
+
+    def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        """Release the gradients of the last step."""
+        self._held = {}
 
     def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Compress copies of the gradients, and fit the model."""
         compress = self.compressor
         if not callable(compress):
             compress = find_compressor(compress, self.topk_fraction)
-        found = compression_sums(_gradients(pl_module), compress)
+        found = compression_sums(_gradients(pl_module, self._held), compress)
         if trainer.world_size > 1:  # else it stays on the CPU: MPS has no float64
             found = found.to(trainer.strategy.root_device)
         # Replicas may differ, as in Local SGD; sharded gradients were gathered and are the same on all ranks.
@@ -189,7 +208,7 @@ class GradientErrorMonitor(Monitor):
         if self.problem is None or few:
             return found
         floor = biased_sgd_floor(self.problem, *model)
-        return f"{found} Plain SGD is certain to come within a squared distance of {floor:.4g}."
+        return f"{found} Plain SGD is guaranteed to come within a squared distance of {floor:.4g}."
 
     def state_dict(self) -> dict[str, Any]:
         """Return the last measurements, and the state of the schedule."""
@@ -223,11 +242,12 @@ class GradientErrorMonitor(Monitor):
         return values
 
 
-def _gradients(module: LightningModule) -> Iterator[Tensor]:
+def _gradients(module: LightningModule, held: Mapping[Tensor, Tensor | None]) -> Iterator[Tensor]:
     for param in module.parameters():
-        if param.grad is not None and param.grad.numel():
+        grad = held.get(param, param.grad)
+        if param.requires_grad and grad is not None and grad.numel():
             # Whole, because a compressor treats a layer at a time: another scale or other largest values would come
             # of its parts. All ranks gather in the order of the parameters.
-            grad = full_tensor(param.grad)
+            grad = full_tensor(grad)
             # The real and the imaginary part are two numbers, as optimizers take them.
             yield torch.view_as_real(grad) if grad.is_complex() else grad

@@ -18,6 +18,7 @@ from lightning_sgd.functional.noise.gradient_tail_index import (
     GradientTailIndex,
     gradient_tail_index,
 )
+from lightning_sgd.functional.noise.tail_index import SIGMAS
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -29,6 +30,10 @@ CURVES = {
     "pooled_shuffled": ("pooled, shuffled", "#555555", "^:"),
 }
 """By quantity: its label, colour and line in the figure."""
+NEARLY_GAUSSIAN = 1.8
+"""The end message gives no advice from this index on."""
+MANY_ZEROS = 0.1
+"""The end message mentions zero entries from this fraction on."""
 
 
 @read_numbers
@@ -55,34 +60,36 @@ class TailIndexMonitor(GradientMonitor):
           - the same with entries in random order. A gap to ``pooled`` shows dependence; a value below ``coordinate``
             shows unequal scales
         * - ``tail_index/zero_fraction``
-          - share of entries that are exactly zero, as from dead units
+          - fraction of entries that are exactly zero, as in embeddings and dead units
         * - ``tail_index/coordinate/<parameter>``
           - index of one parameter, with ``log_layers``
 
-    The end message has the verdict ``stable``, ``finite variance`` or ``undecided``. A figure shows the stability
-    profile.
+    A coordinate's index is estimated from the batches in which its gradient is nonzero, so sparse gradients, as of
+    embeddings, do not bias it. They do bias the pooled indices. The attribute ``verdict`` is ``stable``,
+    ``finite variance`` or ``undecided``, and a figure shows the stability profile.
 
-    Cost: ``num_batches`` forward and backward passes per look, shared out over the ranks, as far as ``max_overhead``
-    allows; memory for ``num_batches`` × ``num_coordinates`` numbers. Training is not changed, to the last bit.
+    Cost: up to ``num_batches`` forward and backward passes per measurement, split over the ranks. To fit
+    ``max_overhead``, a measurement shrinks to as few as 4 gradients, and the final one to 16.
+    Training stays bitwise identical.
 
     Args:
-        num_batches: Gradients per look [M].
+        num_batches: Gradients per full measurement [M].
         batch_size: Samples per gradient [b]; by default that of training.
         num_coordinates: About how many coordinates to keep, spread over all parameters; null for all.
         train_mode: Whether dropout and batch statistics are as in training, or as in evaluation.
         loss_fn: Function of module and batch that returns the loss; by default what ``training_step`` returns, with
             logging switched off. Manual optimization needs it.
         log_layers: Also log ``tail_index/coordinate/<parameter>``.
-        seed: Decides on batches and coordinates.
-        every_n_steps: Look after so many optimizer steps; by default after every 500.
-        every_n_epochs: Look after so many epochs; instead of ``every_n_steps``.
-        max_overhead: Largest share of the training time for looking, which the interval is stretched to keep; null
-            never stretches it.
-        save_figure: Save a figure in the log folder at the end, and hand it to loggers that take figures; needs the
-            extra ``report``.
+        seed: Random seed for batches and coordinates.
+        every_n_steps: Interval in optimizer steps; by default 500, or a quarter of the run if that is shorter.
+        every_n_epochs: Interval in epochs, instead of ``every_n_steps``.
+        max_overhead: Time budget as a fraction of the training time. The first and the final measurement are made
+            even if they exceed it. Null measures in full at every interval.
+        save_figure: Save a figure to the log directory and to loggers that support figures. Requires the
+            ``report`` extra.
         source: Where the gradients come from: ``extra`` are passes over extra batches; ``microbatches`` are the
             ``accumulate_grad_batches`` gradients of one step on all ranks, ``ranks`` the gradient of each rank in one
-            step. The last two cost no pass, and have as many gradients as a step has: few tell little.
+            step. The last two need no extra pass, but a step must have at least 4 gradients for an index.
 
     Raises:
         ValueError: If an argument is out of range, or the source has one gradient only.
@@ -105,6 +112,7 @@ class TailIndexMonitor(GradientMonitor):
         "tail_index/coordinate/*",
     )
     figure_stem, figure_key, headline = "tail_index", "tail_index/profile", "pooled"
+    min_gradients, min_final_gradients, num_sample_copies = 4, 16, 12
 
     def __init__(
         self,
@@ -132,35 +140,51 @@ class TailIndexMonitor(GradientMonitor):
         )
 
     def reset(self) -> None:
-        """Clear what was found."""
+        """Clear the results."""
         super().reset()
         self.profiles: dict[str, list[float]] = {}
         self.verdict: str = "undecided"
 
     def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Collect gradients, and estimate the tail index of their noise."""
-        sample = self.collector.sample(trainer, pl_module)
+        sample = self.collector.sample(trainer, pl_module, budget=self)
         if sample is None:
             return {}
         generator = torch.Generator().manual_seed(self.seed)
-        found = gradient_tail_index(sample, generator, self.log_layers)
+        found = gradient_tail_index(sample, generator, self.log_layers, sparse=True)
         values = self._record(sample.step, found)
         layers = {f"coordinate/{name}": alpha for name, alpha in found.layers.items()}
         values |= layers if self.log_layers else {}
         return {f"tail_index/{name}": value for name, value in values.items()}
 
     def describe_findings(self) -> str:
-        """Return index and verdict, and how far the pooled index is from them."""
+        """Return how heavy the tails are, the index behind that finding, and what to do."""
         last = self.history.latest()
-        found = describe_index(last["coordinate"], last["coordinate_error"])
-        pooled, shuffled = (describe_index(last[name]) for name in ("pooled", "pooled_shuffled"))
-        return (
-            f"by coordinate {found} at step {self.times[-1]}, {self.verdict}; pooled as in the paper {pooled}, in "
-            f"random order {shuffled}, which unequal scales and dependence pull towards 1 whatever the tails."
-        )
+        alpha, error, zeros = last["coordinate"], last["coordinate_error"], last["zero_fraction"]
+        finding, advice = self._interpret(alpha, error)
+        sparse = ""
+        if zeros >= MANY_ZEROS:
+            sparse = f" Gradients are sparse ({zeros:.0%} zeros); only nonzero entries were used."
+        index = describe_index(alpha, error)
+        return f"{finding}: {index} at step {self.times[-1]} (Gaussian: 2, Cauchy: 1).{sparse} {advice}"
+
+    def _interpret(self, alpha: float, error: float) -> tuple[str, str]:
+        """Return the finding and the advice."""
+        if alpha > 0 and alpha + SIGMAS * error < 2 and self.verdict != "finite variance":
+            if alpha >= NEARLY_GAUSSIAN:
+                return "gradient noise has nearly Gaussian tails", "No action needed."
+            kind = (
+                "heavy, α-stable tails"
+                if self.verdict == "stable"
+                else "heavier tails than a Gaussian"
+            )
+            return f"gradient noise has {kind}", "If the loss spikes, set `gradient_clip_val`."
+        if self.verdict == "finite variance" or alpha - 2 * error >= NEARLY_GAUSSIAN:
+            return "gradient noise shows no heavy tails", "No action needed."
+        return "the result is inconclusive", f"For more gradients, {self.more_gradients()}."
 
     def plot(self) -> Figure:
-        """Draw the index over time, and the stability profiles of the last look.
+        """Draw the index over time, and the stability profiles of the last measurement.
 
         Raises:
             ModuleNotFoundError: If matplotlib is not installed.
@@ -170,7 +194,7 @@ class TailIndexMonitor(GradientMonitor):
         return draw_tail_index(self.times, curves, self.profiles)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what was found, and the state of the schedule."""
+        """Return the results, and the state of the schedule."""
         return {
             **super().state_dict(),
             **self.history.state_dict(),
@@ -193,6 +217,7 @@ class TailIndexMonitor(GradientMonitor):
             "pooled_shuffled": found.pooled_shuffled,
             "zero_fraction": found.coordinate.zero_fraction,
         }
+        self.history.discard(step)
         self.history.add(step, values)
         self.profiles = {
             "coordinate": list(found.coordinate.profile),
@@ -235,7 +260,7 @@ def draw_tail_index(
     """Draw two panels: index over steps, and local index over the length of sums.
 
     Args:
-        times: Optimizer steps of the looks.
+        times: Optimizer steps of the measurements.
         values: By quantity, one number for each time.
         profiles: By quantity, the local indices between sums of 1, 2, 4, … samples.
     """
@@ -250,7 +275,7 @@ def draw_tail_index(
         name, color, line = CURVES[key]
         right.plot([2**j for j in range(len(profile))], profile, line, color=color, label=name)
     left.set(xlabel="optimizer step", ylabel="tail index α", ylim=(0, 3))
-    right.set(xlabel="samples per sum", title="stability profile at the last look")
+    right.set(xlabel="samples per sum", title="final stability profile")
     if any(profiles.values()):  # an empty logarithmic axis cannot be drawn
         right.set(xscale="log")
     for axes in (left, right):

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import math
 import time
-from contextlib import closing
+from collections.abc import Iterable, Iterator
+from contextlib import closing, nullcontext
+from itertools import islice
 from statistics import median_low
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal, Protocol, TypeAlias, TypeVar
 
 import torch
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.strategies import DDPStrategy
+from torch import Tensor
 from torch.nn.parameter import is_lazy
 from torch.utils.data import DataLoader
 
+from lightning_sgd._batches import batch_size_of, loader_batch_size
 from lightning_sgd._distributed import is_sharded
 from lightning_sgd._validation import expect, expect_one_of, warn_no_effect
 from lightning_sgd.callbacks._monitoring.extra_batches import (
@@ -21,11 +25,11 @@ from lightning_sgd.callbacks._monitoring.extra_batches import (
     draws_from_all_rows,
     extra_batches,
     gradient_of,
-    num_samples,
     obstacle_to_extra_batches,
     side_effect_free,
-    size_of_batches,
 )
+from lightning_sgd.callbacks._monitoring.module_state import snapshot_bytes
+from lightning_sgd.callbacks._monitoring.replicas import common_weights, ranks_agree
 from lightning_sgd.callbacks._monitoring.step_gradients import StepGradients, gather_interleaved
 from lightning_sgd.functional.noise.gradient_sample import (
     Columns,
@@ -34,11 +38,25 @@ from lightning_sgd.functional.noise.gradient_sample import (
     num_reals,
     wide_dtype,
 )
-from lightning_sgd.functional.noise.gradient_sketch import CountSketch
+from lightning_sgd.functional.noise.gradient_sketch import BLOCK, CountSketch
 
 __all__ = ["GradientCollector", "GradientSource", "LossFunction", "holds_whole_model"]
 
 GradientSource: TypeAlias = Literal["extra", "microbatches", "ranks"]
+T = TypeVar("T")
+
+NUM_TIMED = 2
+"""Passes per rank that are timed before a sample is sized. The first one may include compilation."""
+
+
+class Budget(Protocol):
+    """The side of a monitor that sizes a sample and reports on its progress."""
+
+    def num_affordable(self, trainer: Trainer, pass_seconds: float) -> int:
+        """Return how many gradients to collect over all ranks; all ranks call this together."""
+
+    def progress(self, items: Iterable[T], total: int) -> Iterator[T]:
+        """Wrap the loop over this rank's passes."""
 
 
 class GradientCollector:
@@ -54,7 +72,7 @@ class GradientCollector:
     are recorded in the backward passes of that step, between :meth:`begin_step` and :meth:`finish_step`. If ranks have
     weights of their own, as in Local SGD, only steps that begin with the same weights on all ranks are recorded.
 
-    Memory: the sample, this rank's share of it, and with ``extra`` one gradient.
+    Only trainable parameters are measured, tied ones once. They are listed anew for each sample.
 
     Attributes:
         settings: Two collectors with the same settings give the same sample.
@@ -104,6 +122,7 @@ class GradientCollector:
         self.steps = None if source == "extra" else StepGradients(source)
         self.first_calls = 0.0
         self.trouble: tuple[int, str] | None = None
+        self._num_drawn, self._pass_seconds = 0, 0.0  # of the last sample
         self._last: GradientSample | None = None
         self._columns: tuple[dict[str, int], Columns] | None = None
 
@@ -124,26 +143,43 @@ class GradientCollector:
         if not holds_whole_model(trainer):
             return f"{type(trainer.strategy).__name__} leaves no rank a whole gradient"
         if any(map(is_lazy, pl_module.parameters())):
-            return "lazy modules have no weights before the first batch; looks begin after it"
+            return (
+                "lazy modules have no weights before the first batch; measurements begin after it"
+            )
+        if not any(param.requires_grad for param in pl_module.parameters()):
+            return "the module has no trainable parameters"
         if self.steps is not None:
             return self.steps.obstacle(trainer, pl_module)
         return obstacle_to_extra_batches(trainer, pl_module, self.loss_fn, self.batch_size)
 
     def describe(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return what is collected and how much memory it takes, for the start message."""
+        """Return what is collected, for the start message."""
         num, ranks = self.coordinates(pl_module).num_coordinates, trainer.world_size
-        k, wide = trainer.accumulate_grad_batches, wide_dtype(pl_module.parameters()).itemsize
-        if self.steps is None:
-            rows, recorded = self.num_gradients, 0
-            what = f"{rows} gradients of extra batches"
-        else:
-            rows, recorded = self.steps.num_gradients(trainer), k
-            of_ranks = f" on each of {ranks} ranks" if ranks > 1 else ""
-            what = f"gradients of the {k} micro-batches of a step{of_ranks}"
-            if self.source == "ranks":
-                what = f"the gradients of a step on {ranks} ranks"
-        unit = "numbers of a sketch" if self.sketch else "coordinates"
-        return f"{what}, {num} {unit}, {1e-6 * wide * (rows + recorded) * num:.3g} MB"
+        of_ranks = f" on each of {ranks} ranks" if ranks > 1 else ""
+        what = {
+            "extra": f"up to {self.num_gradients} gradients of extra batches",
+            "microbatches": f"gradients of the {trainer.accumulate_grad_batches} micro-batches of a step{of_ranks}",
+            "ranks": f"the gradients of a step on {ranks} ranks",
+        }
+        return f"{what[self.source]}, {num} {'sketch dimensions' if self.sketch else 'coordinates'}"
+
+    def peak_bytes(self, trainer: Trainer, pl_module: LightningModule, num_copies: int) -> int:
+        """Estimate the memory per rank of a full measurement, beyond the activations that a training step also needs.
+
+        Args:
+            trainer: The trainer.
+            pl_module: The module.
+            num_copies: Peak memory of analyzing a sample, as a multiple of its size.
+        """
+        params = [param for param in pl_module.parameters() if param.requires_grad]
+        row = wide_dtype(params).itemsize * self.coordinates(pl_module).num_coordinates
+        if self.steps is not None:
+            return num_copies * row * self.steps.num_gradients(trainer)
+        sample, sizes = row * self.num_gradients, [param.nbytes for param in params]
+        collecting = sample + snapshot_bytes(pl_module) + sum(sizes)
+        if self.sketch:
+            collecting += max(sizes) + sum(sizes) // BLOCK
+        return max(collecting, num_copies * sample)
 
     def reset(self) -> None:
         """Free the last sample, and remove hooks."""
@@ -151,19 +187,30 @@ class GradientCollector:
         if self.steps is not None:
             self.steps.abandon()
 
-    def sample(self, trainer: Trainer, pl_module: LightningModule) -> GradientSample | None:
+    def sample(
+        self, trainer: Trainer, pl_module: LightningModule, budget: Budget | None = None
+    ) -> GradientSample | None:
         """Return gradients at one point, the same on all ranks; ``None`` where there is an obstacle.
 
         With ``extra`` these are gradients at the current weights; a second monitor that asks at the same step gets the
-        same sample. Otherwise they are those of the step that just ended, if it was recorded.
+        same sample if it is large enough. Otherwise they are those of the step that just ended, if it was recorded.
         """
         if not self.takes_passes:
             is_new = self._last is not None and self._last.step + 1 == trainer.global_step
             return self._last if is_new else None
         if self.obstacle(trainer, pl_module) is not None:
             return None
-        if self._last is None or self._last.step != trainer.global_step:
-            self._last = self._collect(trainer, pl_module)
+        is_current = self._last is not None and self._last.step == trainer.global_step
+        if is_current and budget is not None:
+            is_current = budget.num_affordable(trainer, self._pass_seconds) <= self._num_drawn
+        if self._last is None or not is_current:
+            self._last = None  # frees it
+            # Differences between the weights of ranks would be taken for gradient noise.
+            with nullcontext() if ranks_agree(trainer) else common_weights(trainer):
+                table = self._own_gradients(trainer, pl_module, budget)
+            table = gather_interleaved(table, trainer.world_size)  # in the order of the draws
+            self._num_drawn = len(table)
+            self._last = self._comparable(table, self.coordinates(pl_module), trainer.global_step)
         return self._last if len(self._last.rows) > 1 else None
 
     def coordinates(self, pl_module: LightningModule) -> Columns:
@@ -200,36 +247,48 @@ class GradientCollector:
 
     # Gradients of extra batches.
 
-    def _collect(self, trainer: Trainer, pl_module: LightningModule) -> GradientSample:
+    def _own_gradients(
+        self, trainer: Trainer, pl_module: LightningModule, budget: Budget | None
+    ) -> Tensor:
+        """Return a row for each of this rank's batches: its gradient, then its size; NaN if there is no loss."""
         coordinates = self.coordinates(pl_module)
         loader: DataLoader[Any] = trainer.train_dataloader  # type: ignore[assignment]  # see `obstacle`
-        known_size = self.batch_size or size_of_batches(loader)
-        is_drawn = draws_from_all_rows(trainer, loader)
+        size = self.batch_size or loader_batch_size(loader)
+        drawn_size = size if draws_from_all_rows(trainer, loader) else None
         step, rank, num_ranks = trainer.global_step, trainer.global_rank, trainer.world_size
         generator = torch.Generator().manual_seed(_mixed(self.seed, step, 0))
         torch.manual_seed(_mixed(self.seed, step, rank + 1))  # dropout and augmentation
-        num_each = -(-self.num_gradients // num_ranks)
         wide = wide_dtype(param for param in pl_module.parameters() if param.requires_grad)
-        shape = num_each, coordinates.num_coordinates + 1
-        # NaN where a step returns no loss. The last column is the number of samples.
+        shape = math.ceil(self.num_gradients / num_ranks), coordinates.num_coordinates + 1
         table = torch.full(shape, math.nan, dtype=wide, device=pl_module.device)
-        seconds = []
-        with side_effect_free(pl_module, self.train_mode, loader):
-            batches = extra_batches(trainer, loader, known_size or 1, num_each, generator)
-            with closing(batches):  # ends its workers
-                for row, batch in zip(table, batches, strict=False):
-                    begin = time.perf_counter()
-                    gradient = gradient_of(trainer, pl_module, batch, self.loss_fn)
-                    if gradient is not None:
-                        row[:-1] = coordinates.of(gradient)
-                        row[-1] = (not is_drawn and num_samples(batch)) or known_size or 1
-                    seconds.append(time.perf_counter() - begin)
+
+        def fill(row: Tensor, batch: Any) -> float:
+            begin = time.perf_counter()
+            num_samples = drawn_size or batch_size_of(batch, size)
+            gradient = gradient_of(trainer, pl_module, batch, self.loss_fn)
+            if gradient is not None:
+                row[:-1], row[-1] = coordinates.of(gradient), num_samples
+            row[-1].item()  # waits for the device
+            return time.perf_counter() - begin
+
+        batches = extra_batches(trainer, loader, size, len(table), generator)
+        with side_effect_free(pl_module, self.train_mode, loader), closing(batches):
+            passes: Iterator[float] = map(fill, table, batches)
+            seconds = list(islice(passes, NUM_TIMED))
+            self._pass_seconds = min(seconds, default=0.0)
+            if budget is not None:
+                num_each = math.ceil(budget.num_affordable(trainer, self._pass_seconds) / num_ranks)
+                table, num_left = table[:num_each], max(num_each - len(seconds), 0)
+                passes = budget.progress(islice(passes, num_left), num_left)
+            seconds += passes
         if seconds:
-            self.first_calls = sum(seconds) - len(seconds) * median_low(seconds)
-        table = gather_interleaved(table, num_ranks)  # in the order of the draws
+            self.first_calls = max(sum(seconds) - len(seconds) * median_low(seconds), 0.0)
+        return table
+
+    def _comparable(self, table: Tensor, coordinates: Columns, step: int) -> GradientSample:
+        """Keep the finite gradients of the most common batch size; note the reason if fewer than two are left."""
         rows, sizes = table[:, :-1], table[:, -1]
         found, counts = sizes[sizes.isfinite()].unique(return_counts=True)
-        # Noise of batches of different sizes cannot be compared: the most common size stays.
         size = int(found[counts.argmax()]) if len(found) else 0
         sample = GradientSample(rows[sizes == size], size, coordinates.layers, step).finite()
         reason = "its gradients are not finite" if len(found) else "the steps return no loss"

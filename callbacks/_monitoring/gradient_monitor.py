@@ -10,18 +10,18 @@ from lightning.pytorch import LightningModule, Trainer
 
 from lightning_sgd._distributed import refuse_sharded_model
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
-from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector
+from lightning_sgd.callbacks._monitoring.gradient_collector import NUM_TIMED, GradientCollector
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
+from lightning_sgd.callbacks._monitoring.look_schedule import Sizes
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 
 
 class GradientMonitor(Monitor):
     """Measure a sample of gradients, which monitors with the same settings share.
 
-    A subclass asks ``self.collector`` for the sample in :meth:`look`, and keeps results in ``self.history``. Gradients
-    of extra passes are taken between steps, as every monitor looks. Gradients of training itself are recorded in the
-    first step after a look is due; the look is charged and logged as one at the weights with which that step began.
-    There is no such step after the last one.
+    A subclass asks ``self.collector`` for the sample in :meth:`look`, and keeps results in ``self.history``. Extra
+    passes run between steps, and their number shrinks to fit the budget. Gradients of training itself are recorded in
+    the first step after a measurement is due and in the last step, and describe the weights before that step.
 
     Args:
         collector: Takes the gradients.
@@ -40,6 +40,12 @@ class GradientMonitor(Monitor):
     """Name of the figure in a logger."""
     headline: ClassVar[str] = ""
     """Quantity without whose finite values there is nothing to draw."""
+    min_gradients: ClassVar[int] = 2
+    """Fewest gradients that give an estimate."""
+    min_final_gradients: ClassVar[int] = 2
+    """Fewest gradients to which the final measurement shrinks."""
+    num_sample_copies: ClassVar[int] = 4
+    """Peak memory of the analysis, as a multiple of the size of the sample."""
 
     history: TimeSeries
     _awaited: tuple[int, int] | None = None
@@ -62,6 +68,8 @@ class GradientMonitor(Monitor):
             default_every_n_steps=default_every_n_steps,
         )
         self.collector = collector
+        if collector.takes_passes:
+            self.schedule.sizes = self._sizes(num_ranks=1)
         self.log_layers, self.save_figure = log_layers, save_figure
         self.reset()
 
@@ -72,6 +80,35 @@ class GradientMonitor(Monitor):
     def describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return the start message, where gradients can be collected."""
         return self.collector.describe(trainer, pl_module)
+
+    def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
+        """Return the reason why a measurement cannot give a result; ``None`` if it can."""
+        return self.collector.obstacle(trainer, pl_module)
+
+    def can_measure(self, trainer: Trainer, pl_module: LightningModule) -> bool:
+        """Return whether there is no :meth:`obstacle`."""
+        return self.obstacle(trainer, pl_module) is None
+
+    def num_affordable(self, trainer: Trainer, pass_seconds: float) -> int:
+        """Return how many gradients to collect, given the time of one forward and backward pass."""
+        if self.schedule.begin is not None:
+            return self.size
+        num_passes = math.ceil(self.collector.num_gradients / trainer.world_size)
+        num_bytes = self.collector.peak_bytes(
+            trainer, trainer.lightning_module, self.num_sample_copies
+        )
+        step_seconds = pass_seconds * trainer.accumulate_grad_batches
+        return self.expect_cost(trainer, num_passes * pass_seconds, num_bytes, step_seconds)
+
+    def more_gradients(self) -> str:
+        """Return what to change for a larger sample than the last one."""
+        if not self.collector.takes_passes:
+            return "use `source='extra'`"
+        return (
+            "raise `max_overhead`"
+            if self.size < self.schedule.sizes.full
+            else "raise `num_batches`"
+        )
 
     @property
     def times(self) -> list[int]:
@@ -94,7 +131,7 @@ class GradientMonitor(Monitor):
 
     def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return how many gradients are collected, or the reason why none are."""
-        obstacle = self.collector.obstacle(trainer, pl_module)
+        obstacle = self.obstacle(trainer, pl_module)
         if obstacle is None and self.collector.trouble is not None:
             step, reason = self.collector.trouble
             sample = self.describe_sample(trainer, pl_module)
@@ -111,9 +148,11 @@ class GradientMonitor(Monitor):
             lost = f" At step {step} nothing could be measured, because {reason}."
         few = lost or self.too_few(trainer, len(self.history.times))
         if self.history.times:
+            if not lost and self.times[-1] + 1 < trainer.global_step and self.collector.steps:
+                few += " The last step was not recorded; `source='extra'` always measures the final model."
             return f"{self.describe_findings()}{few}"
-        # After a look that found nothing, more looks would not help: the start message has the reason.
-        is_possible = self.collector.obstacle(trainer, pl_module) is None
+        # After a measurement without a result, more would not help: the start message has the reason.
+        is_possible = self.can_measure(trainer, pl_module)
         has_not_looked = is_possible and self.schedule.begin is None
         return f"no gradient noise was measured.{few if has_not_looked else lost}"
 
@@ -130,26 +169,41 @@ class GradientMonitor(Monitor):
         return seconds
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Refuse sharded parameters, and share the gradients with other monitors."""
+        """Reject sharded parameters, and share the gradients with other monitors."""
         super().on_fit_start(trainer, pl_module)
         # The gradient of one batch is nowhere: what FSDP leaves in `.grad` is a mean over the batches of all ranks.
-        remedy = "Measure in a training with a strategy that replicates parameters, such as `ddp`."
+        remedy = "Use a strategy that replicates parameters, such as `ddp`."
         refuse_sharded_model(pl_module, type(self).__name__, remedy)
         if self.collector.steps is not None:
             self.collector.steps.refuse_single_gradients(trainer)
+        else:
+            self.schedule.sizes = self._sizes(trainer.world_size)
         self.collector = self.collector.shared(trainer)
         self.collector.reset()
         self._awaited = None
 
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Estimate the memory for the start message, which may come before any measurement."""
+        if self.can_measure(trainer, pl_module):
+            self._num_bytes = self.collector.peak_bytes(trainer, pl_module, self.num_sample_copies)
+        super().on_train_start(trainer, pl_module)
+
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
     ) -> None:
-        """If it is time to look, record the gradients of the step that begins."""
+        """If a measurement is due, record the gradients of the step that begins."""
         if self.collector.steps is None:
             return
         count = self._count(trainer)
-        is_due = self._awaited is None and self.schedule.is_due(count)
-        if is_due and self.collector.begin_step(trainer, pl_module, batch_idx):
+        is_last = trainer.global_step + 1 >= self._run_length
+        is_due = self._awaited is None and (
+            is_last or self.schedule.is_due(count) or self.is_due(trainer)
+        )
+        if (
+            is_due
+            and self.can_measure(trainer, pl_module)
+            and self.collector.begin_step(trainer, pl_module, batch_idx)
+        ):
             self._awaited = count, trainer.global_step
         if self._awaited is not None:
             self.collector.steps.begin_batch(trainer, batch, batch_idx)
@@ -167,7 +221,7 @@ class GradientMonitor(Monitor):
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, *args: Any, **kwargs: Any
     ) -> None:
-        """Look, if it is time to or if the gradients are there, after the last batch of an optimizer step."""
+        """Measure if it is due or gradients were recorded, after the last batch of an optimizer step."""
         super().on_train_batch_end(trainer, pl_module, *args, **kwargs)
         if self._awaited is None or self._awaited[1] == trainer.global_step:
             return
@@ -187,6 +241,15 @@ class GradientMonitor(Monitor):
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Free the gradients."""
         self.collector.reset()
+
+    def _sizes(self, num_ranks: int) -> Sizes:
+        """Return sample sizes that keep all ranks busy."""
+        full = self.collector.num_gradients
+        smallest, final = (
+            min(num_ranks * max(math.ceil(num / num_ranks), NUM_TIMED), full)
+            for num in (self.min_gradients, self.min_final_gradients)
+        )
+        return Sizes(full, smallest, final, math.lcm(num_ranks, self.min_gradients))
 
     def _look_if_affordable(  # type: ignore[override]  # passes them on
         self, trainer: Trainer, pl_module: LightningModule, **settings: Any

@@ -36,6 +36,14 @@ class TimeSeries:
             self.values.setdefault(name, []).append(value)
         return True
 
+    def discard(self, step: int) -> bool:
+        """Remove the last measurement if it is of this step, and return whether it was."""
+        if self.times[-1:] != [step]:
+            return False
+        for series in (self.times, *self.values.values()):
+            series.pop()
+        return True
+
     def latest(self) -> dict[str, float]:
         """Return the last value of each quantity."""
         return {name: series[-1] for name, series in self.values.items()}

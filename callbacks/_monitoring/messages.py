@@ -23,18 +23,22 @@ def describe_cost(seconds: float, num_bytes: float) -> str:
 
     Example:
         >>> describe_cost(12.3, 4.2e6), describe_cost(0.02, 0)
-        ('12.3 s and 4.2 MB', '20.0 ms')
+        ('about 12.3 s and up to 4.2 MB', 'about 20.0 ms')
     """
     duration = f"{seconds:.1f} s" if seconds >= 1 else f"{1e3 * seconds:.1f} ms"
     memory = f"{num_bytes / 1e9:.3g} GB" if num_bytes >= 999.5e6 else f"{num_bytes / 1e6:.3g} MB"
-    return " and ".join(text for text, known in ((duration, seconds), (memory, num_bytes)) if known)
+    return " and ".join(
+        text
+        for text, known in ((f"about {duration}", seconds), (f"up to {memory}", num_bytes))
+        if known
+    )
 
 
 def describe_budget(schedule: LookSchedule, num_bytes: float) -> str:
     """Return the clauses of the start message about cost and budget."""
     parts = [""]
     if cost := describe_cost(schedule.look_cost, num_bytes):
-        parts.append(f"about {cost} per full measurement")
+        parts.append(f"{cost} per full measurement")
     if schedule.max_overhead is not None:
         parts.append(f"with a budget of {schedule.max_overhead:.1%} of the training time")
     return ", ".join(parts)

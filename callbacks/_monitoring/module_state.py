@@ -19,6 +19,8 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from lightning_sgd.callbacks._monitoring.copy_on_write import copy_on_write
+
 Undo: TypeAlias = Callable[[], object]
 
 MAX_ENTRIES = 10_000
@@ -63,6 +65,7 @@ def module_state_kept(module: nn.Module, loader: DataLoader[Any] | None = None) 
     Open files and iterators cannot be restored, see :func:`iterator_in`; nor can state outside of Python objects.
 
     Memory: a copy of all these tensors and arrays, and of the entries of containers, until the end of the block.
+    Frozen parameters are copied only if the block writes to them.
     """
     undo: list[Undo] = []
     seen: dict[int, Any] = {}
@@ -73,11 +76,18 @@ def module_state_kept(module: nn.Module, loader: DataLoader[Any] | None = None) 
             undo += _undo(_reached(data, seen), with_tensors=False)
             undo += _undo(_reached([loader], seen))
         undo += _undo(_reached([module], seen))
-        yield
+        with copy_on_write(filter(_is_frozen, seen.values())):
+            yield
     finally:
         with torch.no_grad():
             for restore in undo:
                 restore()
+
+
+def snapshot_bytes(module: nn.Module) -> int:
+    """Return the size of the dense tensors that :func:`module_state_kept` copies."""
+    tensors = (value for value in _reached([module], {}) if _is_dense(value))
+    return sum(tensor.nbytes for tensor in tensors if not _is_frozen(tensor))
 
 
 def iterator_in(module: nn.Module) -> str | None:
@@ -128,7 +138,7 @@ def _undo(values: Iterable[Any], with_tensors: bool = True) -> Iterator[Undo]:
     """Yield what restores each object."""
     for value in values:
         if isinstance(value, Tensor):
-            if with_tensors and not (is_lazy(value) or value.is_meta or _is_sharded(value)):
+            if with_tensors and _has_content(value):
                 yield _undo_tensor(value)
         elif isinstance(value, np.ndarray):
             if with_tensors and value.flags.writeable:
@@ -151,6 +161,18 @@ def _undo_generator(generator: Any) -> Undo:
     return partial(generator.set_state, generator.get_state())
 
 
+def _has_content(tensor: Tensor) -> bool:
+    return not (is_lazy(tensor) or tensor.is_meta or _is_sharded(tensor))
+
+
+def _is_dense(value: object) -> bool:
+    return isinstance(value, Tensor) and _has_content(value) and value.layout == torch.strided
+
+
+def _is_frozen(value: object) -> bool:
+    return isinstance(value, nn.Parameter) and not value.requires_grad and _is_dense(value)
+
+
 def _is_sharded(tensor: Tensor) -> bool:
     """Return whether a library gathers and frees this tensor as it likes: FSDP or DeepSpeed."""
     return any(hasattr(tensor, name) for name in ("to_local", "_local_shard", "ds_id"))
@@ -162,13 +184,15 @@ def _undo_tensor(tensor: Tensor) -> Undo:
             return partial(_restore_sparse, tensor, tensor.detach().clone())
         # `data` shares the memory that optimizers and flat buffers know, but not the version counter.
         data = tensor.data
-        return partial(_restore_tensor, tensor, data, data.clone())
+        return partial(_restore_tensor, tensor, data, None if _is_frozen(tensor) else data.clone())
 
 
-def _restore_tensor(tensor: Tensor, data: Tensor, content: Tensor) -> None:
+def _restore_tensor(tensor: Tensor, data: Tensor, content: Tensor | None) -> None:
     moved = tensor.data_ptr() != data.data_ptr() or tensor.stride() != data.stride()
     if moved or tensor.shape != data.shape:  # by `tensor.data = …`
         tensor.data = data
+    if content is None:
+        return
     # By content: `.data` and batch normalisation change values without incrementing the version counter. On an
     # accelerator the comparison would wait for the device, and copying the same values changes nothing.
     if (data.device.type == "cuda" and not _overlaps(data)) or not torch.equal(data, content):

@@ -144,7 +144,7 @@ class Monitor(Callback):
         seconds = schedule.cost_of(self.size)
         if seconds >= messages.NOTICEABLE_SECONDS or self._num_bytes >= messages.NOTICEABLE_BYTES:
             cost = messages.describe_cost(seconds, self._num_bytes)
-            rank_zero_info(f"{type(self).__name__}: expect about {cost} for the first measurement.")
+            rank_zero_info(f"{type(self).__name__}: expect {cost} for the first measurement.")
         return self.size
 
     def progress(self, items: Iterable[T], total: int, unit: str = "batches") -> Iterator[T]:

@@ -13,9 +13,9 @@ from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.callbacks import GradientAccumulationScheduler
 from torch import Tensor, nn
 
+from lightning_sgd._batches import batch_size_of, loader_batch_size
 from lightning_sgd._distributed import gather
 from lightning_sgd._validation import expect
-from lightning_sgd.callbacks._monitoring.extra_batches import num_samples
 from lightning_sgd.callbacks._monitoring.replicas import ranks_agree
 from lightning_sgd.functional.noise.gradient_sample import Columns, GradientSample, wide_dtype
 
@@ -29,7 +29,7 @@ class StepGradients:
     others of the step are left out, and so are steps whose gradients are not at one point.
 
     Args:
-        source: Whose gradients.
+        source: Which gradients to record.
     """
 
     def __init__(self, source: StepSource) -> None:
@@ -48,7 +48,7 @@ class StepGradients:
         """
         if self.source == "ranks":
             remedy = (
-                "Noise is measured by differences between ranks, and there is one rank. On one device take "
+                "Noise is measured by differences between ranks, and there is one rank. On one device use "
                 "'microbatches' with accumulate_grad_batches, or 'extra'."
             )
             others = "'extra' or 'microbatches' on a single rank"
@@ -56,7 +56,9 @@ class StepGradients:
             return
         changes = any(isinstance(c, GradientAccumulationScheduler) for c in trainer.callbacks)  # type: ignore[attr-defined]  # set by a connector
         num = trainer.accumulate_grad_batches * trainer.world_size
-        remedy = "A step is made of one batch. Set accumulate_grad_batches to 2 or more, or take 'extra'."
+        remedy = (
+            "A step is made of one batch. Set accumulate_grad_batches to 2 or more, or use 'extra'."
+        )
         others = "'extra' where nothing is accumulated"
         expect(changes or num > 1, "source", others, self.source, remedy)
 
@@ -65,12 +67,12 @@ class StepGradients:
         """Return the reason why nothing can be recorded in this training; ``None`` if there is none."""
         if not pl_module.automatic_optimization:
             return (
-                "in manual optimization it is not known which backward passes belong to one step; take source='extra' "
+                "in manual optimization it is not known which backward passes belong to one step; use source='extra' "
                 "with `loss_fn`"
             )
         if any(isinstance(optimizer, torch.optim.LBFGS) for optimizer in trainer.optimizers):
             return (
-                "LBFGS takes several gradients at different points in one step; take source='extra'"
+                "LBFGS takes several gradients at different points in one step; use source='extra'"
             )
         return None
 
@@ -96,8 +98,8 @@ class StepGradients:
     def begin_batch(self, trainer: Trainer, batch: Any, batch_idx: int) -> None:
         """Expect the backward pass of the next micro-batch, if its step is recorded."""
         if self._hooks is not None:
-            size = num_samples(batch) or getattr(trainer.train_dataloader, "batch_size", None)
-            self._hooks.begin_batch(batch_idx % trainer.accumulate_grad_batches, size or 0)
+            size = batch_size_of(batch, loader_batch_size(trainer.train_dataloader))
+            self._hooks.begin_batch(batch_idx % trainer.accumulate_grad_batches, size)
 
     def set_recording(self, is_on: bool) -> None:
         """Start or stop recording; other callbacks may compute gradients between two backward passes of training."""
@@ -144,7 +146,7 @@ class GradientHooks:
 
     Hooks on the parameters see a gradient before it is added to ``.grad``, and before DDP reduces it. So rows are
     exact, also that of the last micro-batch of a step, in which DDP synchronises. The hooks return nothing, which
-    leaves training as it is, bit for bit.
+    leaves training bitwise identical.
 
     Args:
         params: The trained parameters.

@@ -147,7 +147,7 @@ def test_where_nothing_but_noise_is_seen_the_value_is_infinite_and_the_bound_is_
     assert 100 < found["critical_batch_size/low"] < found["critical_batch_size/noise_scale"]
     scale = monitor.noise_scale
     assert recommend_batch_size(scale, 8).startswith(
-        ", above the 8 of a step: a larger batch pays. "
+        ", above the batch size of 8: consider a larger batch. "
     )
 
 
@@ -177,9 +177,9 @@ def lines_of(tmp_path, caplog, monitor, module=None, loader=None, **settings):
 
 def test_lines_and_figure(tmp_path, caplog):
     first, last = lines_of(tmp_path, caplog, watch(save_figure=True, every_n_steps=3))
-    assert "noise scale from 16 gradients of extra batches, 49 numbers of a sketch" in first
+    assert "noise scale from up to 16 gradients of extra batches, 49 sketch dimensions" in first
     assert "over steps 0 to 7" in last
-    assert " of a step" in last
+    assert "the batch size of 8" in last
     assert (tmp_path / "critical_batch_size.png").stat().st_size > 10_000
     assert (tmp_path / "critical_batch_size.svg").exists()
 
@@ -187,7 +187,7 @@ def test_lines_and_figure(tmp_path, caplog):
 def test_nothing_is_recommended_without_a_bound():
     # Any batch size lies between 0 and infinity.
     found = recommend_batch_size(NoiseScale(31.7, 0.0, math.inf), 24)
-    assert found == ". Nothing follows from that."
+    assert found == ". That is too uncertain to recommend a batch size."
 
 
 def test_two_looks_recommend_nothing(tmp_path, caplog):
@@ -197,7 +197,7 @@ def test_two_looks_recommend_nothing(tmp_path, caplog):
         "over steps 0 to 7. 2 measurements are too few to show a trend: the run had 7 steps" in last
     )
     assert "set `every_n_steps` to 2." in last
-    assert "of a step" not in last
+    assert "the batch size of" not in last
 
 
 def test_the_batch_of_a_step_counts_accumulated_batches(tmp_path, caplog):
@@ -227,32 +227,44 @@ def test_without_a_known_batch_size_nothing_is_compared(tmp_path, caplog):
     _, last = lines_of(tmp_path, caplog, monitor, None, loader, accumulate_grad_batches=8)
     assert monitor.batch_of_step is None
     assert "noise scale" in last
-    assert "of a step" not in last
+    assert "the batch size of" not in last
 
 
-PAYS = " of a step: a larger batch pays."
-NOT = " of a step: a larger batch would not pay."
-GOOD = " of a step, which is a good compromise: twice the batch would take"
+PAYS = ": consider a larger batch. Batch size"
+NOT = ": consider a smaller batch. Batch size"
+GOOD = ", which is a good compromise: twice the batch would take"
 IN, S, T = (
-    " samples in a step would take",
+    " would take",
     " times the steps and",
     " times the samples, at a learning rate up to",
 )
-N = " times today's."
+N = " times the current one."
 
 
 @pytest.mark.parametrize(
     ("scale", "batch_size", "expected"),
     [
         # (1 + 512/512)/(1 + 512/32) = 2/17 of the steps, and 16 times that of the samples.
-        (NoiseScale(512.0, 400.0, 700.0), 32, f"above the 32{PAYS} 512{IN} 0.12{S} 1.9{T} 8.5{N}"),
+        (
+            NoiseScale(512.0, 400.0, 700.0),
+            32,
+            f"above the batch size of 32{PAYS} 512{IN} 0.12{S} 1.9{T} 8.5{N}",
+        ),
         # (1 + 64/64)/(1 + 64/1024) = 32/17.
-        (NoiseScale(64.0, 50.0, 80.0), 1024, f"below the 1024{NOT} 64{IN} 1.9{S} 0.12{T} 0.53{N}"),
-        (NoiseScale(100.0, 50.0, 150.0), 100, f"about the 100{GOOD} 0.75{S} 1.5{T} 1.3{N}"),
-        (NoiseScale(36.0, 33.0, 40.0), 32, f"above the 32{PAYS} 64{IN} "),
-        (NoiseScale(95.0, 90.0, 98.0), 100, f"below the 100{NOT} 50{IN} "),
-        (NoiseScale(math.inf, 900.0, math.inf), 32, f"above the 32{PAYS} 1024{IN} "),
-        (NoiseScale(0.0, 0.0, 0.0), 8, f"below the 8{NOT} 1{IN} "),
+        (
+            NoiseScale(64.0, 50.0, 80.0),
+            1024,
+            f"below the batch size of 1024{NOT} 64{IN} 1.9{S} 0.12{T} 0.53{N}",
+        ),
+        (
+            NoiseScale(100.0, 50.0, 150.0),
+            100,
+            f"close to the batch size of 100{GOOD} 0.75{S} 1.5{T} 1.3{N}",
+        ),
+        (NoiseScale(36.0, 33.0, 40.0), 32, f"above the batch size of 32{PAYS} 64{IN} "),
+        (NoiseScale(95.0, 90.0, 98.0), 100, f"below the batch size of 100{NOT} 50{IN} "),
+        (NoiseScale(math.inf, 900.0, math.inf), 32, f"above the batch size of 32{PAYS} 1024{IN} "),
+        (NoiseScale(0.0, 0.0, 0.0), 8, f"below the batch size of 8{NOT} 1{IN} "),
     ],
 )
 def test_advice(scale, batch_size, expected):
@@ -262,11 +274,11 @@ def test_advice(scale, batch_size, expected):
 def test_advice_without_ground():
     assert (
         recommend_batch_size(NoiseScale(9.0, 5.0, 15.0), None)
-        == ". Batches up to about that size pay."
+        == ". Batch sizes up to about that value are efficient."
     )
     assert (
         recommend_batch_size(NoiseScale(math.nan, 0.0, math.inf), 8)
-        == ". Nothing follows from that."
+        == ". That is too uncertain to recommend a batch size."
     )
 
 
@@ -277,7 +289,7 @@ def test_a_noise_scale_in_words():
         == "noise scale 123 samples (between 100 and 200) at step 7"
     )
     assert describe_noise_scale(NoiseScale(math.inf, 90.0, math.inf), [0, 9]) == (
-        "noise scale over steps 0 to 9, above 90 for certain"
+        "noise scale over steps 0 to 9, at least 90"
     )
 
 

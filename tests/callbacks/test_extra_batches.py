@@ -409,7 +409,7 @@ class Lazy(Classifier):
 @pytest.mark.parametrize(
     ("callback", "sentence"),
     [
-        (watch, "lazy modules have no weights before the first batch; looks begin after it"),
+        (watch, "lazy modules have no weights before the first batch; measurements begin after it"),
         (GradientErrorMonitor, "4 tensors, some without a shape before the first batch"),
         (TrajectoryRegularization, "as many bytes as the parameters will have for the anchors"),
     ],
@@ -441,4 +441,4 @@ def test_compilation_does_not_put_the_next_look_off(tmp_path, monkeypatch):
     trainer(tmp_path, callbacks=[monitor], max_epochs=1).fit(Compiled(torch.optim.SGD), batches())
     assert monitor.schedule.first_calls == pytest.approx(60.0 - 1e-3)
     assert monitor.schedule.look_cost == pytest.approx(4e-3)
-    assert monitor.schedule.enough_after < 1.0
+    assert monitor.schedule.enough_after == pytest.approx(3 * 4e-3 / (0.8 * 0.01))

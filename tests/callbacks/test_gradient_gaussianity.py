@@ -149,8 +149,8 @@ def test_a_step_with_too_few_gradients_is_not_tested(tmp_path, caplog):
     with caplog.at_level(logging.INFO):
         fit_noise(tmp_path, monitor, "Gaussian", accumulate_grad_batches=19)
     first, last = lines_of(caplog)
-    assert "19 micro-batches of a step" in first
-    assert "too few to test, which takes 20" in first
+    assert "nothing can be measured, because a step has 19 gradients" in first
+    assert "the tests need 20" in first
     assert last == "GaussianityMonitor: no gradient noise was measured."
 
 
@@ -160,9 +160,12 @@ def test_a_step_with_too_few_gradients_is_not_tested(tmp_path, caplog):
 @pytest.mark.parametrize(
     ("law", "words"),
     [
-        ("Gaussian", "nothing speaks against Gaussian noise in batches of 1: "),
-        ("not Gaussian", "noise is not Gaussian in batches of 1: "),
-        ("Gaussian on random directions only", "noise is not Gaussian by coordinate, though "),
+        ("Gaussian", "consistent with a Gaussian"),
+        ("not Gaussian", "not Gaussian"),
+        (
+            "Gaussian on random directions only",
+            "Gaussian along random directions, but not by coordinate",
+        ),
     ],
 )
 @pytest.mark.slow
@@ -171,15 +174,19 @@ def test_the_verdict_comes_with_its_reason(tmp_path, caplog, law, words):
     with caplog.at_level(logging.INFO, "lightning.pytorch.utilities.rank_zero"):
         fit_noise(tmp_path, monitor, law)
     first, last = lines_of(caplog)
-    assert "128 gradients of extra batches, 300 coordinates, 0.154 MB, 50 random" in first
-    assert last.startswith(f"GaussianityMonitor: at step 1 {words}")
+    assert "128 gradients of extra batches, 300 coordinates, 50 random" in first
+    assert last.startswith(
+        f"GaussianityMonitor: gradient noise is {words} (step 1, batch size 1): "
+    )
     values = {name: series[-1] for name, series in monitor.history.values.items()}
     for what, prefix in (("random directions", ""), ("coordinates", "coordinate_")):
         share, limit = values[f"{prefix}rejected"], values[f"{prefix}limit"]
         assert f"{share:.0%} of 50 {what} (Gaussian noise: at most {limit:.0%}, p = " in last
-    assert "rejected at the 0.05 level are " in last
-    assert "calibrated at a rate of false alarms of 0.01." in last
-    times = "2 of 2 looks, first at step 0." if law == "not Gaussian" else "0 of 2 looks."
+    assert "rejected at the 0.05 level for " in last
+    assert "sparse" not in last
+    times = (
+        "2 of 2 measurements, first at step 0." if law == "not Gaussian" else "0 of 2 measurements."
+    )
     assert f"Not Gaussian on random directions at {times}" in last
     assert (tmp_path / "gaussianity.png").stat().st_size > 10_000
     quantiles, shares = monitor.plot().axes
@@ -197,7 +204,7 @@ def test_no_noise_is_no_verdict(tmp_path, caplog):
     with caplog.at_level(logging.INFO, "lightning.pytorch.utilities.rank_zero"):
         run = trainer(tmp_path, callbacks=[monitor], max_steps=1, max_epochs=-1)
         run.fit(Flat(6), DataLoader(TensorDataset(normal(10, 6)), batch_size=2))
-    assert "there is no noise that could be tested in batches of 2." in lines_of(caplog)[1]
+    assert "there is no gradient noise to test (step 1, batch size 2)." in lines_of(caplog)[1]
     assert not (tmp_path / "gaussianity.png").exists()
     assert math.isnan(run.callback_metrics["gaussianity/p_value"])
 

@@ -518,7 +518,10 @@ def test_the_line_at_the_start_says_what_is_caught_and_what_it_takes(tmp_path, c
         settings = {"callbacks": [monitor("microbatches")], "accumulate_grad_batches": 4}
         trainer(tmp_path, **settings).fit(Regression(sgd), batches())
     (first,) = (text for text in caplog.messages if "every step" in text)
-    assert "gradients of the 4 micro-batches of a step, 49 coordinates, 0.00157 MB" in first
+    assert (
+        "gradients of the 4 micro-batches of a step, 49 coordinates, every step, up to 0.00941 MB"
+        in first
+    )
 
 
 @pytest.mark.parametrize(

@@ -385,10 +385,10 @@ def test_lines_and_figure(tmp_path, caplog):
     with caplog.at_level(logging.INFO, "lightning.pytorch.utilities.rank_zero"):
         trainer(tmp_path, callbacks=[monitor], max_epochs=1).fit(Regression(SGD), batches())
     first, last = (text for text in caplog.messages if text.startswith("TailIndexMonitor"))
-    assert "64 gradients of extra batches, 49 coordinates, 0.0125 MB, every 7 steps" in first
+    assert "64 gradients of extra batches, 49 coordinates, every 7 steps" in first
     alpha = monitor.values["coordinate"][-1]
-    assert f"by coordinate α = {alpha:.2f} ± " in last
-    assert f" at step 7, {monitor.verdict}; pooled as in the paper " in last
+    assert f": α = {alpha:.2f} ± " in last
+    assert " at step 7 (Gaussian: 2, Cauchy: 1)." in last
     assert (tmp_path / "tail_index.png").stat().st_size > 10_000
     assert len(monitor.plot().axes) == 2
     assert monitor.times == [0, 7]

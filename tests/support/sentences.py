@@ -105,11 +105,10 @@ CLAIMS: dict[str, list[Claim]] = {
     ],
     "TailIndexMonitor": [
         (
-            rf"by coordinate α = {NUMBER} ± {NUMBER}",
+            rf": α = {NUMBER} ± {NUMBER}",
             lasts(f"{TAIL}coordinate", f"{TAIL}coordinate_error"),
         ),
-        (rf"as in the paper α = {NUMBER}", lasts(f"{TAIL}pooled")),
-        (rf"in random order α = {NUMBER}", lasts(f"{TAIL}pooled_shuffled")),
+        (rf"sparse \({NUMBER}% zeros", lasts(f"{TAIL}zero_fraction", scale=100)),
     ],
     "GaussianityMonitor": [
         (rf"{NUMBER}% of \d+ random directions", lasts("gaussianity/rejected", scale=100)),

@@ -36,8 +36,14 @@ class GradientSample:
     @property
     def differences(self) -> Tensor:
         """The differences of disjoint pairs of rows over √2: independent, symmetric, with the variance of a row."""
-        pairs = self.rows[: len(self.rows) // 2 * 2]
-        return (pairs[0::2] - pairs[1::2]) / math.sqrt(2)
+        return pair_differences(self.rows)
+
+    @property
+    def sparse_fraction(self) -> float:
+        """The fraction of columns that are zero in most rows, among those that are not always zero."""
+        counts = self.rows.count_nonzero(dim=0)
+        num_sparse = ((counts > 0) & (2 * counts < len(self.rows))).sum()
+        return float(num_sparse / counts.count_nonzero().clamp(min=1))
 
     def finite(self) -> GradientSample:
         """Return the sample without rows that are not finite."""
@@ -123,6 +129,16 @@ class Coordinates(Columns):
         # Kept where the gradients are, so that it is copied once.
         self.indices[number] = index = index.to(flat.device)
         return flat[index]
+
+
+def pair_differences(rows: Tensor) -> Tensor:
+    """Subtract disjoint pairs of rows and divide by √2, which removes the mean and keeps the variance.
+
+    Args:
+        rows: Shape (m, s); an odd last row is dropped.
+    """
+    pairs = rows[: len(rows) // 2 * 2]
+    return (pairs[0::2] - pairs[1::2]) / math.sqrt(2)
 
 
 def wide_dtype(tensors: Iterable[Tensor]) -> torch.dtype:

@@ -7,14 +7,16 @@ scales alone make Gaussian noise look heavy-tailed. The index by coordinate need
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import torch
 from torch import Tensor
 
-from lightning_sgd.functional.noise.gradient_sample import GradientSample
+from lightning_sgd.functional.noise.gradient_sample import GradientSample, pair_differences
 from lightning_sgd.functional.noise.tail_index import (
+    MIN_ROW_BLOCKS,
     TailIndexResult,
+    default_levels,
     dyadic_tail_index,
     largest_divisor,
     log_moment_tail_index,
@@ -45,7 +47,7 @@ class GradientTailIndex:
 
 
 def gradient_tail_index(
-    sample: GradientSample, generator: torch.Generator, layers: bool = False
+    sample: GradientSample, generator: torch.Generator, layers: bool = False, sparse: bool = False
 ) -> GradientTailIndex:
     """Measure the tails of the noise in a sample.
 
@@ -53,6 +55,8 @@ def gradient_tail_index(
         sample: Gradients at one point.
         generator: Source of the random order, on the CPU.
         layers: Whether to measure each parameter as well.
+        sparse: Estimate each coordinate's index from the batches in which its gradient is nonzero. Otherwise sparse
+            gradients inflate the index, because sums that add mostly zeros hardly grow. No effect on dense gradients.
 
     Example:
         >>> generator = torch.Generator().manual_seed(0)
@@ -61,22 +65,41 @@ def gradient_tail_index(
         >>> round(found.coordinate.alpha, 1), found.pooled_shuffled < 1.3  # scales that differ look heavy
         (2.0, True)
     """
-    noise, differences = sample.noise.flatten(), sample.differences
+    estimate = _by_nonzero_entries if sparse else _by_coordinate
+    coordinate, noise = estimate(sample.rows), sample.noise.flatten()
     # A permutation keeps the values and destroys their order: where the index changes with it, the entries are not
     # alike.
     order = torch.randperm(noise.numel(), generator=generator).to(noise.device)
     parts = sample.layers.items() if layers else ()
     return GradientTailIndex(
-        _by_coordinate(differences),
+        coordinate,
         _paper(noise),
         dyadic_tail_index(noise) if noise.numel() >= MIN_SAMPLES else NOTHING,
         _paper(noise[order]).alpha,
-        {name: _by_coordinate(differences[:, part]).alpha for name, part in parts},
+        {name: estimate(sample.rows[:, part]).alpha for name, part in parts},
     )
 
 
-def _by_coordinate(differences: Tensor) -> TailIndexResult:
-    return dyadic_tail_index(differences, dim=0) if len(differences) >= 2 else NOTHING
+def _by_coordinate(rows: Tensor, levels: int | None = None) -> TailIndexResult:
+    return dyadic_tail_index(pair_differences(rows), levels, dim=0) if len(rows) >= 4 else NOTHING
+
+
+def _by_nonzero_entries(rows: Tensor) -> TailIndexResult:
+    """Estimate the index after moving each column's nonzero entries to the top; zeros do not belong to a tail."""
+    nonzero = rows != 0
+    if nonzero.all() or not nonzero.any():
+        return _by_coordinate(rows)
+    counts = nonzero.sum(dim=0)
+    typical = int(counts[counts > 0].median())
+    levels = default_levels(typical // 2, MIN_ROW_BLOCKS)
+    block = 2 << levels  # rows behind one sum of the top level
+    # Only complete blocks count: the estimator skips a column in a block where it is all zero.
+    is_kept = torch.arange(len(rows), device=rows.device)[:, None] < counts // block * block
+    packed = rows.gather(0, nonzero.byte().argsort(dim=0, descending=True, stable=True)) * is_kept
+    # Blocks are weighted equally, so one that few columns reach would mostly add variance.
+    widths = is_kept.sum(dim=1)
+    found = _by_coordinate(packed[widths > widths[0] // 4], levels)
+    return replace(found, zero_fraction=float((pair_differences(rows) == 0).float().mean()))
 
 
 def _paper(entries: Tensor) -> TailIndexResult:

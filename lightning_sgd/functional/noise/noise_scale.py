@@ -112,6 +112,27 @@ def total_noise(looks: Sequence[GradientNoise]) -> GradientNoise:
     return GradientNoise(*(sum(column) for column in zip(*map(astuple, looks), strict=True)))
 
 
+def weighted_noise(estimates: Sequence[GradientNoise]) -> GradientNoise:
+    """Sum estimates weighted by their degrees of freedom, so that a small sample does not drown out a large one.
+
+    Args:
+        estimates: Estimates of at least one point.
+    """
+    most = max(each.num_pairs for each in estimates)
+    return total_noise([_scaled(each, each.num_pairs / most) for each in estimates])
+
+
+def _scaled(noise: GradientNoise, weight: float) -> GradientNoise:
+    return GradientNoise(
+        weight * noise.trace,
+        weight * noise.gradient_sq,
+        weight**2 * noise.var_trace,
+        weight**2 * noise.var_gradient_sq,
+        weight**2 * noise.covariance,
+        noise.num_pairs,
+    )
+
+
 def noise_scale(noise: GradientNoise) -> NoiseScale:
     """Divide noise by signal, in samples.
 

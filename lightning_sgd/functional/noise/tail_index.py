@@ -199,7 +199,7 @@ def _inverse(slope: float, error: float) -> tuple[float, float]:
 def _logs(values: Tensor) -> tuple[Tensor, Tensor]:
     """Return ln|value|, with 0 in the places of zeros, and a mask of the other places."""
     nonzero = values != 0
-    return torch.where(nonzero, values, 1.0).abs().log(), nonzero
+    return torch.where(nonzero, values, 1.0).abs_().log_(), nonzero
 
 
 def largest_divisor(num: int) -> int:

@@ -1,0 +1,71 @@
+"""Protect frozen weights during extra passes without copying them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from functools import cache
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
+
+_UNDECLARED_WRITES = "running_mean", "running_var"
+"""Arguments that batch normalization modifies although its schema does not say so."""
+
+
+@contextmanager
+def copy_on_write(tensors: Iterable[Tensor]) -> Iterator[None]:
+    """Undo in-place changes of dense tensors after the block, copying each one only before it is first written to.
+
+    A frozen base model then costs no memory, while an EMA teacher that ``training_step`` updates is still restored.
+    Writes that bypass PyTorch's dispatcher, such as those through NumPy, are not seen. That includes compiled kernels,
+    so ``torch.compile`` is suspended inside the block.
+    """
+    watcher = _WriteWatcher(tensors)
+    if not watcher.untouched:
+        yield
+        return
+    try:
+        with torch.compiler.set_stance("force_eager"), watcher:
+            yield
+    finally:
+        for tensor, content in watcher.copies:
+            tensor.copy_(content)
+
+
+class _WriteWatcher(TorchDispatchMode):
+    """Watch storages rather than tensors, to catch writes through views and ``.data``."""
+
+    supports_higher_order_operators = True
+
+    def __init__(self, tensors: Iterable[Tensor]) -> None:
+        super().__init__()
+        self.untouched: dict[torch.UntypedStorage, list[Tensor]] = {}
+        self.copies: list[tuple[Tensor, Tensor]] = []
+        for tensor in tensors:
+            self.untouched.setdefault(tensor.untyped_storage(), []).append(tensor.data)
+
+    def __torch_dispatch__(
+        self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        for position, name in _written_arguments(func):
+            value = args[position] if position < len(args) else kwargs.get(name)
+            for target in value if isinstance(value, (list, tuple)) else [value]:
+                if isinstance(target, Tensor) and target.layout == torch.strided:
+                    written = self.untouched.pop(target.untyped_storage(), ())
+                    self.copies += [(tensor, tensor.clone()) for tensor in written]
+        return func(*args, **kwargs)
+
+
+@cache
+def _written_arguments(operator: Any) -> list[tuple[int, str]]:
+    # Higher-order operators have no schema.
+    arguments = operator._schema.arguments if hasattr(operator, "_schema") else ()
+    return [
+        (position, argument.name)
+        for position, argument in enumerate(arguments)
+        if argument.is_write or argument.name in _UNDECLARED_WRITES
+    ]
