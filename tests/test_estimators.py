@@ -162,7 +162,7 @@ def test_groups_are_ranked_by_relevance():
     assert model.score(X, relevance, group=query) > 0.95
     np.testing.assert_array_equal(list(model.staged_predict(X))[-1], model.predict(X))
     assert GrowNetRanker(**{**SMALL, "lr": 1e-7}).fit(X, relevance).score(X, relevance, query) < 0.9
-    with pytest.raises(ValueError, match=r"`group` to be of 300 rows, got 30\. Give the group of"):
+    with pytest.raises(ValueError, match=r"`group` to be of 300 rows, got 30\. Pass the group of"):
         model.fit(X, relevance, group=np.full(30, 10))
 
 

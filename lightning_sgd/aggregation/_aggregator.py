@@ -1,8 +1,8 @@
 """The base classes of robust rules: a matrix that mixes the rows, then a function of each column.
 
-A rule that looks at geometry maps the n × n Gram matrix of the workers' vectors to n weights (:class:`GramRule`); a
-rule that looks at single coordinates maps an (n, s) block of columns to (s,) (:class:`CoordinateRule`). Neither ever
-sees whole vectors, so the same object serves one process, and ranks that hold a block of columns each:
+A geometric rule maps the n × n Gram matrix of the workers' vectors (the rows) to n weights (:class:`GramRule`). A
+coordinate-wise rule maps an (n, s) block of columns to (s,) (:class:`CoordinateRule`). Neither needs full vectors, so
+the same object works in a single process and on ranks that each hold a shard of the columns:
 
     kept, f = rule.keep(squared_row_norms(rows))           # a shard's norms add up over the ranks
     matrix = rule.mixing(row_gram(rows[kept], rule.reference), f)   # so do its Gram matrices
@@ -35,12 +35,12 @@ from lightning_sgd.functional.robust.stacked_rows import (
 
 @dataclass(frozen=True, slots=True)
 class AggregationReport:
-    """Findings of a rule in its last call; rows are numbered as they were passed.
+    """Diagnostics from a rule's last call. Row indices refer to the input order.
 
     Attributes:
-        dropped: Rows that were left out because they are not finite or far too long.
-        weights: Share of each row in the result, of shape (n,), zero for dropped rows. For a rule that continues
-            coordinate by coordinate: its mean share in the mixed rows. ``None`` for rules without a Gram matrix.
+        dropped: Rows that were dropped because they are non-finite or have an extreme norm.
+        weights: Weight of each row in the result, shape (n,), with zero for dropped rows. If a coordinate-wise step
+            follows, the row's mean weight in the mixed rows. ``None`` for rules without a Gram matrix.
         top_eigenvalue: Top eigenvalue of the covariance under these weights [λ]; spectral filter only.
     """
 
@@ -51,18 +51,18 @@ class AggregationReport:
 
 @read_numbers
 class Aggregator(ABC):
-    """A rule that combines the vectors of n workers of which some may be arbitrary; call it with an (n, d) tensor.
+    """Base class of robust aggregation rules. Call it with an (n, d) tensor that has one row per worker.
 
     Args:
-        num_byzantine: How many of the workers may be faulty [f], fewer than half.
+        num_byzantine: Maximum number of faulty workers [f]. Must be less than n/2.
 
     Attributes:
-        needs_gram: Whether the rule looks at the Gram matrix; if not, :meth:`mixing` is not called.
+        needs_gram: Whether the rule uses the Gram matrix. If not, :meth:`mixing` is not called.
         centred: Whether one row may be subtracted from all others before the Gram matrix is computed. True for rules
             that use distances, false for rules that use norms.
-        reference: Number of that row among the kept rows; ``None`` if nothing is to be subtracted.
-        uses_previous_output: Whether the caller appends its previous result, at first zeros, as one more row.
-        report: Findings of the last call.
+        reference: Index of that row among the kept rows, or ``None`` if nothing is subtracted.
+        uses_previous_output: Whether the caller appends the previous result (initially zeros) as an extra row.
+        report: Diagnostics from the last call.
     """
 
     needs_gram: bool = True
@@ -73,7 +73,7 @@ class Aggregator(ABC):
         remedy = "It is the number of workers that may be faulty."
         num_byzantine = plain_number(num_byzantine)
         is_count = isinstance(num_byzantine, int) and num_byzantine >= 0
-        expect(is_count, "num_byzantine", "a whole number from 0", num_byzantine, remedy)
+        expect(is_count, "num_byzantine", "a non-negative integer", num_byzantine, remedy)
         self.num_byzantine = num_byzantine
         self.worker_weights: tuple[float, ...] | None = None
         self.report = AggregationReport()
@@ -84,7 +84,7 @@ class Aggregator(ABC):
 
     def _weigh_workers(self, weights: Sequence[float] | None) -> None:
         """Set one weight per worker; called by the rules that support it."""
-        remedy = "Leave a worker out instead."
+        remedy = "To exclude a worker, remove its row."
         positive = weights is None or all(0 < weight < math.inf for weight in weights)
         expect(positive, "worker_weights", "positive numbers", weights, remedy)
         self.worker_weights = None if weights is None else tuple(weights)
@@ -94,7 +94,7 @@ class Aggregator(ABC):
 
     @torch.no_grad()
     def __call__(self, rows: Rows) -> Tensor:
-        """Combine the rows.
+        """Aggregate the rows.
 
         Args:
             rows: Matrix of shape (n, d), or n vectors of length d.
@@ -126,7 +126,7 @@ class Aggregator(ABC):
         return result
 
     def check(self, num_rows: int) -> None:
-        """Refuse a number of rows for which the rule has no guarantee.
+        """Raise if the rule has no guarantee for this number of rows.
 
         Args:
             num_rows: Number of workers [n].
@@ -134,7 +134,7 @@ class Aggregator(ABC):
         Raises:
             ValueError: If half of them or more may be faulty.
         """
-        remedy = f"Of {num_rows} workers at most {max(0, (num_rows - 1) // 2)} may be faulty."
+        remedy = f"With {num_rows} workers, at most {max(0, (num_rows - 1) // 2)} may be faulty."
         enough = 2 * self.num_byzantine < num_rows
         expect(enough, "num_byzantine", f"less than {num_rows}/2", self.num_byzantine, remedy)
         known = num_rows if self.worker_weights is None else len(self.worker_weights)
@@ -143,17 +143,17 @@ class Aggregator(ABC):
             "worker_weights",
             f"{num_rows} numbers",
             known,
-            "Give one per worker.",
+            "Pass one weight per worker.",
         )
 
     def keep(self, squared_norms: Tensor) -> tuple[list[int], int]:
-        """Begin a call: choose the rows to compute with.
+        """Start an aggregation by selecting the usable rows.
 
         Args:
             squared_norms: Squared norm of each row, of shape (n,), not finite where the row is not.
 
         Returns:
-            Numbers of the rows to keep, and how many of these may still be faulty.
+            Indices of the rows to keep, and how many of these may still be faulty.
 
         Raises:
             ValueError: If there are too few rows, or more than ``num_byzantine`` are not finite.
@@ -162,9 +162,9 @@ class Aggregator(ABC):
         self.check(n)
         kept = usable_rows(squared_norms, self.num_byzantine)
         dropped = tuple(sorted(set(range(n)) - set(kept)))
-        expected = f"finite but for {self.num_byzantine}"
+        expected = f"finite except for at most {self.num_byzantine}"
         remedy = (
-            f"Rows {list(dropped)} hold NaN or infinity; find out why, or raise `num_byzantine`."
+            f"Rows {list(dropped)} contain NaN or infinity; find the cause, or increase `num_byzantine`."
         )
         expect(
             len(dropped) <= self.num_byzantine,
@@ -196,8 +196,8 @@ class Aggregator(ABC):
         """
         # Norms are taken in double precision, products in the type of the rows: these can overflow first.
         finite = bool(gram.isfinite().all())
-        remedy = "Scale the gradients down, or raise `num_byzantine`."
-        expect(finite, "rows", "short enough for inner products", Words("overflow"), remedy)
+        remedy = "Scale the gradients down, or increase `num_byzantine`."
+        expect(finite, "rows", "small enough for inner products", Words("overflow"), remedy)
         matrix = self._matrix(gram, num_byzantine)
         self.report = replace(
             self.report, weights=self._on_all_rows(matrix), top_eigenvalue=self._top_eigenvalue()
@@ -205,7 +205,7 @@ class Aggregator(ABC):
         return matrix
 
     def _on_all_rows(self, matrix: Tensor) -> Tensor:
-        """Return the mean share of each row, with zeros for dropped rows and without the previous output."""
+        """Return the mean weight of each row, with zeros for dropped rows and without the previous output."""
         # A matrix of several rows is reduced coordinate by coordinate afterwards, so only mean shares are known.
         shares = matrix.mean(dim=0)
         if self._kept is None:
@@ -239,7 +239,7 @@ class Aggregator(ABC):
 
     @abstractmethod
     def reduce(self, block: Tensor, num_byzantine: int) -> Tensor:
-        """Combine mixed rows coordinate by coordinate.
+        """Aggregate the mixed rows coordinate-wise.
 
         Args:
             block: Some columns of the mixed rows, of shape (m, s).
@@ -288,7 +288,7 @@ class GramRule(Aggregator):
 
 
 class CoordinateRule(Aggregator):
-    """A rule that combines every coordinate by itself; subclasses implement ``reduce``."""
+    """A rule that aggregates each coordinate independently. Subclasses implement ``reduce``."""
 
     needs_gram = False
 

@@ -15,7 +15,7 @@ Scope: TypeAlias = Literal["own", "columns", "rows"]
 
 
 class Attack(ABC):
-    """A map from the rows of honest workers to the rows of faulty workers.
+    """Base class of Byzantine attacks, which compute the rows (gradients) that faulty workers send.
 
     Attributes:
         scope: ``"own"``: needs only what a faulty worker would have sent; ``"columns"``: needs the honest rows too, but

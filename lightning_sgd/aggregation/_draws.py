@@ -8,10 +8,10 @@ import torch
 
 
 class Draws:
-    """A new generator for every call, seeded by a seed and the number of the call, which is all that resuming needs.
+    """Creates one generator per call from a seed and the call count, which is all the state needed to resume.
 
     Args:
-        seed: The same on all ranks.
+        seed: Random seed. Must be the same on all ranks.
     """
 
     def __init__(self, seed: int) -> None:

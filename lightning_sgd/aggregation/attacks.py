@@ -19,7 +19,7 @@ Direction: TypeAlias = Literal["alie", "ipm"]
 
 @read_numbers
 class SignFlip(Attack):
-    """Send minus the worker's own gradient, or minus the mean of the honest gradients.
+    """Send the negated local gradient, or the negated mean of the honest gradients.
 
     Args:
         omniscient: Whether to flip the mean of the honest gradients instead of the worker's own.
@@ -59,7 +59,7 @@ class IPM(Attack):
 
     def __init__(self, epsilon: float = 0.1) -> None:
         fits = is_finite_at_least(epsilon, 0.0)
-        expect(fits, "epsilon", "a number that is not negative", epsilon, "The default is 0.1.")
+        expect(fits, "epsilon", "a non-negative number", epsilon, "The default is 0.1.")
         self.epsilon = epsilon
 
     def __call__(self, honest: Tensor, own: Tensor, generator: torch.Generator) -> Tensor:
@@ -69,12 +69,12 @@ class IPM(Attack):
 
 @read_numbers
 class ALIE(Attack):
-    r"""A little is enough: :math:`\mu - z \sigma`, off by less than honest workers are, in every coordinate.
+    r""""A Little Is Enough": send :math:`\mu - z \sigma`, which stays within the honest spread in every coordinate.
 
     Args:
-        z: How many standard deviations; by default the paper's formula, by which a majority is on the attacker's
-            side, and 1.5 where it gives no positive number, as for few workers.
-        sign: Of the deviation, −1 or 1.
+        z: Number of standard deviations. Defaults to the paper's formula, which puts a majority on the attacker's
+            side, or to 1.5 if that is not positive, as happens with few workers.
+        sign: Sign of the deviation, −1 or 1.
 
     Example:
         >>> ALIE(z=1.0)(torch.tensor([[0.0], [2.0], [4.0]]), torch.zeros(1, 1), torch.Generator())
@@ -89,7 +89,7 @@ class ALIE(Attack):
 
     def __init__(self, z: float | None = None, sign: Sign = -1) -> None:
         fits = z is None or is_finite_at_least(z, 0.0)
-        expect(fits, "z", "a number that is not negative", z, "1.5 is common.")
+        expect(fits, "z", "a non-negative number", z, "1.5 is common.")
         expect_one_of(sign, Sign, "sign", "The default is −1.")
         self.z, self.sign = z, sign
 
@@ -106,13 +106,13 @@ class ALIE(Attack):
 
 @read_numbers
 class MinMax(Attack):
-    r"""Go as far along −σ as possible without being farther from any honest row than two honest rows are.
+    r"""Min-max attack: move as far as possible along −σ while staying within the diameter of the honest rows.
 
-    :math:`\mu - \gamma \sigma` with the largest γ for which this holds, or, with ``by_sum``, for which its squared
-    distances add up to no more than those of an honest row.
+    Sends :math:`\mu - \gamma \sigma` with the largest γ for which its distance to each honest row is at most the
+    largest distance between honest rows. With ``by_sum``, sums of squared distances are compared instead.
 
     Args:
-        by_sum: Compare sums of squared distances: the attack that is known as min-sum.
+        by_sum: Compare sums of squared distances (the min-sum attack).
 
     Example:
         >>> MinMax()(torch.tensor([[-1.0], [0.0], [1.0]]), torch.zeros(1, 1), torch.Generator())
@@ -137,7 +137,7 @@ class MinMax(Attack):
 
 @read_numbers
 class OptimalFactor(Attack):
-    r"""The factor that moves a known rule farthest: :math:`\mu - \gamma \sigma` or :math:`\mu - \gamma \mu`.
+    r"""Send :math:`\mu - \gamma \sigma` or :math:`\mu - \gamma \mu` with the γ that maximizes a known rule's error.
 
     Args:
         rule: The rule under attack; it is called on the rows of all workers, the honest ones first.
@@ -162,7 +162,7 @@ class OptimalFactor(Attack):
     ) -> None:
         expect_one_of(direction, Direction, "direction")
         expect(
-            num_evaluations >= 2, "num_evaluations", "at least 2", num_evaluations, "16 is usual."
+            num_evaluations >= 2, "num_evaluations", "at least 2", num_evaluations, "The default is 16."
         )
         self.rule, self.direction, self.num_evaluations = rule, direction, num_evaluations
 
@@ -181,6 +181,6 @@ class OptimalFactor(Attack):
 
 
 def _deviation(honest: Tensor) -> Tensor:
-    """Return the standard deviation of each column, dividing by one less than the number of rows."""
+    """Return the standard deviation of each column, with Bessel's correction."""
     # One row has no deviation; torch would give NaN, and the attack would be one of NaN.
     return honest.std(dim=0) if len(honest) > 1 else torch.zeros_like(honest[0])

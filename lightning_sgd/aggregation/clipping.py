@@ -15,16 +15,17 @@ from lightning_sgd.functional.robust.geometric_median import distances_from
 
 @read_numbers
 class CenteredClipping(GramRule):
-    r"""The previous result plus the mean of the rows' differences from it, each clipped to the length ``radius``.
+    r"""Centered clipping: the previous result plus the mean deviation from it, with each clipped to ``radius``.
 
     .. math:: v \leftarrow v + \sum_i w_i (x_i - v) \min(1, \tau / \lVert x_i - v \rVert), \qquad \sum_i w_i = 1,
 
-    ``num_iterations`` times, starting at the result of the previous call, at first at zero. That result is its state.
+    repeated ``num_iterations`` times, starting from the previous call's result (initially zero), which is kept as
+    state.
 
     Cost: one Gram matrix of n + 1 rows.
 
     Args:
-        num_byzantine: How many of the workers may be faulty [f].
+        num_byzantine: Maximum number of faulty workers [f].
         radius: How far one row may move the result [τ], about the distance of honest rows from each other;
             ``"auto"`` takes the median distance of the rows from the current result. Values from papers that use the
             momentum m ← βm + g must be multiplied by 1 − β for the momentum of ``ByzantineStrategy``.
@@ -55,7 +56,7 @@ class CenteredClipping(GramRule):
         self._weigh_workers(worker_weights)
         radius = plain_number(radius)
         fits = radius == "auto" or (is_finite_at_least(radius, 0.0) and radius > 0)
-        expect(fits, "radius", "a positive number or auto", radius, "The default finds one.")
+        expect(fits, "radius", "a positive number or auto", radius, "The default, 'auto', adapts to the rows.")
         expect(
             num_iterations >= 1, "num_iterations", "at least 1", num_iterations, "The default is 3."
         )

@@ -58,12 +58,12 @@ def get_aggregator(spec: str | Aggregator, num_byzantine: int) -> Aggregator:
     """Build a rule, with its pre-aggregations, from names joined by ``+``.
 
     Args:
-        spec: Such as ``"krum"``, ``"nnm+trmean"`` or, with settings,
-            ``"bucketing(bucket_size=3)+krum(num_neighbours=5)"``. A rule is passed through.
-        num_byzantine: How many of the workers may be faulty [f].
+        spec: For example ``"krum"``, ``"nnm+trmean"`` or ``"bucketing(bucket_size=3)+krum(num_neighbours=5)"``. An
+            :class:`Aggregator` is returned unchanged.
+        num_byzantine: Maximum number of faulty workers [f].
 
     Raises:
-        ValueError: If a name or a setting is not known, or ``spec`` holds another ``num_byzantine``.
+        ValueError: If a name or setting is unknown, or ``spec`` sets a different ``num_byzantine``.
 
     Example:
         >>> get_aggregator("nnm+trmean", num_byzantine=2)
@@ -71,11 +71,11 @@ def get_aggregator(spec: str | Aggregator, num_byzantine: int) -> Aggregator:
     """
     if isinstance(spec, Aggregator):
         same = spec.num_byzantine == num_byzantine
-        remedy = "Give it once."
+        remedy = "Use the same value in both places."
         expect(
             same,
             "num_byzantine",
-            f"{spec.num_byzantine}, as the rule has it",
+            f"{spec.num_byzantine}, as set on the rule",
             num_byzantine,
             remedy,
         )
@@ -96,18 +96,18 @@ def _calls(spec: str) -> list[tuple[str, dict[str, Any]]]:
 
 
 def _rule(spec: str, name: str, settings: dict[str, Any], num_byzantine: int) -> Aggregator:
-    remedy = f"Rules are {', '.join(RULES)}; before them may stand {', '.join(STEPS)}."
-    expect(name in RULES, "aggregator", "a rule at its end", spec, remedy)
+    remedy = f"Rules: {', '.join(RULES)}. Pre-aggregations: {', '.join(STEPS)}."
+    expect(name in RULES, "aggregator", "a chain that ends with a rule", spec, remedy)
     make, defaults = RULES[name]
     named = settings.get("num_byzantine", num_byzantine)
-    expected = f"{named}, as {name} has it"
-    expect(named == num_byzantine, "num_byzantine", expected, num_byzantine, "Give it once.")
+    expected = f"{named}, as set on {name}"
+    expect(named == num_byzantine, "num_byzantine", expected, num_byzantine, "Set it only once.")
     return _make(name, make, {**defaults, **settings, "num_byzantine": num_byzantine})
 
 
 def _step(spec: str, name: str, settings: dict[str, Any]) -> PreAggregator:
-    remedy = f"These are {', '.join(STEPS)}; the rule comes last."
-    expect(name in STEPS, "aggregator", "pre-aggregations before its rule", spec, remedy)
+    remedy = f"Pre-aggregations: {', '.join(STEPS)}. The rule comes last."
+    expect(name in STEPS, "aggregator", "pre-aggregations followed by a rule", spec, remedy)
     return _make(name, STEPS[name], settings)
 
 
@@ -116,4 +116,4 @@ def _make(name: str, make: Callable[..., Made], settings: dict[str, Any]) -> Mad
         return make(**settings)
     except TypeError as error:
         # A wrong name of a setting: Python's message says which.
-        raise ValueError(f"Expected `aggregator` to give {name} what it takes; {error}.") from None
+        raise ValueError(f"Expected `aggregator` to give {name} valid arguments; {error}.") from None

@@ -1,4 +1,4 @@
-"""Rules that treat every coordinate by itself."""
+"""Coordinate-wise rules."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from lightning_sgd.functional.robust.order_statistics import (
 
 
 class CoordinateMedian(CoordinateRule):
-    r"""The median of every coordinate; of an even number of rows the mean of the two in the middle.
+    r"""Coordinate-wise median. For an even number of rows, the mean of the two middle values.
 
-    Half of the rows may be arbitrary, but its error grows like :math:`\sqrt d`, and where workers' data differ it
-    is far from their mean; :class:`~lightning_sgd.NNM` before it repairs much of that.
+    Its breakdown point is 1/2, but its error grows like :math:`\sqrt d`, and with heterogeneous data it is far from the
+    mean. Applying :class:`~lightning_sgd.NNM` first removes much of that error.
 
     Cost: a sorting network, :math:`O(n \log^2 n)` elementwise minima and maxima per coordinate.
 
     Args:
-        num_byzantine: How many of the workers may be faulty [f].
+        num_byzantine: Maximum number of faulty workers [f].
 
     Example:
         >>> import torch
@@ -36,14 +36,14 @@ class CoordinateMedian(CoordinateRule):
 
 
 class TrimmedMean(CoordinateRule):
-    """The mean of every coordinate without its ``num_byzantine`` smallest and as many largest values.
+    """Coordinate-wise mean without the ``num_byzantine`` smallest and largest values.
 
     It needs 2f < n, and is off by no more than κ = 6r(1 + r), r = f/(n − 2f), times the variance of the honest rows.
 
-    Cost: as the median, less where f is small.
+    Cost: the same as the median, and less for small f.
 
     Args:
-        num_byzantine: How many of the workers may be faulty [f]; so many values are cut at either end.
+        num_byzantine: Maximum number of faulty workers [f]. This many values are trimmed at each end.
 
     Example:
         >>> import torch
@@ -57,12 +57,12 @@ class TrimmedMean(CoordinateRule):
 
 
 class MeaMed(CoordinateRule):
-    """The mean, in every coordinate, of the n − f values nearest to the median.
+    """Coordinate-wise mean of the n − f values nearest to the median.
 
     Cost: a sorting network, as the median.
 
     Args:
-        num_byzantine: How many of the workers may be faulty [f]; so many values are left out.
+        num_byzantine: Maximum number of faulty workers [f]. This many values are discarded.
 
     Example:
         >>> import torch
@@ -79,12 +79,12 @@ class MeaMed(CoordinateRule):
 
 
 class Phocas(CoordinateRule):
-    """The mean, in every coordinate, of the n − f values nearest to the trimmed mean.
+    """Coordinate-wise mean of the n − f values nearest to the trimmed mean.
 
     Cost: a sorting network, as the median.
 
     Args:
-        num_byzantine: How many of the workers may be faulty [f]; so many values are left out.
+        num_byzantine: Maximum number of faulty workers [f]. This many values are discarded.
 
     Example:
         >>> import torch

@@ -29,7 +29,7 @@ class GaussianAttack(Attack):
 
     def __init__(self, mean: float = 0.0, std: float = 1.0) -> None:
         fits = is_finite_at_least(std, 0.0)
-        expect(fits, "std", "a number that is not negative", std, "The default is 1.")
+        expect(fits, "std", "a non-negative number", std, "The default is 1.")
         self.mean, self.std = mean, std
 
     def __call__(self, honest: Tensor, own: Tensor, generator: torch.Generator) -> Tensor:
@@ -44,7 +44,7 @@ class ConstantAttack(Attack):
     """The same number in every coordinate, such as 0 for a worker that does not train.
 
     Args:
-        value: The number.
+        value: The value to send.
 
     Example:
         >>> ConstantAttack(3.0)(torch.ones(2, 1), torch.ones(1, 1), torch.Generator())
@@ -68,7 +68,7 @@ class NonFinite(ConstantAttack):
     """NaN or infinity in every coordinate: one such row makes a mean useless.
 
     Args:
-        value: Which of the two.
+        value: ``"nan"`` or ``"inf"``.
 
     Example:
         >>> NonFinite("inf")(torch.ones(2, 1), torch.ones(1, 1), torch.Generator())
@@ -76,17 +76,17 @@ class NonFinite(ConstantAttack):
     """
 
     def __init__(self, value: NotANumber = "nan") -> None:
-        expect_one_of(value, NotANumber, "value", "ConstantAttack takes numbers.")
+        expect_one_of(value, NotANumber, "value", "Use ConstantAttack for finite values.")
         super().__init__(float(value))
 
 
 @read_numbers
 class BitFlip(Attack):
-    """The own gradient after memory faults: one bit of the exponent flipped in some random coordinates.
+    """Simulate memory faults by flipping one exponent bit in random coordinates of the worker's gradient.
 
     Args:
-        num_coordinates: How many coordinates are hit [k], in each faulty row.
-        bit: Which bit of the exponent, from 0, the lowest, to 7, the highest, which makes small numbers huge.
+        num_coordinates: Number of corrupted coordinates per faulty row [k].
+        bit: Exponent bit to flip, from 0 (lowest) to 7 (highest, which makes small values huge).
 
     Example:
         >>> BitFlip(num_coordinates=1, bit=1)(torch.ones(2, 1), torch.ones(1, 1), torch.Generator())
@@ -96,7 +96,7 @@ class BitFlip(Attack):
     scope: Scope = "own"
 
     def __init__(self, num_coordinates: int = 1, bit: int = 7) -> None:
-        remedy = "One is a fault."
+        remedy = "The default is 1."
         expect(num_coordinates >= 1, "num_coordinates", "at least 1", num_coordinates, remedy)
         expect(bit in range(8), "bit", "from 0 to 7", bit, "The exponent has eight bits.")
         self.num_coordinates, self.bit = num_coordinates, bit
@@ -115,7 +115,7 @@ class BitFlip(Attack):
 
 @read_numbers
 class LabelFlip:
-    """Labels y turned into K − 1 − y in the batches of a faulty worker, which then trains honestly on them.
+    """Label flipping: a faulty worker trains normally, but with each label y replaced by K − 1 − y.
 
     Args:
         num_classes: Number of classes [K].
@@ -128,7 +128,7 @@ class LabelFlip:
     scope: ClassVar[str] = "labels"
 
     def __init__(self, num_classes: int) -> None:
-        expect(num_classes >= 2, "num_classes", "at least 2", num_classes, "Count the classes.")
+        expect(num_classes >= 2, "num_classes", "at least 2", num_classes, "Use the dataset's class count.")
         self.num_classes = num_classes
 
     def __call__(self, labels: Tensor) -> Tensor:

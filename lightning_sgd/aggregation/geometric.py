@@ -30,10 +30,10 @@ class GeometricMedian(GramRule):
     Cost: one Gram matrix; a step takes n² multiplications.
 
     Args:
-        num_byzantine: How many of the workers may be faulty [f].
-        smoothing: Smaller distances are replaced by this [ν]; by default a millionth of the median distance between
-            rows, and the rows themselves are tried first.
-        num_iterations: Largest number of steps.
+        num_byzantine: Maximum number of faulty workers [f].
+        smoothing: Lower bound on the distances [ν]. By default it is 1e-6 times the median distance between rows,
+            and the rows themselves are tried first.
+        num_iterations: Maximum number of iterations.
         tolerance: Stop when no weight changes by more than this.
         start: Where to start: at the mean or at zero.
         worker_weights: Weight of each worker's distance [w], such as its batch size; equal by default.
@@ -57,7 +57,7 @@ class GeometricMedian(GramRule):
         worker_weights: Sequence[float] | None = None,
     ) -> None:
         fits = smoothing is None or (is_finite_at_least(smoothing, 0.0) and smoothing > 0)
-        expect(fits, "smoothing", "a positive number", smoothing, "Leave it out.")
+        expect(fits, "smoothing", "a positive number", smoothing, "Omit it to use the default.")
         expect(
             num_iterations >= 1,
             "num_iterations",
@@ -67,9 +67,9 @@ class GeometricMedian(GramRule):
         )
         fits = is_finite_at_least(tolerance, 0.0)
         expect(
-            fits, "tolerance", "a number that is not negative", tolerance, "The default is 1e-9."
+            fits, "tolerance", "a non-negative number", tolerance, "The default is 1e-9."
         )
-        expect_one_of(start, Start, "start", "The mean is nearer.")
+        expect_one_of(start, Start, "start", "The default is 'mean'.")
         self.smoothing, self.num_iterations = smoothing, num_iterations
         self.tolerance, self.start = tolerance, start
         self.centred = start == "mean"  # a start at zero needs the rows as they are

@@ -30,13 +30,13 @@ def krum_scores(distances: Tensor, num_neighbours: int) -> Tensor:
 class MultiKrum(GramRule):
     """The mean of the ``num_selected`` rows of smallest Krum score.
 
-    The score of a row is the sum of its squared distances to the n − f − 2 rows nearest to it; of equal scores the
-    lower row number wins. It needs n ≥ 2f + 3.
+    A row's score is the sum of its squared distances to its n − f − 2 nearest neighbors. Ties go to the lower index.
+    Requires n ≥ 2f + 3.
 
     Cost: one Gram matrix.
 
     Args:
-        num_byzantine: How many of the workers may be faulty [f].
+        num_byzantine: Maximum number of faulty workers [f].
         num_selected: How many rows to average [m], by default n − f; the paper asks for at most n − f − 2.
         num_neighbours: How many nearest rows to sum over, by default n − f − 2 as in the paper.
 
@@ -59,16 +59,16 @@ class MultiKrum(GramRule):
         super().__init__(num_byzantine)
         for name, count in (("num_selected", num_selected), ("num_neighbours", num_neighbours)):
             expect(
-                count is None or count >= 1, name, "at least 1", count, "The default suits most."
+                count is None or count >= 1, name, "at least 1", count, "Omit it to use the default."
             )
         self.num_selected, self.num_neighbours = num_selected, num_neighbours
 
     def check(self, num_rows: int) -> None:
-        """Refuse fewer than 2f + 3 rows, and more rows to select than are not faulty."""
+        """Raise if there are fewer than 2f + 3 rows, or if ``num_selected`` or ``num_neighbours`` exceeds n − f."""
         super().check(num_rows)
         f = self.num_byzantine
         remedy = (
-            f"Of {num_rows} workers at most {max(0, (num_rows - 3) // 2)} may be faulty for Krum."
+            f"With {num_rows} workers, at most {max(0, (num_rows - 3) // 2)} may be faulty for Krum."
         )
         expect(
             num_rows >= 2 * f + 3 or f == 0,
@@ -80,7 +80,7 @@ class MultiKrum(GramRule):
         for name in ("num_selected", "num_neighbours"):
             count = getattr(self, name)
             fits = count is None or count <= num_rows - f
-            expect(fits, name, f"at most {num_rows} − {f}", count, "Leave it out.")
+            expect(fits, name, f"at most {num_rows} − {f}", count, "Omit it to use the default.")
 
     def weights(self, gram: Tensor, num_byzantine: int) -> Tensor:
         """Return uniform weights on the selected rows."""
@@ -98,13 +98,13 @@ class MultiKrum(GramRule):
 class Krum(MultiKrum):
     """The row with the smallest sum of squared distances to the n − f − 2 rows nearest to it.
 
-    It needs n ≥ 2f + 3. Being one row, its result is as noisy as one worker's gradient, and where workers' data
-    differ it is the gradient of one of them: prefer :class:`MultiKrum`, or put :class:`~lightning_sgd.NNM` before it.
+    Requires n ≥ 2f + 3. The result is a single worker's gradient, so it is just as noisy, and biased with heterogeneous
+    data. Prefer :class:`MultiKrum`, or apply :class:`~lightning_sgd.NNM` first.
 
     Cost: one Gram matrix.
 
     Args:
-        num_byzantine: How many of the workers may be faulty [f].
+        num_byzantine: Maximum number of faulty workers [f].
         num_neighbours: How many nearest rows to sum over, by default n − f − 2 as in the paper; some libraries use
             n − f − 1.
 
@@ -124,14 +124,14 @@ class Krum(MultiKrum):
 
 @read_numbers
 class Bulyan(Aggregator):
-    """Krum chooses n − 2f rows, one by one; then the mean, in each coordinate, of the n − 4f nearest to their median.
+    """Select n − 2f rows by repeated Krum, then average the n − 4f values nearest to each coordinate's median.
 
-    After each choice the scores are computed anew on the rows that are left. It needs n ≥ 4f + 3.
+    Scores are recomputed on the remaining rows after each selection. Requires n ≥ 4f + 3.
 
     Cost: one Gram matrix, and a sorting network on n − 2f rows.
 
     Args:
-        num_byzantine: How many of the workers may be faulty [f].
+        num_byzantine: Maximum number of faulty workers [f].
 
     Example:
         >>> Bulyan(1)(torch.tensor([[0.0], [1.0], [2.0], [3.5], [4.0], [6.0], [100.0]]))
@@ -146,11 +146,11 @@ class Bulyan(Aggregator):
         super().__init__(num_byzantine)
 
     def check(self, num_rows: int) -> None:
-        """Refuse fewer than 4f + 3 rows."""
+        """Raise if there are fewer than 4f + 3 rows."""
         super().check(num_rows)
         f = self.num_byzantine
         remedy = (
-            f"Of {num_rows} workers at most {max(0, (num_rows - 3) // 4)} may be faulty for Bulyan."
+            f"With {num_rows} workers, at most {max(0, (num_rows - 3) // 4)} may be faulty for Bulyan."
         )
         expect(
             num_rows >= 4 * f + 3 or f == 0,

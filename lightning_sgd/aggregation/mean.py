@@ -13,14 +13,14 @@ from lightning_sgd.functional.robust.stacked_rows import combine
 
 @read_numbers
 class Mean(CoordinateRule):
-    r"""The mean of the rows, :math:`\sum_i w_i x_i / \sum_i w_i`; one arbitrary row makes it arbitrary.
+    r"""The mean of the rows, :math:`\sum_i w_i x_i / \sum_i w_i`. Not robust: one faulty row can move it arbitrarily.
 
-    Rows that are not finite are left out, up to ``num_byzantine`` of them, so that one broken host does no harm.
+    Up to ``num_byzantine`` non-finite rows are dropped, so a host that produces NaN does not corrupt the result.
 
     Cost: one pass over the rows.
 
     Args:
-        num_byzantine: How many rows may be left out [f].
+        num_byzantine: Maximum number of rows to drop [f].
         worker_weights: Weight of each worker, such as its batch size; equal by default.
 
     Example:

@@ -16,7 +16,7 @@ class Mimic(Attack):
     r"""A copy of one honest worker's row, so that it counts several times.
 
     Args:
-        worker: Number of the honest worker whose row is copied; with a warm-up, during the warm-up only.
+        worker: Index of the honest worker to copy. With ``num_warmup_steps``, it applies only during the warm-up.
         num_warmup_steps: Number of calls that learn the direction z in which honest rows differ most; after them the
             row with the largest :math:`\langle x_i, z \rangle` is copied. 0 for none.
 
@@ -31,10 +31,10 @@ class Mimic(Attack):
 
     def __init__(self, worker: int = 0, num_warmup_steps: int = 0) -> None:
         expect(
-            worker >= 0, "worker", "the number of an honest worker", worker, "They count from 0."
+            worker >= 0, "worker", "the index of an honest worker", worker, "Indices start at 0."
         )
         remedy = "0 copies one worker throughout."
-        expect(num_warmup_steps >= 0, "num_warmup_steps", "not negative", num_warmup_steps, remedy)
+        expect(num_warmup_steps >= 0, "num_warmup_steps", "non-negative", num_warmup_steps, remedy)
         self.worker, self.num_warmup_steps = worker, num_warmup_steps
         # The direction of largest spread needs whole rows; copying one can be done by columns.
         self.scope = "rows" if num_warmup_steps else "columns"
@@ -44,7 +44,7 @@ class Mimic(Attack):
 
     def __call__(self, honest: Tensor, own: Tensor, generator: torch.Generator) -> Tensor:
         """Return the same row for all faulty workers."""
-        remedy = "Honest workers count from 0."
+        remedy = "Honest workers are indexed from 0."
         expect(self.worker < len(honest), "worker", f"less than {len(honest)}", self.worker, remedy)
         if self.num_calls < self.num_warmup_steps:
             self._learn(honest, generator)

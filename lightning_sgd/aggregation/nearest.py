@@ -16,7 +16,7 @@ class FABA(GramRule):
     Cost: one Gram matrix.
 
     Args:
-        num_byzantine: How many of the workers may be faulty [f].
+        num_byzantine: Maximum number of faulty workers [f].
 
     Example:
         >>> FABA(1)(torch.tensor([[1.0], [2.0], [3.0], [90.0]]))
@@ -42,13 +42,13 @@ class FABA(GramRule):
 
 @read_numbers
 class MoNNA(GramRule):
-    """The mean of the n − f rows nearest to the row of a worker that is trusted, itself among them.
+    """The mean of the n − f rows nearest to a trusted worker's row, including that row.
 
     Cost: one Gram matrix.
 
     Args:
-        num_byzantine: How many of the workers may be faulty [f].
-        trusted: Number of the worker that cannot be faulty.
+        num_byzantine: Maximum number of faulty workers [f].
+        trusted: Index of a worker that is known to be honest.
 
     Example:
         >>> MoNNA(1, trusted=1)(torch.tensor([[1.0], [2.0], [3.0], [90.0]]))
@@ -63,19 +63,19 @@ class MoNNA(GramRule):
 
     def __init__(self, num_byzantine: int, trusted: int = 0) -> None:
         super().__init__(num_byzantine)
-        expect(trusted >= 0, "trusted", "the number of a worker", trusted, "They count from 0.")
+        expect(trusted >= 0, "trusted", "a worker index", trusted, "Indices start at 0.")
         self.trusted = trusted
 
     def check(self, num_rows: int) -> None:
-        """Refuse a trusted worker that does not exist."""
+        """Raise if the trusted worker does not exist."""
         super().check(num_rows)
-        remedy = "Workers count from 0."
+        remedy = "Indices start at 0."
         expect(self.trusted < num_rows, "trusted", f"less than {num_rows}", self.trusted, remedy)
 
     def weights(self, gram: Tensor, num_byzantine: int) -> Tensor:
         """Return uniform weights on the rows nearest to the trusted one."""
         workers = self._workers(len(gram))
-        remedy = "Its row is not finite, or far longer than the others; trust another worker."
+        remedy = "Its row is not finite or has an extreme norm; trust another worker."
         expect(self.trusted in workers, "trusted", f"one of {workers}", self.trusted, remedy)
         distances = squared_distances(gram)[workers.index(self.trusted)]
         distances[workers.index(self.trusted)] = -1.0  # first even among rows that are equal to it
@@ -83,14 +83,14 @@ class MoNNA(GramRule):
 
 
 class CGE(GramRule):
-    """Comparative gradient elimination: the mean of the n − f shortest rows.
+    """Comparative gradient elimination: the mean of the n − f rows with the smallest norms.
 
-    Faulty rows that are not longer than the others are never left out.
+    Faulty rows whose norms do not exceed the others are never removed.
 
     Cost: one Gram matrix.
 
     Args:
-        num_byzantine: How many of the workers may be faulty [f].
+        num_byzantine: Maximum number of faulty workers [f].
 
     Example:
         >>> CGE(1)(torch.tensor([[1.0], [2.0], [3.0], [90.0]]))
@@ -104,7 +104,7 @@ class CGE(GramRule):
     centred = False
 
     def weights(self, gram: Tensor, num_byzantine: int) -> Tensor:
-        """Return uniform weights on the shortest rows."""
+        """Return uniform weights on the rows with the smallest norms."""
         return _on_smallest(gram.diagonal(), len(gram) - num_byzantine)
 
 

@@ -14,7 +14,7 @@ from lightning_sgd.aggregation.pre_aggregation import PreAggregator
 
 
 class PreAggregated(Aggregator):
-    """A rule after one or more linear maps of the rows, by matrix products alone.
+    """An aggregation rule preceded by one or more linear pre-aggregations.
 
     After a step with the matrix M the Gram matrix is :math:`M G M^T`; the rows themselves are mixed once, by the
     product of all matrices.
@@ -32,10 +32,10 @@ class PreAggregated(Aggregator):
 
     def __init__(self, steps: Sequence[PreAggregator], rule: Aggregator) -> None:
         self.steps, self.rule = list(steps), rule
-        expect(bool(steps), "steps", "not empty", steps, "Use the rule by itself.")
+        expect(bool(steps), "steps", "non-empty", steps, "Use the rule by itself.")
         remedy = "It mixes workers; use NNM, or a rule that treats all workers equally."
         named = all(step.keeps_workers for step in self.steps) or not rule.names_workers
-        expect(named, "steps", "such that rows still belong to workers", self.steps, remedy)
+        expect(named, "steps", "steps that keep one row per worker", self.steps, remedy)
         self.uses_previous_output = rule.uses_previous_output
         self.centred = rule.centred and all(step.looks_at != "norms" for step in self.steps)
         super().__init__(rule.num_byzantine)
@@ -44,7 +44,7 @@ class PreAggregated(Aggregator):
         return " + ".join(map(repr, [*self.steps, self.rule]))
 
     def check(self, num_rows: int) -> None:
-        """Refuse a number of rows for which the rule, after the steps, has no guarantee."""
+        """Raise if the rule has no guarantee for the number of rows left after pre-aggregation."""
         super().check(num_rows)
         for step in self.steps:
             num_rows = step.num_rows(num_rows)

@@ -59,8 +59,8 @@ class PreAggregator(ABC):
         Args:
             rows: Finite matrix of shape (n, d), or n vectors of length d.
             num_byzantine: How many rows may be faulty [f].
-            out: Where to write the result, of its shape and type, not overlapping the rows; by default new memory,
-                whose first use takes about as long as the computation.
+            out: Output tensor of matching shape and dtype, which must not overlap the rows. By default a new tensor
+                is allocated, which takes about as long as the computation.
         """
         rows = check_rows(rows)
         matrix = self.matrix(self._gram(rows), num_byzantine)
@@ -100,12 +100,12 @@ class PreAggregator(ABC):
 
 
 class NNM(PreAggregator):
-    r"""Nearest-neighbour mixing: every row becomes the mean of the n − f rows nearest to it, itself among them.
+    r"""Nearest-neighbor mixing: replace each row with the mean of its n − f nearest rows, including itself.
 
-    It makes rules that suffer from data that differ among workers, such as the median, far better: κ becomes at most
-    8f/(n − f)·(κ + 1). Before a rule on the Gram matrix it costs nothing: the weights are those of the rule, mixed.
+    It improves rules that are sensitive to heterogeneous data, such as the median: κ becomes at most 8f/(n − f)·(κ +
+    1). Before a :class:`GramRule` it adds no cost, because it only mixes the rule's weights.
 
-    Cost: one Gram matrix, and one n × n product per block of columns where the rule looks at coordinates.
+    Cost: one Gram matrix, plus one n × n product per block of columns for a coordinate-wise rule.
 
     Example:
         >>> NNM()(torch.tensor([[0.0], [1.0], [9.0]]), num_byzantine=1).flatten()
@@ -116,7 +116,7 @@ class NNM(PreAggregator):
     """
 
     def matrix(self, gram: Tensor, num_byzantine: int) -> Tensor:
-        """Return 1/(n − f) for the nearest rows of each row; of equally near rows those of lower number."""
+        """Return weights of 1/(n − f) for each row's nearest rows. Ties go to the lower index."""
         num_nearest = len(gram) - num_byzantine
         distances = squared_distances(gram).fill_diagonal_(
             -1.0
@@ -127,15 +127,15 @@ class NNM(PreAggregator):
 
 @read_numbers
 class Bucketing(PreAggregator):
-    """Means of ``bucket_size`` rows each, in a random order that is drawn anew for every call.
+    """Average the rows in random buckets of ``bucket_size``, reshuffled on every call.
 
-    The rule after it gets ⌈n/s⌉ rows, of which as many as before may be faulty, so it needs ⌈n/s⌉ > 2f.
+    The following rule receives ⌈n/s⌉ rows, of which f may still be faulty, so it requires ⌈n/s⌉ > 2f.
 
     Cost: nothing before a rule on the Gram matrix.
 
     Args:
         bucket_size: Rows per bucket [s]; the last one may hold fewer.
-        seed: Of the order; the same on all ranks.
+        seed: Random seed for shuffling. Must be the same on all ranks.
 
     Example:
         >>> Bucketing(bucket_size=2)(torch.tensor([[1.0], [2.0], [3.0], [4.0]])).mean()
@@ -187,12 +187,12 @@ class Bucketing(PreAggregator):
 
 @read_numbers
 class Clip(PreAggregator):
-    r"""Rows no longer than ``radius``: :math:`x_i \min(1, c / \lVert x_i \rVert)`.
+    r"""Clip each row's norm to ``radius``: :math:`x_i \min(1, c / \lVert x_i \rVert)`.
 
     Cost: norms; a Gram matrix where a rule comes after it.
 
     Args:
-        radius: Largest norm [c], of gradients that no loss scale multiplies.
+        radius: Maximum norm [c], in units of the unscaled gradients.
 
     Example:
         >>> Clip(radius=5.0)(torch.tensor([[3.0, 4.0], [6.0, 8.0]]))
@@ -204,7 +204,7 @@ class Clip(PreAggregator):
 
     def __init__(self, radius: float) -> None:
         fits = is_finite_at_least(radius, 0.0) and radius > 0
-        expect(fits, "radius", "a positive number", radius, "ARC finds one by itself.")
+        expect(fits, "radius", "a positive number", radius, "Use ARC for an adaptive radius.")
         self.radius = radius
 
     def matrix(self, gram: Tensor, num_byzantine: int) -> Tensor:
@@ -216,7 +216,7 @@ class Clip(PreAggregator):
 
 
 class ARC(PreAggregator):
-    """Adaptive robust clipping: the ⌊2f(n − f)/n⌋ longest rows are shortened to the length of the next one.
+    """Adaptive robust clipping: clip the ⌊2f(n − f)/n⌋ largest row norms to the next largest.
 
     Cost: norms; a Gram matrix where a rule comes after it.
 
@@ -248,7 +248,7 @@ def _checked(out: Tensor, shape: tuple[int, int], dtype: torch.dtype) -> Tensor:
         "out",
         f"of {shape} {dtype}",
         found,
-        "Leave it out to get a new one.",
+        "Omit it to allocate a new tensor.",
     )
     return out
 

@@ -1,4 +1,4 @@
-"""Rules that use the direction in which the rows spread most."""
+"""Rules based on the top principal component of the rows."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ FilterMode: TypeAlias = Literal["soft", "hard"]
 
 @read_numbers
 class SpectralFilter(GramRule):
-    r"""The mean after rows that increase the covariance most have lost weight; its error has no factor :math:`\sqrt d`.
+    r"""A mean that down-weights outliers along the top principal component. Its error has no :math:`\sqrt d` factor.
 
     While the top eigenvalue λ of the covariance of the rows is too large, the mass of row i is multiplied by
     :math:`1 - \tau_i/\max_j \tau_j`, where τᵢ is its squared projection on the top eigenvector. By ``stop``, λ is too
@@ -48,15 +48,15 @@ class SpectralFilter(GramRule):
     Cost: one Gram matrix, n²d multiplications, and usually two to five eigenproblems of size n.
 
     Args:
-        num_byzantine: How many of the workers may be faulty [f].
-        stop: Rule by which λ is small enough.
+        num_byzantine: Maximum number of faulty workers [f].
+        stop: Stopping criterion for λ, as described above.
         sigma0: Standard deviation of honest gradients in their worst direction [σ₀], for ``"threshold"``.
         gamma: Factor by which λ may exceed σ₀² [γ], for ``"threshold"``.
         noise_factor: Factor by which λ may exceed the floor, for ``"noise_floor"``.
         mode: ``"soft"`` removes mass in proportion to τ; ``"hard"`` removes rows with τ > U·max τ completely, with U
             drawn anew from [0, 1].
         worker_weights: Mass of each worker at the start, such as its batch size; equal by default.
-        seed: Seed of U; the same on all ranks.
+        seed: Random seed for U. Must be the same on all ranks.
 
     Example:
         >>> import torch
@@ -81,19 +81,19 @@ class SpectralFilter(GramRule):
     ) -> None:
         super().__init__(num_byzantine)
         self._weigh_workers(worker_weights)
-        expect_one_of(stop, FilterStop, "stop", "The default suits most.")
-        expect_one_of(mode, FilterMode, "mode", "The default suits most.")
+        expect_one_of(stop, FilterStop, "stop", "The default is 'noise_floor'.")
+        expect_one_of(mode, FilterMode, "mode", "The default is 'soft'.")
         _check_sigma0(stop, sigma0)
         for name, factor in (("gamma", gamma), ("noise_factor", noise_factor)):
             fits = is_finite_at_least(factor, 1.0)
-            expect(fits, name, "a number of at least 1", factor, "Below 1 honest rows are cut.")
+            expect(fits, name, "a number of at least 1", factor, "Values below 1 filter out honest rows.")
         self.stop, self.sigma0, self.gamma = stop, sigma0, gamma
         self.noise_factor, self.mode = noise_factor, mode
         self.draws = Draws(seed)
         self._lambda: float | None = None
 
     def weights(self, gram: Tensor, num_byzantine: int) -> Tensor:
-        """Return the share of each row after filtering."""
+        """Return the weight of each row after filtering."""
         masses = self._shares(len(gram))
         # Ranks decide by the same number, so it comes from a seed and the number of the call.
         uniform = self.draws.next_uniform() if self.mode == "hard" else None
@@ -128,16 +128,16 @@ class SpectralFilter(GramRule):
 
 def _check_sigma0(stop: str, sigma0: float | None) -> None:
     if stop == "threshold":
-        remedy = "stop='noise_floor' needs no such number."
+        remedy = "If it is unknown, use stop='noise_floor'."
         fits = sigma0 is not None and is_finite_at_least(sigma0, 0.0)
-        expect(fits, "sigma0", "a number that is not negative", sigma0, remedy)
+        expect(fits, "sigma0", "a non-negative number", sigma0, remedy)
     elif sigma0 is not None:
         warn_no_effect(f"sigma0 has no effect with stop={stop!r}.")
 
 
 @read_numbers
 class DnC(GramRule):
-    """Divide and conquer: the mean without the rows with the largest projections on the direction of largest spread.
+    """Divide and conquer: the mean without the rows that project most onto the top principal component.
 
     ``filter_fraction`` · f rows are removed at once. The spectral filter computes the direction again after each
     removal, and stops when the spread is that of noise. The paper repeats this on random subsets of the coordinates;
@@ -146,7 +146,7 @@ class DnC(GramRule):
     Cost: one Gram matrix and one eigenproblem of size n.
 
     Args:
-        num_byzantine: How many of the workers may be faulty [f].
+        num_byzantine: Maximum number of faulty workers [f].
         filter_fraction: How many rows to remove for each faulty one [c]; rounded down, c·f must be at least one row.
 
     Example:
@@ -161,7 +161,7 @@ class DnC(GramRule):
     def __init__(self, num_byzantine: int, filter_fraction: float = 1.0) -> None:
         super().__init__(num_byzantine)
         fits = is_finite_at_least(filter_fraction, 0.0) and filter_fraction > 0
-        remedy = "1 is usual; Mean removes no row."
+        remedy = "The default is 1. Use Mean to keep all rows."
         expect(fits, "filter_fraction", "a positive number", filter_fraction, remedy)
         # Fewer than one row is none: the mean, in the name of a robust rule.
         removes = num_byzantine == 0 or int(filter_fraction * num_byzantine) >= 1
@@ -169,7 +169,7 @@ class DnC(GramRule):
         self.filter_fraction = filter_fraction
 
     def check(self, num_rows: int) -> None:
-        """Refuse settings that would remove all rows."""
+        """Raise if the settings would remove all rows."""
         super().check(num_rows)
         fits = self.filter_fraction * self.num_byzantine < num_rows
         remedy = "It would remove every row."

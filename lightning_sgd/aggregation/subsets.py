@@ -25,7 +25,7 @@ class MDA(GramRule):
     Cost: one Gram matrix; the search is exponential in f at worst, in practice far from it.
 
     Args:
-        num_byzantine: How many of the workers may be faulty [f].
+        num_byzantine: Maximum number of faulty workers [f].
 
     Example:
         >>> MDA(1)(torch.tensor([[1.0], [2.0], [3.0], [90.0]]))
@@ -51,7 +51,7 @@ class SMEA(GramRule):
     Cost: one Gram matrix, and up to n!/(f!(n − f)!) eigenproblems of size n − f.
 
     Args:
-        num_byzantine: How many of the workers may be faulty [f].
+        num_byzantine: Maximum number of faulty workers [f].
 
     Example:
         >>> SMEA(1)(torch.tensor([[1.0], [2.0], [3.0], [90.0]]))
@@ -63,11 +63,11 @@ class SMEA(GramRule):
     """
 
     def check(self, num_rows: int) -> None:
-        """Refuse more than 200 000 subsets."""
+        """Raise if there are more than 200,000 subsets."""
         super().check(num_rows)
         num_subsets = math.comb(num_rows, self.num_byzantine)
         expected = f"such that {num_rows} workers have at most 200000 subsets"
-        remedy = f"There are {num_subsets}. The spectral filter looks at the same eigenvalue and needs none."
+        remedy = f"There are {num_subsets}. The spectral filter uses the same eigenvalue without enumerating subsets."
         expect(num_subsets <= 200_000, "num_byzantine", expected, self.num_byzantine, remedy)
 
     def weights(self, gram: Tensor, num_byzantine: int) -> Tensor:

@@ -1,4 +1,4 @@
-"""The base of data modules whose training continues with the very next batch."""
+"""Base class for data modules that resume mid-epoch."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 class ResumableDataModule(LightningDataModule):
-    """Keep the position within the epoch, which Lightning forgets when it sets the loaders up early."""
+    """Checkpoint the position within the epoch, which Lightning loses if it sets up the dataloaders early."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -42,6 +42,6 @@ class ResumableDataModule(LightningDataModule):
         return self.trainer.train_dataloader if self.trainer is not None else None
 
     def _ranks(self) -> tuple[int, int]:
-        """Return the number of ranks among which data are dealt out, and the number of this one."""
+        """Return the data-parallel world size and this process's rank."""
         sharding = self.trainer.distributed_sampler_kwargs if self.trainer is not None else None
         return (sharding["num_replicas"], sharding["rank"]) if sharding else (1, 0)

@@ -24,24 +24,24 @@ BatchFormat: TypeAlias = Literal["tuple", "dict"]
 class DigitsDataModule(ResumableDataModule):
     """The 1797 handwritten digits of scikit-learn, 8×8 pixels in [0, 1], ten classes.
 
-    A batch is ``(images, labels)`` or ``{"image": images, "label": labels}`` with images of shape (n, 1, 8, 8),
-    float32, and labels of shape (n,), int64. What neither validation nor test takes is for training: 1000 samples by
-    default. The split depends on ``seed`` alone, the order of an epoch on ``seed`` and the number of the epoch, and
-    neither touches the global random state. A resumed run continues with the very next batch.
+    A batch is ``(images, labels)`` or ``{"image": images, "label": labels}``, with float32 images of shape (n, 1, 8, 8)
+    and int64 labels of shape (n,). Samples not used for validation or testing form the training set (1000 by default).
+    The split depends only on ``seed``, and the order on ``seed`` and the epoch. Neither uses the global RNG. A resumed
+    run continues with the next batch.
 
-    Every rank has the same number of batches. Without ``partition_skew`` the training data are dealt out anew in
-    every epoch; with it each rank keeps its own part, as in federated learning. Prediction runs on the test images.
+    Every rank has the same number of batches. Training data is reshuffled across ranks each epoch, unless
+    ``partition_skew`` gives each rank a fixed partition, as in federated learning. Prediction uses the test images.
 
     Args:
         batch_size: Samples per batch and rank.
-        num_val: Samples for validation.
-        num_test: Samples for test.
-        seed: Decides on split, label noise, partition and order.
-        label_noise: Fraction of the training labels that a wrong label, drawn evenly, replaces.
-        partition_skew: Let each rank own a fixed part: 0.0 for parts that look alike, 1.0 for parts sorted by label, in
-            between for that fraction of a part. By default every rank sees all data in the course of time.
+        num_val: Number of validation samples.
+        num_test: Number of test samples.
+        seed: Random seed for the split, label noise, partitioning and shuffling.
+        label_noise: Fraction of training labels to replace with a uniformly drawn wrong label.
+        partition_skew: Give each rank a fixed partition, of which this fraction is assigned by label: 0.0 is IID
+            and 1.0 is fully sorted by label. By default, all ranks draw from the full training set.
         batch_format: Whether a batch is a tuple or a dictionary.
-        num_workers: Processes that load the data; 0 is fastest here.
+        num_workers: Number of dataloader worker processes. 0 is fastest for this dataset.
 
     Raises:
         ValueError: If an argument is out of range.
@@ -94,7 +94,7 @@ class DigitsDataModule(ResumableDataModule):
         self.test_set = DigitsDataset(images[test], labels[test], self.batch_format)
 
     def train_dataloader(self) -> ResumableDataLoader[Batch]:
-        """Deliver batches in an order that depends on the number of the epoch."""
+        """Return the training dataloader, shuffled deterministically per epoch."""
         dataset, (num_ranks, rank) = self.train_set, self._ranks()
         if self.partition_skew is not None:
             dataset, num_ranks, rank = self._own_part(num_ranks, rank), 1, 0
@@ -106,15 +106,15 @@ class DigitsDataModule(ResumableDataModule):
         return self._resumed(loader)
 
     def val_dataloader(self) -> DataLoader[Batch]:
-        """Deliver the validation set, in order; with several ranks Lightning distributes it."""
+        """Return the validation dataloader."""
         return DataLoader(self.val_set, **self._loader_settings())
 
     def test_dataloader(self) -> DataLoader[Batch]:
-        """Deliver the test set, in order; with several ranks Lightning distributes it."""
+        """Return the test dataloader."""
         return DataLoader(self.test_set, **self._loader_settings())
 
     def predict_dataloader(self) -> DataLoader[Batch]:
-        """Deliver the test set, in order."""
+        """Return the test dataloader for prediction."""
         return self.test_dataloader()
 
     def _own_part(self, num_ranks: int, rank: int) -> DigitsDataset:
@@ -138,11 +138,11 @@ class DigitsDataModule(ResumableDataModule):
     def _validate(self) -> None:
         for argument in ("batch_size", "num_val", "num_test"):
             value = getattr(self, argument)
-            expect(value >= 1, argument, "at least 1", value, "Give a positive number of samples.")
+            expect(value >= 1, argument, "at least 1", value, "It is a number of samples.")
         expect(
             self.num_val + self.num_test < NUM_SAMPLES,
             "num_val + num_test",
-            f"less than the {NUM_SAMPLES} samples that there are",
+            f"less than the {NUM_SAMPLES} samples in the dataset",
             self.num_val + self.num_test,
             "Leave some for training.",
         )

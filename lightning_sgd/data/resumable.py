@@ -28,34 +28,32 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 class ResumableDataLoader(DataLoader[T_co]):
-    """A DataLoader that continues with the very next batch after a restart in the middle of an epoch.
+    """A DataLoader that resumes mid-epoch at the next batch.
 
-    Lightning saves and restores the position by itself, since the loader has :meth:`state_dict` and
-    :meth:`load_state_dict`. The batches that are already done are skipped as lists of indices: nothing is loaded for
-    them. Prefetched batches that were not handed out yet do not count.
+    Lightning saves and restores the position through :meth:`state_dict` and :meth:`load_state_dict`. Completed batches
+    are skipped by index, without loading their data. Prefetched batches count only once they have been yielded.
 
-    It takes the place of ``DataLoader(dataset, shuffle=True)``, with the same arguments, on any number of ranks. The
-    order of an epoch follows from ``seed`` and the number of the epoch alone. A sampler of your own needs
-    ``set_epoch``, which Lightning calls, as ``torch.utils.data.DistributedSampler`` has it. All ranks are at the same
-    position, so the state of one of them is enough.
+    It is a drop-in replacement for ``DataLoader(dataset, shuffle=True)`` on any number of ranks. The order depends only
+    on ``seed`` and the epoch. A custom sampler must implement ``set_epoch``, like
+    ``torch.utils.data.DistributedSampler``. All ranks are at the same position, so one rank's state is enough.
 
-    Three limits come from Lightning. A checkpoint written while a batch is in work, such as one on an exception, counts
-    that batch as done; save after it. With ``max_steps``, a run resumed from a checkpoint of ``on_train_epoch_end``
-    counts that epoch twice; save at a step. And the position is lost when the loaders are set up before the checkpoint
-    is read, as ``trainer.estimated_stepping_batches`` does in ``configure_optimizers``; then the data module must keep
-    the loader's state too, as :class:`~lightning_sgd.DigitsDataModule` does.
+    Lightning imposes three limitations. A checkpoint written during a batch, for example on an exception, counts that
+    batch as done; save after the batch instead. With ``max_steps``, resuming from an ``on_train_epoch_end`` checkpoint
+    counts that epoch twice; save at a step instead. The position is lost if the dataloaders are set up before the
+    checkpoint is loaded, as happens with ``trainer.estimated_stepping_batches`` in ``configure_optimizers``; the data
+    module must then save the loader's state too, as :class:`~lightning_sgd.DigitsDataModule` does.
 
     Args:
-        dataset: A data set with ``__getitem__`` and ``__len__``.
-        batch_size: Samples of a batch.
-        shuffle: Whether the order changes with every epoch.
-        sampler: Decides on the order, in place of ``shuffle``.
+        dataset: A map-style dataset.
+        batch_size: Number of samples per batch.
+        shuffle: Whether to reshuffle every epoch.
+        sampler: Defines the sample order. Mutually exclusive with ``shuffle``.
         *args: Passed on to ``torch.utils.data.DataLoader``.
-        seed: Of the order, with ``shuffle=True``; by default that of ``seed_everything``, or 0.
+        seed: Random seed for shuffling. Defaults to the ``seed_everything`` seed, or 0.
         **kwargs: Passed on to ``torch.utils.data.DataLoader``.
 
     Raises:
-        ValueError: If the data set has no indices, or the order does not follow from the number of the epoch.
+        ValueError: If the dataset is iterable-style, or the sampler's order is not determined by the epoch.
 
     Example:
         >>> loader = ResumableDataLoader(range(6), batch_size=2)
@@ -86,9 +84,9 @@ class ResumableDataLoader(DataLoader[T_co]):
         expect(
             not isinstance(dataset, IterableDataset),
             "dataset",
-            "one with indices",
+            "a map-style dataset",
             type(dataset).__name__,
-            "Give it `__getitem__` and `__len__`, or let the data set itself save its position.",
+            "Implement `__getitem__` and `__len__`, or let the dataset save its own position.",
         )
         if shuffle and sampler is None:
             shuffle, sampler = False, RepeatableSampler(dataset, seed)
@@ -104,7 +102,7 @@ class ResumableDataLoader(DataLoader[T_co]):
         self._running = False
 
     def state_dict(self) -> dict[str, int]:
-        """Save the number of the epoch, how many of its batches were delivered, and how many it has."""
+        """Return the epoch, the number of batches yielded in it, and its length."""
         return dict(self._position)
 
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
@@ -154,14 +152,14 @@ class ResumableDataLoader(DataLoader[T_co]):
 
 
 class RepeatableSampler(RandomSampler):
-    """Shuffle anew in every epoch, in an order that follows from its number.
+    """A random sampler whose order is determined by the seed and the epoch.
 
     It is a ``RandomSampler``, which Lightning replaces on several ranks, and has the order of a ``DistributedSampler``
     for one process.
 
     Args:
         data_source: The data set.
-        seed: Of the order; by default that of ``seed_everything``, as Lightning takes it for several ranks, or 0.
+        seed: Random seed for shuffling. Defaults to the ``seed_everything`` seed, or 0.
     """
 
     def __init__(self, data_source: Any, seed: int | None) -> None:
@@ -218,7 +216,7 @@ def _innermost_sampler(loader: DataLoader[Any]) -> Iterable[Any]:
     expect(
         hasattr(sampler, "set_epoch") or isinstance(sampler, SequentialSampler),
         "sampler",
-        "one whose order follows from the number of the epoch",
+        "one whose order is determined by the epoch",
         type(sampler).__name__,
         "Pass shuffle=True instead, or a sampler with `set_epoch`, such as DistributedSampler.",
     )

@@ -1,4 +1,4 @@
-"""Fresh Gaussian inputs in every batch, with the answers of a two-layer teacher."""
+"""Fresh Gaussian inputs in every batch, labeled by a two-layer teacher."""
 
 from __future__ import annotations
 
@@ -28,22 +28,21 @@ Batch = tuple[Tensor, Tensor]
 class TeacherStudentData(ResumableDataModule):
     """Gaussian inputs x, and the outputs Σ_i σ(⟨v_i, x⟩) of a planted two-layer network.
 
-    A batch is ``(x, y)`` of shapes (n, d) and (n,). Every batch is drawn anew, as the theory wants it: no sample is
-    seen twice, in no epoch and on no rank. Batches follow from ``seed`` and their number alone, and a resumed run
-    continues with the very next one.
+    A batch is ``(x, y)`` with shapes (n, d) and (n,). As the theory assumes, no sample is repeated across batches,
+    epochs or ranks. A batch depends only on ``seed`` and its index, so a resumed run continues with the next one.
 
-    The teacher follows from ``dim``, ``num_teachers``, ``separation`` and ``seed``, and is the one that
-    :class:`~lightning_sgd.TeacherStudent` has with the same arguments.
+    The teacher is determined by ``dim``, ``num_teachers``, ``separation`` and ``seed``, and matches that of a
+    :class:`~lightning_sgd.TeacherStudent` with the same arguments.
 
     Args:
-        dim: Number of inputs [d].
-        num_teachers: Neurons of the teacher [r], unit vectors.
-        separation: Smallest angle between the lines through two of them, in radians [Δ].
+        dim: Input dimension [d].
+        num_teachers: Number of teacher neurons [r], each a unit vector.
+        separation: Minimum angle between the lines spanned by two teacher neurons, in radians [Δ].
         activation: The σ of the teacher: ``abs`` as in the paper, or ``relu``.
         batch_size: Samples per batch and rank.
         num_batches: Batches per epoch and rank.
         noise_std: Standard deviation of Gaussian noise on y.
-        seed: Decides on teacher, inputs and noise.
+        seed: Random seed for the teacher, inputs and noise.
 
     Raises:
         ValueError: If an argument is out of range.
@@ -71,7 +70,7 @@ class TeacherStudentData(ResumableDataModule):
         expect_one_of(activation, Activation, "activation")
         expect_whole(batch_size, 1, "batch_size", "The default is 4096.")
         expect_whole(num_batches, 1, "num_batches", "The default is 100.")
-        remedy = "Without noise it is 0."
+        remedy = "Use 0 for no noise."
         expect(is_finite_at_least(noise_std, 0), "noise_std", "at least 0", noise_std, remedy)
         generator = torch.Generator().manual_seed(seed)
         teacher = make_teacher(dim, num_teachers, separation, generator)
@@ -81,7 +80,7 @@ class TeacherStudentData(ResumableDataModule):
         self.noise_std = noise_std
 
     def train_dataloader(self) -> ResumableDataLoader[Batch]:
-        """Deliver new samples in every batch."""
+        """Return a dataloader that draws fresh samples for every batch."""
         sampler = BatchNumbers(self.batches, self.num_batches, *self._ranks())
         # An own generator, because every iterator draws a seed for its workers.
         loader = ResumableDataLoader(
@@ -91,14 +90,14 @@ class TeacherStudentData(ResumableDataModule):
 
 
 class FreshBatches(Dataset[Batch]):
-    """Whole batches, each drawn from its number.
+    """A dataset of batches, each generated from its index.
 
     Args:
         teacher: Shape (r, d).
-        activation: Of the teacher.
-        batch_size: Samples of a batch.
+        activation: The teacher's activation function.
+        batch_size: Number of samples per batch.
         noise_std: Standard deviation of the noise on y.
-        seed: Together with the number of a batch decides on it.
+        seed: Random seed, combined with the batch index.
     """
 
     def __init__(
@@ -124,15 +123,15 @@ class FreshBatches(Dataset[Batch]):
 
 
 class BatchNumbers(DistributedSampler[Batch]):
-    """Numbers of batches that no other rank and no other epoch has.
+    """A sampler of batch indices that are unique across ranks and epochs.
 
-    It is a ``DistributedSampler``, which Lightning leaves alone and tells the number of the epoch.
+    It subclasses ``DistributedSampler`` so that Lightning keeps it and calls ``set_epoch``.
 
     Args:
-        dataset: What the numbers are for.
+        dataset: The dataset of batches.
         num_batches: Batches per epoch and rank.
         num_ranks: Number of ranks.
-        rank: This one.
+        rank: Rank of this process.
     """
 
     def __init__(self, dataset: FreshBatches, num_batches: int, num_ranks: int, rank: int) -> None:

@@ -1,4 +1,4 @@
-"""Models of this package as estimators of scikit-learn, which is needed here and nowhere else."""
+"""scikit-learn estimators for the models of this package. Requires scikit-learn."""
 
 from lightning_sgd.estimators.grownet import GrowNetClassifier, GrowNetRanker, GrowNetRegressor
 

@@ -1,4 +1,4 @@
-"""What the three estimators of GrowNet share: their settings, the features, and the training."""
+"""Base class of the GrowNet estimators: settings, feature encoding and training."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ OF_GROWNET = (
     *("num_learners", "hidden_size", "num_hidden_layers", "lr", "weight_decay"),
     *("boost_rate", "boost_rate_init", "order", "stack", "norm", "patience"),
 )
-"""Settings that are those of the module."""
+"""Settings that are passed through to the module."""
 OF_LEARNERS = ("hidden_size", "num_hidden_layers", "boost_rate", "stack", "norm", "penultimate")
 """Settings that a warm start cannot change."""
 PREDICTED_AT_ONCE = 2048
-"""Rows; their features stay in the cache of the processor from one learner to the next."""
+"""Prediction batch size, small enough for the features to stay in the CPU cache between learners."""
 
 
 class LabelledTable(NamedTuple):
@@ -114,7 +114,7 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
     # Features
 
     def _read(self, X: Any, *, reset: bool) -> Table:
-        """Check inputs: numbers, or a DataFrame with names in some of its columns."""
+        """Validate inputs: a numeric array, or a DataFrame that may have categorical columns."""
         if reset:
             self._has_names = _has_names(X)
         if self._has_names and hasattr(X, "columns"):
@@ -126,7 +126,7 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
         return Table("X", {f"x{place}": column for place, column in enumerate(values.T)})
 
     def _read_both(self, X: Any, y: Any) -> tuple[Table, NDArray[Any]]:
-        """Check inputs and targets of a training."""
+        """Validate the training inputs and targets."""
         table = self._read(X, reset=not self._is_warm())
         y = _check_y(y, multi_output=False, y_numeric=not is_classifier(self), estimator=self)
         check_consistent_length(np.empty(len(table)), y)
@@ -136,7 +136,7 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
         """Check inputs and targets for early stopping."""
         expect_parts(eval_set, "(X, y)")
         if not self.early_stopping:
-            warn_no_effect("`early_stopping=False` has no effect: `eval_set` decides on the stage.")
+            warn_no_effect("`early_stopping=False` has no effect: `eval_set` is used to select the best stage.")
         check_consistent_length(*eval_set)
         y = _check_y(eval_set[1], y_numeric=not is_classifier(self), estimator=self)
         return self._read(eval_set[0], reset=False), y
@@ -180,7 +180,7 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
         if held_out is None and self.early_stopping and num_items >= LEAST_FOR_A_SPLIT:
             classes = target if target.dtype == np.int64 else None
             fraction = self.validation_fraction
-            remedy = "It is a part of the rows."
+            remedy = "It is a fraction of the rows."
             expect(0 <= fraction < 1, "validation_fraction", "in [0, 1)", fraction, remedy)
             split = split_rows(len(table), fraction, 0.0, seed, classes, groups)
             rows = split.train
@@ -200,7 +200,7 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
         dtype = torch.float64 if is_double else torch.float32
         automatic = min(max(len(rows) // 32, 64), 2048)
         batch_size = automatic if self.batch_size == "auto" else _plain(self.batch_size)
-        expect_whole(batch_size, 1, "batch_size", "Leave it out for `auto`.")
+        expect_whole(batch_size, 1, "batch_size", "The default is `auto`.")
         module.to(dtype)
         if self._is_warm():
             self._take_over_learners(module)
@@ -214,7 +214,7 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
             settings,
         )
         is_finite = all(bool(param.isfinite().all()) for param in module.parameters())
-        remedy = "The weights are no finite numbers after the training."
+        remedy = "Training diverged to non-finite weights."
         expect(is_finite, "lr", "small enough for these data", self.lr, remedy)
         # Predictions in float64 do not depend on which rows are predicted together.
         self.module_ = module.cpu().double().eval()
@@ -240,7 +240,7 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
 
     def _take_over_learners(self, module: GrowNet) -> None:
         """Give a new module the learners of the last ``fit``, which stays usable if this one fails."""
-        remedy = "With `warm_start`, `fit` adds learners to those that are there."
+        remedy = "With `warm_start`, `fit` adds learners to the existing ensemble."
         has_more = self.num_learners > self.num_learners_
         expect(
             has_more, "num_learners", f"more than {self.num_learners_}", self.num_learners, remedy
@@ -272,7 +272,7 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
             X: Inputs, shape (n, d).
 
         Returns:
-            Shape (n, width of the learners).
+            Features of shape (n, hidden size).
         """
         ensemble = self._module_of_fit().ensemble
 
@@ -296,7 +296,7 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
 
 
 def _plain(value: Any) -> Any:
-    """Turn a number of NumPy, as a grid of settings may hold it, into one of Python."""
+    """Convert a NumPy scalar, as found in parameter grids, to a Python number."""
     return value.item() if isinstance(value, np.generic) else value
 
 
@@ -318,7 +318,7 @@ def _has_names(X: Any) -> bool:
 
 
 def expect_parts(eval_set: Any, form: str) -> None:
-    """Refuse a set for early stopping that is no tuple of this form."""
+    """Raise unless ``eval_set`` is a tuple of the given form."""
     fits = isinstance(eval_set, (tuple, list)) and len(eval_set) == form.count(",") + 1
     got = Words(f"a {type(eval_set).__name__}")
-    expect(fits, "eval_set", f"`{form}`", got, "Leave it out to hold out a part of the rows.")
+    expect(fits, "eval_set", f"`{form}`", got, "Omit it to hold out a fraction of the rows.")

@@ -1,4 +1,4 @@
-"""Train a module within ``fit``: without banners, and with what it logged as the result."""
+"""Run a Trainer quietly inside an estimator's ``fit`` and collect the logged metrics."""
 
 from __future__ import annotations
 
@@ -45,12 +45,12 @@ def train(
     """Train a module on tensors, and return what it logged in each epoch.
 
     Args:
-        module: Ends by itself.
+        module: The model, which stops training automatically.
         rows: Tensors by their keys in a batch.
         held_out: The same for validation.
         batch_size: Rows of a batch.
-        seed: Of the order of the rows.
-        verbose: With more than 0 there is a progress bar, and Lightning speaks.
+        seed: Random seed for shuffling.
+        verbose: If positive, show a progress bar and Lightning's messages.
         settings: Further arguments of the Trainer.
     """
     history = History()
@@ -90,7 +90,7 @@ def _loader(rows: dict[str, Tensor], batch_size: int, seed: int | None = None) -
 
 @contextmanager
 def _silence(verbose: int) -> Iterator[None]:
-    """Keep Lightning from introducing itself in every ``fit`` of a grid search."""
+    """Suppress Lightning's startup messages, which would repeat in every ``fit`` of a grid search."""
     loggers = [logging.getLogger(name) for name in LOGGERS]
     levels = [logger.level for logger in loggers]
     with warnings.catch_warnings():

@@ -1,4 +1,4 @@
-"""GrowNet as classifier, regressor and ranker of scikit-learn."""
+"""GrowNet as a scikit-learn classifier, regressor and ranker."""
 
 from __future__ import annotations
 
@@ -24,40 +24,40 @@ if TYPE_CHECKING:
 
 
 class GrowNetRegressor(RegressorMixin, GrowNetEstimator):  # type: ignore[misc]  # scikit-learn has no types
-    """Gradient boosting with small networks, for numbers.
+    """Gradient boosting with shallow networks, for regression.
 
-    It takes arrays and DataFrames, of pandas and polars. Missing values are allowed, and so are columns of names in a
-    DataFrame. Features and target are standardised within ``fit``.
+    Accepts arrays and pandas or polars DataFrames. Missing values are supported, as are categorical DataFrame columns.
+    ``fit`` standardizes the features and the target.
 
     Args:
-        num_learners: Largest number of networks [K].
-        hidden_size: Width of their layers [m]; ``auto`` for the number of features within 16 and 128.
-        num_hidden_layers: Hidden layers of each.
+        num_learners: Maximum number of networks [K].
+        hidden_size: Width of the hidden layers [m]. ``auto`` uses the number of features, clamped to [16, 128].
+        num_hidden_layers: Number of hidden layers per network.
         num_learner_epochs: Epochs for each new network; ``auto`` for 2 below ten thousand rows, else 1.
         num_corrective_epochs: Epochs for all networks together, after each new one; ``auto`` as above.
-        lr: Step size.
+        lr: Learning rate.
         weight_decay: L2 penalty of the weight matrices.
         boost_rate: ``shared`` for one learned factor, ``per_learner`` for one each, or a constant.
-        boost_rate_init: Where learned factors begin; the paper has 1.
+        boost_rate_init: Initial value of the learned boost rates. The paper uses 1.
         order: 2 for Newton steps, 1 for gradient steps.
-        stack: Let networks see the features of the previous one.
+        stack: Whether each network also receives the hidden features of the previous one.
         norm: Normalisation; ``none`` is often better below a few thousand rows.
-        batch_size: Rows of a batch; ``auto`` for a thirty-second of them within 64 and 2048.
-        early_stopping: Hold out a part of the rows, and return to the best number of networks; from 10 rows on.
-        validation_fraction: That part.
-        patience: Networks without a better loss until training stops; ``None`` for all of them.
-        warm_start: Let another ``fit`` add networks to those that are there, up to a larger ``num_learners``.
-        accelerator: Device of the training, as in Lightning's Trainer.
+        batch_size: Rows per batch. ``auto`` uses 1/32 of the training rows, clamped to [64, 2048].
+        early_stopping: Whether to hold out a validation set and restore the best stage. Requires at least 10 rows.
+        validation_fraction: Fraction of rows held out for early stopping.
+        patience: Stop after adding this many networks without an improvement. ``None`` trains all of them.
+        warm_start: Whether another ``fit`` adds networks to the existing ensemble, up to a larger ``num_learners``.
+        accelerator: Training accelerator, as in Lightning's Trainer.
         module_settings: Further arguments of :class:`~lightning_sgd.GrowNet`.
         trainer_settings: Further arguments of Lightning's Trainer.
-        random_state: Seed or generator; with a seed, and on one thread, every ``fit`` gives the same bits.
+        random_state: Seed or generator. With a seed and a single thread, results are bitwise identical across fits.
         verbose: 1 for a progress bar.
 
     Attributes:
         module_: The :class:`~lightning_sgd.GrowNet`, in float64.
-        num_learners_: Networks in it.
-        history_: Losses of each epoch, by the keys ``train/loss`` and ``val/loss``.
-        n_features_in_: Columns of X.
+        num_learners_: Number of networks in the fitted model.
+        history_: Per-epoch losses, under the keys ``train/loss`` and ``val/loss``.
+        n_features_in_: Number of features seen during ``fit``.
 
     Example:
         >>> from sklearn.datasets import load_diabetes
@@ -73,13 +73,13 @@ class GrowNetRegressor(RegressorMixin, GrowNetEstimator):  # type: ignore[misc] 
     def fit(
         self, X: Any, y: Any, sample_weight: Any = None, eval_set: tuple[Any, Any] | None = None
     ) -> GrowNetRegressor:
-        """Train.
+        """Fit the model.
 
         Args:
             X: Inputs, shape (n, d).
-            y: Numbers, shape (n,).
+            y: Target values, shape (n,).
             sample_weight: Weight of each row; in the loss, 2 counts as two equal rows.
-            eval_set: ``(X, y)`` for early stopping, in place of a part of the rows.
+            eval_set: ``(X, y)`` to use for early stopping instead of held-out rows.
         """
         table, y = self._read_both(X, y)
         table, y, weights = _weighted(table, _numbers(y), sample_weight)
@@ -95,7 +95,7 @@ class GrowNetRegressor(RegressorMixin, GrowNetEstimator):  # type: ignore[misc] 
         return self
 
     def predict(self, X: Any) -> NDArray[np.float64]:
-        """Predict numbers, shape (n,).
+        """Predict target values, shape (n,).
 
         Args:
             X: Inputs, shape (n, d).
@@ -103,7 +103,7 @@ class GrowNetRegressor(RegressorMixin, GrowNetEstimator):  # type: ignore[misc] 
         return self._in_units(self._scores(X))
 
     def staged_predict(self, X: Any) -> Iterator[NDArray[np.float64]]:
-        """Predict with the first network, with the first two, and so on.
+        """Yield the predictions after each network.
 
         Args:
             X: Inputs, shape (n, d).
@@ -118,14 +118,14 @@ class GrowNetRegressor(RegressorMixin, GrowNetEstimator):  # type: ignore[misc] 
 
 
 class GrowNetClassifier(ClassifierMixin, GrowNetEstimator):  # type: ignore[misc]  # scikit-learn has no types
-    """Gradient boosting with small networks, for two or more classes with names of any type.
+    """Gradient boosting with shallow networks, for binary and multiclass classification.
 
     Args:
-        class_weight: Weight of each class by its name, or ``balanced`` for equal sums.
-        **others: Those of :class:`GrowNetRegressor`.
+        class_weight: Weights by class label, or ``balanced`` to weight classes inversely to their frequency.
+        **others: See :class:`GrowNetRegressor`.
 
     Attributes:
-        classes_: Names of the classes, in the order of the columns of :meth:`predict_proba`.
+        classes_: Class labels, in the column order of :meth:`predict_proba`.
 
     Example:
         >>> from sklearn.datasets import load_iris
@@ -192,13 +192,13 @@ class GrowNetClassifier(ClassifierMixin, GrowNetEstimator):  # type: ignore[misc
     def fit(
         self, X: Any, y: Any, sample_weight: Any = None, eval_set: tuple[Any, Any] | None = None
     ) -> GrowNetClassifier:
-        """Train.
+        """Fit the model.
 
         Args:
             X: Inputs, shape (n, d).
-            y: Names of the classes, shape (n,).
+            y: Class labels, shape (n,).
             sample_weight: Weight of each row; in the loss, 2 counts as two equal rows.
-            eval_set: ``(X, y)`` for early stopping, in place of a part of the rows.
+            eval_set: ``(X, y)`` to use for early stopping instead of held-out rows.
         """
         table, y = self._read_both(X, y)
         check_classification_targets(y)
@@ -212,7 +212,7 @@ class GrowNetClassifier(ClassifierMixin, GrowNetEstimator):  # type: ignore[misc
             self.classes_ = np.unique(y)
             num_classes = len(self.classes_)
             remedy = "There is nothing to learn from one class."
-            expect(num_classes > 1, "y", "of two classes or more", Words("1 class"), remedy)
+            expect(num_classes > 1, "y", "labels of two classes or more", Words("1 class"), remedy)
         held_out = None
         if eval_set is not None:
             others, labels = self._read_pair(eval_set)
@@ -228,7 +228,7 @@ class GrowNetClassifier(ClassifierMixin, GrowNetEstimator):  # type: ignore[misc
         return self
 
     def decision_function(self, X: Any) -> NDArray[np.float64]:
-        """Compute scores before the softmax, shape (n, number of classes), or (n,) for two classes.
+        """Compute logits of shape (n, number of classes), or (n,) for two classes.
 
         Args:
             X: Inputs, shape (n, d).
@@ -245,7 +245,7 @@ class GrowNetClassifier(ClassifierMixin, GrowNetEstimator):  # type: ignore[misc
         return _probabilities(self._scores(X))
 
     def predict(self, X: Any) -> NDArray[Any]:
-        """Predict the names of classes, shape (n,).
+        """Predict class labels, shape (n,).
 
         Args:
             X: Inputs, shape (n, d).
@@ -253,7 +253,7 @@ class GrowNetClassifier(ClassifierMixin, GrowNetEstimator):  # type: ignore[misc
         return self._names(self._scores(X))
 
     def staged_predict(self, X: Any) -> Iterator[NDArray[Any]]:
-        """Predict with the first network, with the first two, and so on.
+        """Yield the predicted labels after each network.
 
         Args:
             X: Inputs, shape (n, d).
@@ -261,7 +261,7 @@ class GrowNetClassifier(ClassifierMixin, GrowNetEstimator):  # type: ignore[misc
         yield from map(self._names, self._staged_scores(X))
 
     def staged_predict_proba(self, X: Any) -> Iterator[NDArray[np.float64]]:
-        """Compute probabilities with the first network, with the first two, and so on.
+        """Yield the class probabilities after each network.
 
         Args:
             X: Inputs, shape (n, d).
@@ -277,18 +277,18 @@ class GrowNetClassifier(ClassifierMixin, GrowNetEstimator):  # type: ignore[misc
         y = column_or_1d(y)
         unknown = sorted(set(y.tolist()) - set(self.classes_.tolist()))
         known = f"of the classes {', '.join(map(str, self.classes_))}"
-        expect(not unknown, "y", known, unknown, "The model has no output for another one.")
+        expect(not unknown, "y", known, unknown, "The model has no output for an unseen class.")
         numbers: NDArray[np.int64] = np.searchsorted(self.classes_, y).astype(np.int64)
         return numbers
 
 
 class GrowNetRanker(GrowNetEstimator):
-    """Gradient boosting with small networks, for an order within groups, such as the documents of a query.
+    """Gradient boosting with shallow networks, for learning to rank.
 
-    Only differences between scores of one group have a meaning.
+    Scores are comparable only within a group, such as the documents of one query.
 
     Args:
-        **all: Those of :class:`GrowNetRegressor`.
+        **all: See :class:`GrowNetRegressor`.
 
     Example:
         >>> X = np.random.default_rng(0).normal(size=(200, 3))
@@ -310,15 +310,15 @@ class GrowNetRanker(GrowNetEstimator):
         eval_set: tuple[Any, Any, Any] | None = None,
         sample_weight: Any = None,
     ) -> GrowNetRanker:
-        """Train.
+        """Fit the model.
 
         Args:
             X: Inputs, shape (n, d).
             y: Relevance of each row, shape (n,).
-            group: Number or name of the group of each row, shape (n,); all are one group by default.
-            eval_set: ``(X, y, group)`` for early stopping, in place of a part of the groups.
-            sample_weight: Weight of each row; a pair weighs the product of two of them. Weights with a mean below 1
-                are scaled to that mean.
+            group: Group ID of each row, shape (n,). By default all rows form one group.
+            eval_set: ``(X, y, group)`` to use for early stopping instead of held-out groups.
+            sample_weight: Weight of each row. A pair's weight is the product of its rows' weights. If the mean
+                weight is below 1, the weights are rescaled to mean 1.
         """
         table, y = self._read_both(X, y)
         held_out = None
@@ -333,8 +333,8 @@ class GrowNetRanker(GrowNetEstimator):
         y, groups = _numbers(y)[kept], _groups(groups[kept], len(kept))
         self._has_groups = group is not None
         has_pairs = len(set(zip(groups, y, strict=True))) > groups.max() + 1
-        remedy = "Only rows of one group with different relevance are compared."
-        expect(has_pairs or group is None, "group", "one with a pair", Words("none"), remedy)
+        remedy = "At least one group must contain rows of different relevance."
+        expect(has_pairs or group is None, "group", "a grouping with a comparable pair", Words("none"), remedy)
         if weights is not None:
             # The loss falls with the square of the weights: beside small ones, weight decay would win.
             weights = weights / min(weights.mean(), 1.0)
@@ -344,7 +344,7 @@ class GrowNetRanker(GrowNetEstimator):
         return self
 
     def predict(self, X: Any) -> NDArray[np.float64]:
-        """Compute scores, shape (n,): the larger, the further in front.
+        """Compute scores, shape (n,). Higher scores rank first.
 
         Args:
             X: Inputs, shape (n, d).
@@ -352,7 +352,7 @@ class GrowNetRanker(GrowNetEstimator):
         return self._scores(X)[:, 0]
 
     def staged_predict(self, X: Any) -> Iterator[NDArray[np.float64]]:
-        """Compute scores with the first network, with the first two, and so on.
+        """Yield the scores after each network.
 
         Args:
             X: Inputs, shape (n, d).
@@ -367,13 +367,13 @@ class GrowNetRanker(GrowNetEstimator):
             X: Inputs, shape (n, d).
             y: Relevance of each row, at least 0, shape (n,).
             group: Group of each row, shape (n,).
-            sample_weight: Weight of each row; a group weighs the mean of its rows.
+            sample_weight: Weight of each row. A group's weight is the mean over its rows.
         """
         scores, y = self.predict(X), _numbers(y)
         if group is None and self._has_groups:
             warn_at_user_line(
-                "`fit` had groups, but `score` ranks all rows as one. Give it `group`; in a search, call "
-                "`sklearn.set_config(enable_metadata_routing=True)` first."
+                "`fit` had groups, but `score` ranks all rows as one group. Pass `group`; in a hyperparameter "
+                "search, call `sklearn.set_config(enable_metadata_routing=True)` first."
             )
         groups, weights = _groups(group, len(y)), _check_sample_weight(sample_weight, y)
         parts = np.split(groups.argsort(kind="stable"), np.bincount(groups).cumsum()[:-1])
@@ -392,7 +392,7 @@ def _groups(group: Any, num_rows: int) -> NDArray[np.int64]:
     if group is None:
         return np.zeros(num_rows, dtype=np.int64)
     names = column_or_1d(group)
-    remedy = "Give the group of every row, not the sizes of the groups."
+    remedy = "Pass the group of every row, not the group sizes."
     expect(len(names) == num_rows, "group", f"of {num_rows} rows", len(names), remedy)
     return np.unique(names, return_inverse=True)[1].astype(np.int64)
 
@@ -400,7 +400,7 @@ def _groups(group: Any, num_rows: int) -> NDArray[np.int64]:
 def _weighted(
     table: Table, y: NDArray[Any], sample_weight: Any
 ) -> tuple[Table, NDArray[Any], NDArray[np.float64] | None]:
-    """Check weights, and drop the rows without one: they are as if they were not there."""
+    """Validate sample weights and drop the rows with zero weight."""
     if sample_weight is None:
         return table, y, None
     weights = _check_sample_weight(sample_weight, y, dtype=np.float64, ensure_non_negative=True)

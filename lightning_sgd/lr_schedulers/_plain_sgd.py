@@ -1,4 +1,4 @@
-"""Theorems about the step size of SGD are about SGD without momentum or preconditioning."""
+"""Check the schedulers' assumption of plain SGD, without momentum or preconditioning."""
 
 from __future__ import annotations
 
@@ -8,11 +8,10 @@ from torch.optim import SGD, Optimizer
 
 
 def differences_from_plain_sgd(optimizer: Optimizer) -> Iterator[str]:
-    """Yield a sentence if the step of an optimizer is not step size times gradient."""
+    """Yield a warning message if the optimizer's update is not the learning rate times the gradient."""
     if not isinstance(optimizer, SGD):
         yield (
-            f"The theorems are about plain SGD, and {type(optimizer).__name__} makes other steps; "
-            "use torch.optim.SGD without momentum."
+            f"This schedule assumes plain SGD, got {type(optimizer).__name__}; use torch.optim.SGD without momentum."
         )
     elif any(group["momentum"] for group in optimizer.param_groups):
-        yield "The theorems are about SGD without momentum; set `momentum` to 0."
+        yield "This schedule assumes SGD without momentum; set `momentum` to 0."

@@ -1,4 +1,4 @@
-"""The base of schedules that say how long a step is, not by which factor it changes."""
+"""Base class for schedulers that set an absolute learning rate."""
 
 from __future__ import annotations
 
@@ -14,22 +14,20 @@ from lightning_sgd._validation import expect, warn_outside_intended_use
 
 
 class PlannedLR(LRScheduler):
-    """Sets step sizes that a theory gives, instead of scaling those of the optimizer.
+    """A scheduler that sets absolute learning rates instead of scaling the optimizer's.
 
-    Of the optimizer's own ``lr`` only the ratio between parameter groups counts: the group with the largest gets the
-    planned step, the others their share of it. A factor that something else puts on a step size, a second schedule in
-    ``ChainedScheduler`` for example, stays on it.
+    The optimizer's ``lr`` only determines the ratios between parameter groups: the group with the largest value gets
+    the planned rate. External factors, such as those of a second scheduler in ``ChainedScheduler``, are preserved.
 
-    A subclass says how long the next step is (:meth:`plan`), and what it forgets when it begins (:meth:`begin`).
+    Subclasses compute the next learning rate in :meth:`plan` and reset their state in :meth:`begin`.
 
-    Lightning calls a schedule once per epoch unless it is told otherwise. A schedule that nobody has called when the
-    optimizer begins the step that the plan gives another size calls itself from then on, and a warning says so. Calls
-    that are missing later are made up for at the next one.
+    Lightning steps a scheduler once per epoch by default. If the first call is overdue, the scheduler warns and steps
+    itself from then on. If later calls are missed, it catches up at the next one.
 
     Args:
         optimizer: The optimizer.
         num_steps_per_call: Optimizer steps between two calls of :meth:`step`.
-        last_epoch: As in torch.
+        last_epoch: Index of the last scheduler step, as in ``torch.optim.lr_scheduler``.
 
     Attributes:
         interval: How often :meth:`step` is to be called: after every optimizer step. ``lightning-sgd`` reads it.
@@ -43,7 +41,7 @@ class PlannedLR(LRScheduler):
             "num_steps_per_call",
             "at least 1",
             num_steps_per_call,
-            "Use 1 where the schedule moves on after every optimizer step.",
+            "Use 1 if the scheduler is called after every optimizer step.",
         )
         self.num_steps_per_call = num_steps_per_call
         self._factors = [1.0] * len(optimizer.param_groups)
@@ -82,17 +80,17 @@ class PlannedLR(LRScheduler):
     def _begin_to_call_itself(self) -> None:
         self._calls_itself = True
         warn_outside_intended_use(
-            f"{type(self).__name__} was not called within {self._num_steps_since_call + 1} optimizer steps, and moves "
-            "on by itself from now on. Set `interval: step` where Lightning configures the schedule, or "
-            "`num_steps_per_call` where it is called less often."
+            f"{type(self).__name__} was not called within {self._num_steps_since_call + 1} optimizer steps and "
+            "will step itself from now on. Set `interval: step` in the scheduler config, or set "
+            "`num_steps_per_call` if it is called less often."
         )
         self._move_on()
 
     def step(self, epoch: int | None = None) -> None:
-        """Move on by one call, or by all that are due since the last one.
+        """Advance the schedule, catching up on any missed calls.
 
         Args:
-            epoch: As in torch: the number of calls to jump to.
+            epoch: If given, the scheduler step to jump to.
         """
         if self._is_initial:
             self._num_beginnings += 1
@@ -108,9 +106,9 @@ class PlannedLR(LRScheduler):
             if self._num_calls_due > 1 and not self._has_told:
                 self._has_told = True
                 warn_outside_intended_use(
-                    f"{type(self).__name__} was called once after {self._num_steps_since_call} optimizer steps instead "
-                    f"of {self.num_steps_per_call}: all are counted, but the step size stood still in between. Set "
-                    "`interval: step` where Lightning configures the schedule, or `num_steps_per_call`."
+                    f"{type(self).__name__} was called once after {self._num_steps_since_call} optimizer steps "
+                    f"instead of {self.num_steps_per_call}. It has caught up, but the learning rate was constant "
+                    "in between. Set `interval: step` in the scheduler config, or set `num_steps_per_call`."
                 )
         self._move_on(epoch)
 
@@ -120,7 +118,7 @@ class PlannedLR(LRScheduler):
         self._num_calls_due = 1
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the settings, the place in the plan, and what decides whether the next call is due."""
+        """Return the scheduler's settings, position and call counters."""
         passing = {"_num_calls_due", "_has_told", "_num_beginnings", "_was_called"}
         # Left out where they are what a new schedule has: then the state is that of earlier versions.
         passing |= {
@@ -130,13 +128,13 @@ class PlannedLR(LRScheduler):
 
     @abstractmethod
     def plan(self) -> float:
-        """Return the step size from now on; ``last_epoch`` is the number of calls of :meth:`step` so far."""
+        """Return the next learning rate. ``last_epoch`` is the number of :meth:`step` calls so far."""
 
     def begin(self) -> None:
         """Prepare for the first call, or for a jump to ``last_epoch``."""
 
     def get_lr(self) -> list[float | Tensor]:
-        """Return the planned step size, group by group."""
+        """Return the learning rate of each parameter group."""
         self._adopt_new_groups()
         if self._is_initial:
             self.begin()
@@ -155,7 +153,7 @@ class PlannedLR(LRScheduler):
         return self._shared_out(self.plan())
 
     def _get_closed_form_lr(self) -> list[float | Tensor]:
-        """Jump to ``last_epoch``, as ``SequentialLR`` does when the turn comes to a schedule; the name is torch's."""
+        """Jump to ``last_epoch``. ``SequentialLR`` calls this when it switches schedulers."""
         self._num_steps_since_call = 0
         self._adopt_new_groups()
         self.begin()

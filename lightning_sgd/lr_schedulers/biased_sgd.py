@@ -1,4 +1,4 @@
-"""Step sizes that are optimal for gradients with a known error."""
+"""Worst-case optimal learning rates for gradients with a known error."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ from lightning_sgd.lr_schedulers._plain_sgd import differences_from_plain_sgd
 from lightning_sgd.lr_schedulers._planned import PlannedLR
 
 REUSED_FOR = 1e-3
-"""Relative change of the bound for which a step size that took a search is kept."""
+"""Relative change in the bound below which a searched learning rate is reused."""
 
 PATIENCE = 200
-"""Calls after which a monitor should have looked; by default it does so after 50 steps."""
+"""Number of calls after which a monitor should have a measurement. By default it has one after 50 steps."""
 
 
 class SupportsErrorModel(Protocol):
@@ -47,7 +47,7 @@ class SupportsErrorModel(Protocol):
 
 @read_numbers
 class BiasedSGDLR(PlannedLR):
-    r"""The step size that is certain to lead closest to the optimum when gradients are compressed, rounded or inexact.
+    r"""Worst-case optimal learning rate schedule for compressed, quantized or otherwise biased gradients.
 
     The gradient :math:`u_k` carries an error with :math:`\|e_k\|^2 \le \delta^2\|u_k\|^2 + c^2`, maybe an adversarial
     one. For the bound :math:`U_k` on the mean squared distance from the optimum, beginning with ``U0``,
@@ -57,31 +57,35 @@ class BiasedSGDLR(PlannedLR):
         \alpha_k = \frac1P \Bigl(mU_k - q\sqrt{\frac{U_k(P - m^2U_k)}{P - q^2}}\Bigr), \quad
         U_{k+1} = (\sqrt A + \sqrt B)^2 ,
 
-    where the closed form holds; elsewhere :func:`~lightning_sgd.optimal_step` searches. Without an error the steps fall
-    like 1/(mk). With one they fall to **zero**: below :func:`~lightning_sgd.biased_sgd_floor` no step is certain to
-    help, and a warning says so once. A constant step often does help there, because real errors are not adversarial.
+    where the closed form holds; otherwise :func:`~lightning_sgd.optimal_step` searches numerically. With exact
+    gradients the learning rate decays like 1/(mk). With an error it decays to **zero** and warns once, because no
+    progress is guaranteed below :func:`~lightning_sgd.biased_sgd_floor`. A constant rate often still helps there, since
+    real errors are not adversarial.
 
-    The step is absolute: of the optimizer's ``lr`` only the ratio between parameter groups counts, and the group with
-    the largest gets the planned step, with which the bound is followed. The bound is for plain SGD. In
-    ``ChainedScheduler`` put it first: it takes the step size that it finds for the one that was used.
+    The learning rate is absolute. The optimizer's ``lr`` only determines the ratios between parameter groups: the group
+    with the largest value gets the planned rate, which is used to update the bound. The bound assumes plain SGD. Put
+    this scheduler first in a ``ChainedScheduler``, because it reads back the rate that was last used.
 
-    Cost: some microseconds per step, some milliseconds where a search is needed.
+    Cost: microseconds per step, or milliseconds when a search is needed.
 
     Args:
         optimizer: The optimizer, plain SGD.
         problem: What is known about the objective: ``m``, ``L``, ``assumption`` and ``G2``.
-        U0: Squared distance from the optimum in the beginning, rather too large than too small.
+        U0: Initial squared distance from the optimum. If in doubt, overestimate it.
         delta: Relative error of the gradients [δ].
         c: Absolute error of the gradients.
-        min_lr: Smallest step size; above zero the training goes on where nothing is certain any more.
-        max_lr: Largest step size; by default 1/(2·M21), or m/M̃ for merely smooth functions.
-        monitor: Measures ``delta`` and ``c`` while training goes on, from its first measurement on; only in Python.
+        min_lr: Minimum learning rate. A positive value lets training continue when progress is no longer
+            guaranteed.
+        max_lr: Maximum learning rate. Defaults to 1/(2·M21), or m/M̃ if the functions are only assumed to be
+            smooth.
+        monitor: Callback whose measurements replace ``delta`` and ``c`` during training. Can only be set from
+            Python.
         num_steps_per_call: Optimizer steps between two calls of ``step``: 1 with ``interval: step``, the number of
             steps in an epoch with ``interval: epoch``.
-        last_epoch: As in torch: the number of calls of ``step`` that lie behind.
+        last_epoch: Index of the last scheduler step, as in ``torch.optim.lr_scheduler``.
 
     Attributes:
-        U: Bound on the mean squared distance from the optimum now.
+        U: Current bound on the mean squared distance from the optimum.
 
     Raises:
         ValueError: If an argument is out of range.
@@ -120,16 +124,16 @@ class BiasedSGDLR(PlannedLR):
     ) -> None:
         expect_problem(problem)
         measures = monitor is None or hasattr(monitor, "error_model")
-        remedy = "Give the same object to the Trainer as a callback."
+        remedy = "Pass the same object to the Trainer as a callback."
         expect(measures, "monitor", "a GradientErrorMonitor", monitor, remedy)
-        expect(math.isfinite(U0) and U0 > 0, "U0", "a positive number", U0, "Take ‖x0‖² plus some.")
+        expect(math.isfinite(U0) and U0 > 0, "U0", "a positive number", U0, "Try slightly more than ‖x0‖².")
         check_error(U0, delta, c)
         expect(is_finite_at_least(min_lr, 0), "min_lr", "a number ≥ 0", min_lr, "Try 0.")
         if max_lr is None:
             # Half of 1/M21, up to which the bound holds in closed form for exact gradients.
             max_lr = max(min_lr, 0.5 / problem.m21 if problem.m21 else problem.m / problem.m_tilde)
-        expect(max_lr > 0, "max_lr", "a positive number", max_lr, "Leave it out.")
-        expect(max_lr >= min_lr, "max_lr", f"at least min_lr = {min_lr:g}", max_lr, "Raise it.")
+        expect(max_lr > 0, "max_lr", "a positive number", max_lr, "Omit it to use the default.")
+        expect(max_lr >= min_lr, "max_lr", f"at least min_lr = {min_lr:g}", max_lr, "Increase it.")
         for sentence in differences_from_plain_sgd(optimizer):
             warn_outside_intended_use(sentence)
         # A dictionary, because a checkpoint takes no object of ours.
@@ -147,14 +151,14 @@ class BiasedSGDLR(PlannedLR):
         return BiasedSGDProblem(**self._problem)
 
     def begin(self) -> None:
-        """Start from ``U0``, and make the planned steps up to a place that is jumped to."""
+        """Reset the bound to ``U0`` and replay the schedule up to ``last_epoch``."""
         self.U, self._searched, self._has_begun = self.U0, [], False
         # The error that was measured on the way is not known any more; the present one stands for it.
         for _ in range(self.last_epoch):
             self._follow(self._choose())
 
     def plan(self) -> float:
-        """Follow the bound by the step size that was used, ask the monitor, and choose."""
+        """Update the bound with the last learning rate, query the monitor and return the next rate."""
         if self._has_begun:
             # Read back, not remembered: a limit or a second schedule may have changed what was planned.
             used = max(float(group["lr"]) for group in self.optimizer.param_groups)
@@ -164,8 +168,8 @@ class BiasedSGDLR(PlannedLR):
         measured = None if self.monitor is None else self.monitor.error_model()
         if self.monitor is not None and measured is None and self.last_epoch == PATIENCE:
             warn_no_effect(
-                f"`monitor` has measured nothing in {PATIENCE} calls, and until it does `delta` = {self.delta:g} "
-                "counts: give the same object to the Trainer as a callback."
+                f"`monitor` has measured nothing in {PATIENCE} calls, so `delta` = {self.delta:g} is still in "
+                "use. Pass the same object to the Trainer as a callback."
             )
         if measured is not None and measured != (self.delta, self.c):
             # A step size that was searched for another error is not the best one any more.
@@ -202,9 +206,10 @@ class BiasedSGDLR(PlannedLR):
         self._has_warned = True
         floor = biased_sgd_floor(self.problem, self.delta, self.c)
         budget = max_relative_error(self.problem, self.U, self.c)
-        rest = f"steps stay at `min_lr` = {self.min_lr:g}" if self.min_lr else "the parameters stay"
+        rest = f"it stays at `min_lr` = {self.min_lr:g}" if self.min_lr else "it is 0"
         warn_outside_intended_use(
-            f"No step size is certain to lead closer than U = {self.U:.4g} to the optimum: with delta = "
-            f"{self.delta:.4g} and c = {self.c:.4g} the floor is {floor:.4g}, and progress from here needs delta < "
-            f"{budget:.4g}. From now on {rest}. Compress less, or set `min_lr` to go on without a guarantee."
+            "No learning rate is guaranteed to reduce the squared distance to the optimum below U = "
+            f"{self.U:.4g}, so from now on {rest}. With delta = {self.delta:.4g} and c = {self.c:.4g} the floor "
+            f"is {floor:.4g}, and further progress needs delta < {budget:.4g}. Compress less, or set `min_lr` to "
+            "continue without a guarantee."
         )

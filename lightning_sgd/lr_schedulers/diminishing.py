@@ -1,4 +1,4 @@
-"""Step sizes that fall like 1/t, as the theory of SGD without bounded gradients wants them."""
+"""A 1/t learning rate schedule from the analysis of SGD without bounded gradients."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from lightning_sgd.lr_schedulers._planned import PlannedLR
 
 @read_numbers
 class DiminishingLR(PlannedLR):
-    r"""Step sizes that fall like 1/t, long enough to forget the start and short enough to average the noise out.
+    r"""A 1/t learning rate decay with convergence guarantees for strongly convex objectives.
 
     For an objective that is ``mu``-strongly convex [μ] and whose samples are ``L``-smooth [L], after :math:`t` updates,
 
@@ -37,28 +37,28 @@ class DiminishingLR(PlannedLR):
     hogwild_nonconvex    4   max(2τ, 4LκαD/μ), κ = L/μ    Theorem 6: the same, samples need not be convex
     ==================== === ============================ ========================================================
 
-    The doubling form has α = 8 and halves the step when t + E reaches a power of two, so that processes need no shared
-    counter. A condition that is violated is told in a warning.
+    The doubling form has α = 8 and halves the learning rate when t + E reaches a power of two, so processes need no
+    shared counter. A warning is issued if a condition of the theorem is violated.
 
-    The step is absolute: of the optimizer's ``lr`` only the ratio between parameter groups counts, and the group with
-    the largest gets :math:`\eta_t`. A factor from another schedule in ``ChainedScheduler`` stays on it.
+    The learning rate is absolute. The optimizer's ``lr`` only determines the ratios between parameter groups: the group
+    with the largest value gets :math:`\eta_t`. Factors from other schedulers in a ``ChainedScheduler`` are preserved.
 
     Cost: none.
 
     Args:
-        optimizer: The optimizer; the theorems are about plain SGD.
+        optimizer: The optimizer. The theorems assume plain SGD.
         mu: Strong convexity of the objective [μ]; the weight decay is a safe value for a convex loss.
         L: Smoothness of the objective for each sample [L], weight decay included.
         alpha: Numerator [α]; by default the smallest that the theorem covers.
-        form: ``smooth``, or ``doubling`` for steps that are constant between powers of two.
+        form: ``smooth``, or ``doubling`` for a learning rate that is constant between powers of two.
         theorem: ``serial``, ``hogwild`` or ``hogwild_nonconvex``, see above.
-        max_delay: Number of updates that a read of the parameters may miss [τ].
+        max_delay: Maximum staleness of the parameters that a process reads, in updates [τ].
         num_filters: Parts into which the support of a gradient is split, one of which is written [D].
         num_processes: Processes that update the same parameters; each counts its own steps [P].
-        offset: What is added to the number of updates [E]; by default the smallest that the theorem covers.
+        offset: Offset added to the update count [E]; by default the smallest that the theorem covers.
         num_steps_per_call: Optimizer steps between two calls of ``step``: 1 with ``interval: step``, the number of
             steps in an epoch with ``interval: epoch``.
-        last_epoch: As in torch: the number of calls of ``step`` that lie behind.
+        last_epoch: Index of the last scheduler step, as in ``torch.optim.lr_scheduler``.
 
     Raises:
         ValueError: If an argument is out of range.
@@ -116,11 +116,11 @@ class DiminishingLR(PlannedLR):
 
     @property
     def steps(self) -> DiminishingSteps:
-        """The sequence, with the α and E that are in use."""
+        """The learning rate sequence, with the resolved α and E."""
         return DiminishingSteps(**self._settings)
 
     def plan(self) -> float:
-        """Return the step size by the number of updates of all processes together."""
+        """Return the learning rate for the total number of updates across all processes."""
         steps = self.steps
         # Each process counts its own updates and takes the others to be as fast.
         return steps.at(self.last_epoch * self.num_steps_per_call * steps.num_processes)

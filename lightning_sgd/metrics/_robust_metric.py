@@ -15,13 +15,13 @@ from lightning_sgd.metrics._scalar_metric import ScalarMetric
 
 
 class RobustMetric(ScalarMetric):
-    """Attack every batch, and add up losses and right answers.
+    """Attack each batch, and accumulate the loss and the number of correct predictions.
 
     All subclasses have the same state, so that a ``MetricCollection`` attacks once for all of them.
 
     Args:
         attack: The adversary.
-        **kwargs: Settings of every ``torchmetrics.Metric``.
+        **kwargs: Additional keyword arguments for ``torchmetrics.Metric``.
     """
 
     is_differentiable = False
@@ -41,13 +41,13 @@ class RobustMetric(ScalarMetric):
 
         Args:
             model: Maps inputs to outputs; in a ``LightningModule`` that is ``self``.
-            inputs: Of shape (n, ...).
-            targets: Of the samples.
+            inputs: Inputs of shape (n, ...).
+            targets: The n targets.
         """
-        remedy = "In a LightningModule it is `self`."
+        remedy = "In a LightningModule, pass `self`."
         got = Words(f"a {type(model).__name__}")
         expect(callable(model), "model", "a module or a function", got, remedy)
         for name, value in (("inputs", inputs), ("targets", targets)):
             got = Words(f"a {type(value).__name__}")
-            expect(isinstance(value, Tensor), name, "a tensor", got, "Take it out of the batch.")
+            expect(isinstance(value, Tensor), name, "a tensor", got, "Unpack the batch first.")
         self.sums = self.sums + robust_sums(self.attack, model, inputs, targets)

@@ -22,22 +22,22 @@ from lightning_sgd.metrics._scalar_metric import ScalarMetric
 
 @read_numbers
 class GradientGaussianity(ScalarMetric):
-    """Share of random directions in which gradients since the last reset are not Gaussian.
+    """Fraction of random projections of the gradients that fail a normality test.
 
-    For Gaussian noise the share is about ``level``, with a spread that depends on the effective dimension:
-    :meth:`result` gives the largest share to expect, the calibrated p-value, the tests by coordinate and the verdict of
-    :func:`~lightning_sgd.gradient_gaussianity`. Gradients must be taken at the same weights. All of them are stored, in
-    ``num_coordinates`` coordinates; those of all ranks are tested together.
+    For Gaussian noise the fraction is about ``level``, with a spread that depends on the effective dimension.
+    :meth:`result` returns the largest fraction to expect, the calibrated p-value, the per-coordinate tests and the
+    verdict of :func:`~lightning_sgd.gradient_gaussianity`. All gradients must be computed at the same weights. They are
+    stored, subsampled to ``num_coordinates`` coordinates, and tested jointly across ranks.
 
     Args:
         num_directions: Number of random directions, and of coordinates [R].
-        test: Test on one direction: ``"shapiro_wilk"``, ``"anderson_darling"`` or ``"jarque_bera"``.
-        level: Level of the test on one direction.
-        false_alarm_rate: Largest probability of a wrong verdict on Gaussian noise.
+        test: Normality test for each direction: ``"shapiro_wilk"``, ``"anderson_darling"`` or ``"jarque_bera"``.
+        level: Significance level of each test.
+        false_alarm_rate: Maximum probability of classifying Gaussian noise as non-Gaussian.
         num_bootstraps: Number of samples of Gaussian noise for the calibration [B].
         num_coordinates: Approximate number of coordinates to keep, spread evenly; ``None`` for all.
-        seed: Seed of coordinates, directions and calibration.
-        **kwargs: Settings of every ``torchmetrics.Metric``.
+        seed: Random seed for the coordinates, directions and calibration.
+        **kwargs: Additional keyword arguments for ``torchmetrics.Metric``.
 
     Raises:
         ValueError: If an argument is out of range.
@@ -73,7 +73,7 @@ class GradientGaussianity(ScalarMetric):
         **kwargs: Any,
     ) -> None:
         super().__init__(**kwargs)
-        remedy = "None keeps all."
+        remedy = "Use None to keep all coordinates."
         enough = num_coordinates is None or num_coordinates >= 1
         expect(enough, "num_coordinates", "at least 1", num_coordinates, remedy)
         self.settings = GaussianitySettings(
@@ -87,15 +87,15 @@ class GradientGaussianity(ScalarMetric):
         """Add gradients.
 
         Args:
-            gradients: One of shape (coordinates,), or one in each row.
+            gradients: A gradient of shape (d,), or m gradients of shape (m, d).
         """
         rows = gradients.detach()
         rows = rows[None] if rows.ndim == 1 else rows
-        remedy = "Flatten each gradient, and give it a row."
+        remedy = "Pass one flattened gradient per row."
         expect(rows.ndim == 2, "gradients", "of shape (m, d)", tuple(gradients.shape), remedy)
         num = len(rows) + sum(map(len, self.rows))
-        remedy = "The p-values of the tests are not valid for more; reset before."
-        expect(num <= MAX_SAMPLES, "gradients", f"at most {MAX_SAMPLES} in all", num, remedy)
+        remedy = "The p-values are not valid for larger samples. Call `reset()` first."
+        expect(num <= MAX_SAMPLES, "gradients", f"at most {MAX_SAMPLES} in total", num, remedy)
         assert isinstance(self.rows, list)
         self.rows.append(self._kept(rows))
 
@@ -107,7 +107,7 @@ class GradientGaussianity(ScalarMetric):
         return gradient_gaussianity(rows, generator, self.settings)
 
     def compute(self) -> Tensor:
-        """Compute the share; NaN for fewer than 20 gradients, or if all are equal."""
+        """Compute the fraction of rejections. NaN for fewer than 20 gradients, or if all are equal."""
         return torch.tensor(self.result().random.rejected, device=self.device)
 
     def _kept(self, rows: Tensor) -> Tensor:

@@ -1,4 +1,4 @@
-"""The noise scale of gradients, over points and ranks, as a torchmetrics ``Metric``."""
+"""The gradient noise scale as a torchmetrics ``Metric``."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ NAMES = tuple(field.name for field in fields(GradientNoise))
 
 
 class GradientNoiseScale(ScalarMetric):
-    r"""The batch size at which noise and signal in gradients are equally large: :math:`\mathrm{Tr}(\Sigma)/\|G\|^2`.
+    r"""Gradient noise scale :math:`\mathrm{Tr}(\Sigma)/\|G\|^2`: the batch size at which noise equals signal.
 
-    Every update takes several gradients at one point; noise and signal are summed over points and ranks before one is
-    divided by the other. The state is six numbers.
+    Each update takes several gradients computed at the same weights. Noise and signal are summed over updates and ranks
+    before the ratio is taken. The state is six scalars.
 
     Args:
-        **kwargs: Settings of every ``torchmetrics.Metric``.
+        **kwargs: Additional keyword arguments for ``torchmetrics.Metric``.
 
     Example:
         >>> metric, generator = GradientNoiseScale(), torch.Generator().manual_seed(0)
@@ -55,11 +55,11 @@ class GradientNoiseScale(ScalarMetric):
 
     @check_arguments
     def update(self, rows: Tensor, batch_size: int) -> None:
-        """Add gradients at one point.
+        """Add gradients computed at the same weights.
 
         Args:
             rows: One gradient in each row, shape (m, s).
-            batch_size: Samples behind one row.
+            batch_size: Number of samples used for each gradient.
         """
         # Sums, not ratios: a mean of ratios would be biased, and infinite where one point has no signal.
         noise = gradient_noise(rows, batch_size)
@@ -67,12 +67,12 @@ class GradientNoiseScale(ScalarMetric):
             setattr(self, name, getattr(self, name) + getattr(noise, name))
 
     def result(self) -> NoiseScale:
-        """Return value and interval for all updates since the last reset."""
+        """Return the estimate and its confidence interval over all updates since the last reset."""
         trace, square, *variances, num_pairs = (float(getattr(self, name)) for name in NAMES)
         var_trace, var_square, covariance = variances
         total = GradientNoise(trace, square, var_trace, var_square, covariance, round(num_pairs))
         return noise_scale(total)
 
     def compute(self) -> Tensor:
-        """Compute the noise scale in samples; infinite if no gradient is found in the noise, NaN without an update."""
+        """Compute the noise scale in samples. Infinite if no signal is detected, and NaN before the first update."""
         return torch.tensor(self.result().value, device=self.device)

@@ -24,13 +24,13 @@ class RankMe(ScalarMetric):
     values come from :math:`Z^\top Z`, which batches and ranks only add to. They are exact down to
     :math:`10^{-8} \sigma_1`; between samples the metric keeps K² + K + 1 numbers in float64.
 
-    The shares are not normalised again after adding ε, so that the value can be slightly above min(N, K).
+    The :math:`p_k` are not renormalized after adding ε, so the value can slightly exceed min(N, K).
 
     Args:
         eps: The constant [ε]; 1e-7 in the paper, 1e-5 in some other implementations.
         center: Whether to subtract the mean feature first. The paper does not: features with a large common part then
             have a low rank.
-        **kwargs: Settings of every ``torchmetrics.Metric``.
+        **kwargs: Additional keyword arguments for ``torchmetrics.Metric``.
 
     Raises:
         ValueError: If ``eps`` is negative.

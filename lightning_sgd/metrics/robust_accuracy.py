@@ -8,18 +8,17 @@ from lightning_sgd.metrics._robust_metric import RobustMetric
 
 
 class RobustAccuracy(RobustMetric):
-    """Share of the samples that are classified rightly whatever an attack does to them.
+    """Fraction of samples that are classified correctly under an adversarial attack.
 
-    It works in every hook of a ``LightningModule``, also where Lightning has switched gradients off. The model is
-    attacked in evaluation mode. An attack can fail where the model is weak: for numbers to be published, run a stronger
-    one on ``attack.exported(model)``.
+    Works in any ``LightningModule`` hook, even if gradients are disabled. The model is attacked in evaluation mode. An
+    attack can miss adversarial examples, so run a stronger one on ``attack.exported(model)`` before publishing results.
 
     Args:
-        attack: The adversary; more ``steps`` and ``restarts`` than in training make the number honest.
-        **kwargs: Settings of every ``torchmetrics.Metric``.
+        attack: The attack. Use more ``steps`` and ``restarts`` than in training for a reliable estimate.
+        **kwargs: Additional keyword arguments for ``torchmetrics.Metric``.
 
     Raises:
-        ValueError: If ``attack`` is none.
+        ValueError: If ``attack`` is not a valid attack.
 
     Example:
         >>> import torch
@@ -36,5 +35,5 @@ class RobustAccuracy(RobustMetric):
     plot_upper_bound = 1.0
 
     def compute(self) -> Tensor:
-        """Compute the share; NaN without samples, or if targets are no classes."""
+        """Compute the accuracy. NaN if there are no samples or the targets are not class labels."""
         return self.sums[2] / self.sums[0]

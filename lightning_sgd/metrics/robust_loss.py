@@ -8,17 +8,17 @@ from lightning_sgd.metrics._robust_metric import RobustMetric
 
 
 class RobustLoss(RobustMetric):
-    """Mean loss of the samples after an attack.
+    """Mean loss under an adversarial attack.
 
-    The number by which the best epoch of an adversarial training is chosen: its last one is often worse. In one
-    ``MetricCollection`` with :class:`~lightning_sgd.RobustAccuracy` it costs nothing more.
+    Use it to select the best epoch of adversarial training, which is often not the last. It adds no cost in a
+    ``MetricCollection`` with :class:`~lightning_sgd.RobustAccuracy`.
 
     Args:
         attack: The adversary; its ``loss_fn`` is the loss.
-        **kwargs: Settings of every ``torchmetrics.Metric``.
+        **kwargs: Additional keyword arguments for ``torchmetrics.Metric``.
 
     Raises:
-        ValueError: If ``attack`` is none.
+        ValueError: If ``attack`` is not a valid attack.
 
     Example:
         >>> import torch

@@ -18,18 +18,19 @@ TailIndexMode: TypeAlias = Literal["pooled", "coordinate"]
 
 @read_numbers
 class TailIndex(ScalarMetric):
-    r"""Tail index of everything since the last reset: 2 for Gaussian samples, less for heavier tails.
+    r"""Tail index of all samples since the last reset: 2 for Gaussian samples, lower for heavier tails.
 
     The index is :func:`~lightning_sgd.dyadic_tail_index` of all updates as one sequence; it does not depend on how the
     sequence is divided into updates. The state is a few hundred numbers, and the samples that do not fill a block yet.
     Each rank has a sequence of its own; their sums are added.
 
     Args:
-        mode: ``"pooled"`` takes all values for one sequence, right only if they are independent and of one scale.
-            ``"coordinate"`` takes updates of shape (samples, coordinates), every column for a sequence, and the mean of
-            1/α over columns.
-        levels: Number of doublings [J]; a block has 2^J samples. By default 8 pooled, 2 by coordinate.
-        **kwargs: Settings of every ``torchmetrics.Metric``.
+        mode: ``"pooled"`` treats all values as one sequence, which assumes that they are independent and equally
+            scaled. ``"coordinate"`` takes updates of shape (samples, coordinates), treats each column as a sequence and
+            averages 1/α over the columns.
+        levels: Number of doublings [J]. A block has 2^J samples. Defaults to 8 in pooled mode and 2 in coordinate
+            mode.
+        **kwargs: Additional keyword arguments for ``torchmetrics.Metric``.
 
     Raises:
         ValueError: If an argument is out of range.
@@ -76,7 +77,8 @@ class TailIndex(ScalarMetric):
         """Add samples at the end of the sequence.
 
         Args:
-            samples: Any shape, or (samples, coordinates) by coordinate; always equally many coordinates.
+            samples: Any shape in pooled mode. In coordinate mode, shape (samples, coordinates) with a fixed number
+                of coordinates.
         """
         sums, rest = self._ladder(self._after_rest(samples))
         self._set(self._sums() + sums)
@@ -99,7 +101,7 @@ class TailIndex(ScalarMetric):
         if self.mode == "pooled":
             samples = samples.flatten()
         else:
-            remedy = "Give each gradient a row."
+            remedy = "Pass one gradient per row."
             shape = tuple(samples.shape)
             expect(samples.ndim == 2, "samples", "of shape (samples, coordinates)", shape, remedy)
         # In front of the new samples, so that it does not matter how a sequence is cut into updates.

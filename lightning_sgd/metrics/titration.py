@@ -17,16 +17,16 @@ ScoreName: TypeAlias = Literal["joint", "conditional", "confident"]
 
 @read_numbers
 class TitrationScore(ScalarMetric):
-    """The share of predictions under noise that are confident, and differ from the reference.
+    """Fraction of predictions on noisy inputs that are confident and differ from the reference.
 
     For one noise level; use a ``MetricCollection`` for several. The state is a few counts, which are added over ranks.
 
     Args:
-        score: ``"joint"`` divides by all predictions, ``"conditional"`` by those that differ from the reference (0 if
-            none does). ``"confident"`` is the share of confident predictions, whatever the reference.
-        gamma: A prediction is confident if its probability is larger [γ].
-        temperature: Divides the logits [τ].
-        **kwargs: Settings of every ``torchmetrics.Metric``.
+        score: ``"joint"`` divides by all predictions, ``"conditional"`` by those that differ from the reference (0
+            if none does). ``"confident"`` is the fraction of confident predictions, regardless of the reference.
+        gamma: Probability above which a prediction counts as confident [γ].
+        temperature: Softmax temperature [τ].
+        **kwargs: Additional keyword arguments for ``torchmetrics.Metric``.
 
     Raises:
         ValueError: If an argument is out of range.
@@ -73,14 +73,14 @@ class TitrationScore(ScalarMetric):
         """Add predictions under noise.
 
         Args:
-            logits: Of the noisy inputs, shape (n, K).
+            logits: Logits for the noisy inputs, shape (n, K).
             reference: The classes that count as unchanged, shape (n,): predictions without noise, or labels.
         """
         fits = logits.ndim == 2 and logits.shape[1] > 1
-        remedy = "Give logits of two classes or more."
+        remedy = "Pass logits for at least two classes."
         expect(fits, "logits", "of shape (n, K)", tuple(logits.shape), remedy)
         fits, got = reference.shape == logits.shape[:1], tuple(reference.shape)
-        expect(fits, "reference", f"of shape ({len(logits)},)", got, "Give one class per row.")
+        expect(fits, "reference", f"of shape ({len(logits)},)", got, "Pass one class per row.")
         confidences, classes = (logits.detach() / self.temperature).softmax(dim=-1).max(dim=-1)
         is_confident, has_changed = confidences > self.gamma, classes != reference
         self.num_joint += (is_confident & has_changed).sum()

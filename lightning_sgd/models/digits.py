@@ -22,20 +22,20 @@ Architecture: TypeAlias = Literal["mlp", "cnn"]
 
 @read_numbers
 class DigitsClassifier(LightningModule):
-    """A small network for 8×8 digits: an MLP, or a CNN that comes to more than 97 % on the test set.
+    """A small network for 8×8 digits: an MLP, or a CNN that reaches over 97 % test accuracy.
 
     It takes batches ``(images, labels)`` or ``{"image": images, "label": labels}`` with images of 64 values each and
     minimises the cross-entropy. It logs ``train/loss`` at every step and ``val/loss``, ``val/accuracy``,
     ``test/loss``, ``test/accuracy`` over all samples of all ranks. ``predict_step`` returns class probabilities.
 
-    It has no ``configure_optimizers``: LightningCLI's ``optimizer`` decides. Without the CLI, derive from it.
+    It does not define ``configure_optimizers``. Set LightningCLI's ``optimizer``, or subclass it.
 
     Args:
         architecture: ``"mlp"`` for linear layers, ``"cnn"`` for 3×3 convolutions, each followed by 2×2 max pooling,
             before one linear layer.
         hidden_sizes: Width of each hidden layer, or channels of each convolution; by default one layer of 128, or
             convolutions with 16 and 32 channels.
-        batch_norm: Normalise before every ReLU over the batch.
+        batch_norm: Whether to add batch normalization before every ReLU.
 
     Raises:
         ValueError: If an argument is out of range.
@@ -135,5 +135,5 @@ def _validate(architecture: str, hidden_sizes: list[int] | None) -> None:
         "hidden_sizes",
         "positive numbers",
         hidden_sizes,
-        "Give one width for each hidden layer.",
+        "Pass one width per hidden layer.",
     )

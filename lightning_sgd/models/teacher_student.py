@@ -36,36 +36,35 @@ SHARED = ("dim", "num_teachers", "separation", "activation", "seed")
 
 @read_numbers
 class TeacherStudent(LightningModule):
-    r"""Two-layer network that learns the neurons of another one, for Gaussian inputs.
+    r"""A two-layer student network that recovers the neurons of a teacher from Gaussian inputs.
 
     The student is :math:`f(x) = \sum_j \|w_j\|\,\sigma(\langle w_j, x\rangle)` with more neurons than the teacher,
     :math:`f^*(x) = \sum_i \sigma(\langle v_i, x\rangle)`. With σ = ``abs``, a loss of zero means that every student
     points along a teacher or against it, and gradient descent comes there from any start of small loss, however many
     students there are. With ``relu`` a loss of zero allows students opposite to all teachers.
 
-    With ``loss="population"`` the loss is the exact expectation ½·E(f − f*)², without noise: two optimizers
-    differ by nothing else. The batches only count the steps then.
-    ``train/loss`` is the loss that is minimised; with ``sampled`` the exact one is logged, too, as
-    ``train/population_loss``. The students are the parameter ``weight`` of shape (m, d), the teachers the buffer
-    ``teacher``.
+    With ``loss="population"``, the loss is the exact expectation ½·E(f − f*)², so optimizers can be compared without
+    sampling noise, and batches only count steps. ``train/loss`` is the loss being minimized. With ``sampled``, the
+    exact loss is also logged as ``train/population_loss``. The student neurons are the parameter ``weight`` of shape
+    (m, d), and the teacher neurons are the buffer ``teacher``.
 
-    It has no ``configure_optimizers``: LightningCLI's ``optimizer`` decides. Without the CLI, derive from it. Weight
-    decay would shrink the students below the solution.
+    It does not define ``configure_optimizers``. Set LightningCLI's ``optimizer``, or subclass it. Avoid weight decay,
+    which shrinks the student neurons below the solution.
 
     Args:
-        dim: Number of inputs [d].
-        num_teachers: Neurons of the teacher [r], unit vectors.
-        num_students: Neurons of the student [m], at least as many.
+        dim: Input dimension [d].
+        num_teachers: Number of teacher neurons [r], each a unit vector.
+        num_students: Number of student neurons [m], at least ``num_teachers``.
         separation: Smallest angle between the lines through two teachers, in radians [Δ].
         loss: ``population`` for the exact expectation, ``sampled`` for the mean over the batch.
         activation: The σ of both networks, ``abs`` as in the paper, or ``relu``.
-        init: Where the students begin: ``near`` the teachers, at most 0.25 radians away; ``gaussian`` in random
-            directions; ``nnls`` in random directions with the norms that minimise the loss of ``abs``; ``subspace`` as
-            ``nnls``, with directions from the span of the teachers as samples show it.
-        seed: Decides on teachers and students.
+        init: Student initialization. ``near``: within 0.25 radians of the teachers. ``gaussian``: random
+            directions. ``nnls``: random directions with the norms that minimize the ``abs`` loss. ``subspace``: like
+            ``nnls``, with directions from the teachers' span as estimated from samples.
+        seed: Random seed for the teacher and the student initialization.
 
     Raises:
-        ValueError: If an argument is out of range, or the data have another teacher.
+        ValueError: If an argument is out of range, or the data module uses a different teacher.
 
     Example:
         >>> class Trained(TeacherStudent):
@@ -98,7 +97,7 @@ class TeacherStudent(LightningModule):
         expect_one_of(loss, Loss, "loss")
         expect_one_of(activation, Activation, "activation")
         expect_one_of(init, Init, "init")
-        remedy = "Fewer students than teachers cannot learn all of them."
+        remedy = "The student needs at least as many neurons as the teacher."
         expect_whole(num_students, num_teachers, "num_students", remedy)
         self.loss, self.activation = loss, activation
         generator = torch.Generator().manual_seed(seed)
@@ -117,20 +116,20 @@ class TeacherStudent(LightningModule):
         return exact(self.weight, self.teacher)
 
     def setup(self, stage: str) -> None:
-        """Compare the teacher with that of the data."""
+        """Check that the data module uses the same teacher."""
         data = getattr(self.trainer, "datamodule", None)
         if stage != "fit" or not isinstance(data, TeacherStudentData):
             return
         if self.loss == "population":
             if data.noise_std:
                 warn_no_effect(
-                    "`noise_std` has no effect on the loss `population`, which has no samples."
+                    "`noise_std` has no effect with `loss='population'`, which uses no samples."
                 )
             return
         for argument in SHARED:
             ours, theirs = self.hparams[argument], data.hparams[argument]
-            remedy = "Model and data draw the teacher from this argument."
-            expect(ours == theirs, argument, f"{theirs!r} as that of the data", ours, remedy)
+            remedy = "The model and the data module both derive the teacher from this argument."
+            expect(ours == theirs, argument, f"{theirs!r} as in the data module", ours, remedy)
 
     def training_step(self, batch: Batch) -> Tensor:
         """Compute the loss."""

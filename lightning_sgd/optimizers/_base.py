@@ -1,4 +1,4 @@
-"""The base of the optimizers: the loop over groups, checks of settings, the choice of a kernel, and loading."""
+"""Optimizer base class: the loop over parameter groups, validation, kernel selection and state loading."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from lightning_sgd.optimizers._tensors import TensorType, refuse_complex, refuse
 ParamGroup: TypeAlias = dict[str, Any]
 
 _KEYS_OF_SCHEDULERS = frozenset({"initial_lr", "max_momentum", "base_momentum"})
-"""Keys that schedulers of torch write into groups, and that resemble a setting."""
+"""Keys that torch's schedulers add to groups and that could be mistaken for misspelled settings."""
 Step: TypeAlias = Callable[..., None]
 
 
@@ -39,7 +39,7 @@ class Kernels(NamedTuple):
         for_loop: Tensor by tensor.
         foreach: By multi-tensor operations.
         fused: By a private kernel of torch.
-        works: Whether that kernel makes the right step for a device type and a dtype.
+        works: Whether the fused kernel gives correct results for a device type and dtype.
     """
 
     for_loop: Step
@@ -49,23 +49,23 @@ class Kernels(NamedTuple):
 
 
 class GroupwiseOptimizer(Optimizer):
-    """An optimizer whose step goes through its groups, and whose groups may set every argument of the constructor.
+    """An optimizer that updates one parameter group at a time. Groups may override any constructor argument.
 
-    A subclass makes the step of one group (:meth:`step_group`) and checks the settings of one (:meth:`check_group`).
+    Subclasses implement :meth:`step_group` and :meth:`check_group`.
     """
 
     state_names: ClassVar[tuple[str, ...]]
-    """Keys of the states of the parameters' shapes."""
+    """Keys of the state tensors that have the shape of their parameter."""
     marks: ClassVar[frozenset[str]]
-    """Settings by which the groups of this class are known from those of other optimizers."""
+    """Settings that distinguish this optimizer's parameter groups from those of other optimizers."""
     _relative: ClassVar[Relative | None] = None
-    """The optimizer of torch whose states mean the same."""
+    """The torch optimizer whose state is compatible."""
     switches: ClassVar[tuple[str, ...]] = ("maximize",)
-    """Settings that are true or false."""
+    """The boolean settings."""
     works_on_slices: ClassVar[bool] = False
-    """Whether a step needs nothing of whole tensors but sums over their elements."""
+    """Whether the update can run on shards, needing only sums over the full tensors."""
     suggested_lr: ClassVar[str]
-    """What to try, for the error about ``lr``."""
+    """Suggestion shown when ``lr`` is invalid."""
     # Of the class: torch pickles no attributes of an optimizer but its groups and states.
     _warned: frozenset[str] = frozenset()
 
@@ -75,13 +75,13 @@ class GroupwiseOptimizer(Optimizer):
 
     @abstractmethod
     def step_group(self, group: ParamGroup) -> None:
-        """Make the step of one parameter group."""
+        """Update one parameter group."""
 
     def measure_gradients(self) -> None:
-        """Find what the step needs of sharded gradients, by one collective for all groups; nothing by default."""
+        """Compute the gradient statistics that the step needs, in one collective for all groups. No-op by default."""
 
     def check_group(self, group: ParamGroup) -> None:
-        """Raise where a setting that all optimizers have is out of range."""
+        """Validate the settings that all optimizers share."""
         lr, decay = group["lr"], group["weight_decay"]
         if isinstance(lr, Tensor):
             one = lr.numel() == 1
@@ -93,18 +93,18 @@ class GroupwiseOptimizer(Optimizer):
             expect_switch(group[name], name)
         for name in ("foreach", "fused"):
             expect_switch(group[name], name, may_be_none=True)
-        no_decay = "Use 0 for none."
+        no_decay = "Use 0 to disable it."
         expect(is_finite_at_least(decay, 0), "weight_decay", "a number ≥ 0", decay, no_decay)
         expect(
             not (group["foreach"] and group["fused"]),
             "foreach",
-            "None or False beside `fused=True`",
+            "None or False with `fused=True`",
             True,
-            "Choose one implementation, or leave both to the default.",
+            "Set at most one of them.",
         )
 
     def add_param_group(self, param_group: ParamGroup) -> None:
-        """Add a group, which may set any of the constructor's arguments for itself."""
+        """Add a parameter group, which may override any constructor argument."""
         # Checked before torch appends the group: an error leaves the optimizer as it was.
         settings = {k: v if k == "params" else plain_number(v) for k, v in param_group.items()}
         group = self.complete_group(settings)
@@ -120,11 +120,11 @@ class GroupwiseOptimizer(Optimizer):
             raise
 
     def complete_group(self, group: ParamGroup) -> ParamGroup:
-        """Replace settings that stand for others, before a new group is checked."""
+        """Resolve alternative settings before a new group is validated."""
         return group
 
     def _warn_of_misspelling(self, group: ParamGroup) -> None:
-        """Name the setting that an unknown key resembles; a key that resembles none is the user's own."""
+        """Warn about unknown keys that resemble a setting. Other unknown keys belong to the user."""
         for key in group.keys() - self.defaults.keys() - _KEYS_OF_SCHEDULERS:
             near = difflib.get_close_matches(str(key), self.defaults, n=1, cutoff=0.8)
             if near:
@@ -134,7 +134,7 @@ class GroupwiseOptimizer(Optimizer):
                 )
 
     def check_params(self, params: list[Tensor]) -> None:
-        """Raise where the update rule is not defined for a parameter."""
+        """Raise if a parameter is not supported by the update rule."""
         refuse_complex(params, type(self).__name__)
 
     @overload
@@ -143,7 +143,7 @@ class GroupwiseOptimizer(Optimizer):
     def step(self, closure: Callable[[], float]) -> float: ...
 
     def step(self, closure: Callable[[], float] | None = None) -> float | None:
-        """Make one step.
+        """Perform a single optimization step.
 
         Args:
             closure: Re-evaluates the model and returns the loss; called once, before gradients are read.
@@ -166,11 +166,11 @@ class GroupwiseOptimizer(Optimizer):
     def select_kernel(
         self, kernels: Kernels, group: ParamGroup, kind: TensorType, obstacle: str | None = None
     ) -> Step:
-        """Return the fastest implementation that is allowed and works; warn where that is not the one asked for.
+        """Return the fastest permitted implementation that works, and warn if it is not the requested one.
 
         Args:
             kernels: The implementations.
-            group: Says which are allowed.
+            group: Its ``foreach``, ``fused`` and ``differentiable`` settings restrict the choice.
             kind: What the tensors have in common.
             obstacle: Why these settings rule the fused kernel out.
         """
@@ -182,7 +182,7 @@ class GroupwiseOptimizer(Optimizer):
             return kernels.foreach
         if obstacle is None and not kind.aligned:
             # A fused kernel would not fail here: it would silently combine elements of different places.
-            obstacle = "made for gradients of other strides"
+            obstacle = "available for mismatched strides"
         device_type = kind.device.type
         # A tensor without content cannot be compared with a known result.
         if obstacle is None and device_type != "meta" and kernels.works(device_type, kind.dtype):
@@ -190,25 +190,25 @@ class GroupwiseOptimizer(Optimizer):
         # A warning would end the graph of a compiled step.
         if fused and not torch.compiler.is_compiling():
             self._warn_once(
-                f"`fused=True` has no effect for some {kind.dtype} tensors on {device_type}: torch's kernel is not "
-                f"{obstacle or 'available'}, multi-tensor operations are used instead."
+                f"`fused=True` has no effect for some {kind.dtype} tensors on {device_type}: torch's kernel is "
+                f"not {obstacle or 'available'}. Falling back to `foreach`."
             )
         return kernels.foreach
 
     def _warn_once(self, message: str) -> None:
-        """Warn once per optimizer: a second model of the same process is told, too."""
+        """Warn once per optimizer rather than once per process."""
         if message not in self._warned:
             self._warned |= {message}
             warn_no_effect(message)
 
     def load_state_dict(self, state_dict: StateDict) -> None:
-        """Continue from a saved state, which is neither kept nor changed.
+        """Load the optimizer state, without modifying or aliasing ``state_dict``.
 
-        Settings that the state of an older version lacks keep the values of the constructor. Of another optimizer's
-        state what means the same is taken over, and a warning names the rest.
+        Settings missing from the state keep their constructor values. If the state comes from a different optimizer,
+        the compatible entries are loaded and a warning lists the rest.
 
         Args:
-            state_dict: What ``state_dict`` of an optimizer gave.
+            state_dict: The result of an optimizer's ``state_dict()``.
 
         Raises:
             ValueError: If a state does not have the shape of its parameter, or a setting is out of range.
@@ -241,7 +241,7 @@ class GroupwiseOptimizer(Optimizer):
             warn_at_user_line(" ".join(remarks))
 
     def finish_loading(self, loaded: StateDict) -> None:  # noqa: ARG002 - subclasses read it
-        """Bring the states that torch has just loaded into the form in which a step expects them."""
+        """Convert the loaded state to the form that ``step`` expects."""
         for param, state in self.state.items():
             if not isinstance(state, dict):
                 continue  # torch lets users keep entries of their own beside those of the parameters
@@ -262,18 +262,18 @@ class GroupwiseOptimizer(Optimizer):
         lacking &= self.defaults.keys()
         if lacking:
             remarks.append(
-                f"The loaded state of {type(self).__name__} has no {', '.join(sorted(lacking))}: the values of the "
-                "constructor stay."
+                f"The loaded state of {type(self).__name__} has no {', '.join(sorted(lacking))}: keeping the "
+                "constructor's values."
             )
 
     def _prepare_loading(self, given: StateDict, remarks: list[str]) -> StateDict:
-        """Return what is to be loaded; raise before anything is changed where it does not fit."""
+        """Translate and validate a state before anything is modified."""
         expect(
             {"state", "param_groups"} <= given.keys(),
             "state_dict",
-            "what `state_dict()` of an optimizer gave, with `state` and `param_groups`",
+            "an optimizer state dict with `state` and `param_groups`",
             Words(f"a dictionary with the keys {list(given)}"),
-            "In a checkpoint of Lightning it stands in `optimizer_states`.",
+            "A Lightning checkpoint stores it under `optimizer_states`.",
         )
         if not all(self.marks <= group.keys() for group in given["param_groups"]):
             given, remark = translate(given, self, self._find_relative(given["param_groups"]))
@@ -282,7 +282,7 @@ class GroupwiseOptimizer(Optimizer):
         return given
 
     def _find_relative(self, saved_groups: list[ParamGroup]) -> Relative | None:  # noqa: ARG002 - subclasses read it
-        """Return the optimizer of torch whose states mean the same here, if the saved settings allow that."""
+        """Return the torch optimizer whose state is compatible under the saved settings, if any."""
         return self._relative
 
     def _check_loadable(self, state_dict: StateDict) -> None:
@@ -302,19 +302,19 @@ class GroupwiseOptimizer(Optimizer):
                     value = state_dict["state"].get(key, {}).get(state_name)
                     if isinstance(value, Tensor) and value.shape != param.shape:
                         raise ValueError(
-                            f"Expected `{state_name}` in the loaded state of {name} to be of the parameter's shape "
-                            f"{tuple(param.shape)}, got {tuple(value.shape)} in group {index}. Give the parameters in "
-                            "the order in which they were saved."
+                            f"Expected `{state_name}` in the loaded state of {name} to be of the parameter's "
+                            f"shape {tuple(param.shape)}, got {tuple(value.shape)} in group {index}. Pass the "
+                            "parameters in the order in which they were saved."
                         )
 
 
 def lr_on(device: torch.device, lr: float | Tensor) -> float | Tensor:
-    """Return the step size on a device, a tensor as one without dimensions: kernels take no other."""
+    """Move a tensor learning rate to a device and make it 0-dimensional, as the kernels require."""
     return lr.to(device).reshape(()) if isinstance(lr, Tensor) else lr
 
 
 def refuse_capture(name: str) -> None:
-    """Raise where a step would become part of a CUDA graph, which repeats the decisions of the first time."""
+    """Raise during CUDA graph capture, which would freeze the step's host-side control flow."""
     if torch.cuda.is_available() and torch.cuda.is_current_stream_capturing():
         raise RuntimeError(
             f"Expected `step` of {name} not to be captured in a CUDA graph, got a capturing stream. "

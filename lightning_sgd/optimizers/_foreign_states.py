@@ -1,4 +1,4 @@
-"""Translate what another optimizer has saved: take over what means the same, and drop the rest."""
+"""Load another optimizer's state: keep the compatible entries and drop the rest."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ _ALWAYS_KEPT = frozenset({"params", "param_names", "initial_lr"})
 
 
 class Relative(NamedTuple):
-    """An optimizer of torch whose states mean the same.
+    """A torch optimizer with compatible state.
 
     Attributes:
-        marks: Settings by which its groups are known.
+        marks: Settings that identify its parameter groups.
         settings: Settings of the same meaning, besides those that most optimizers have.
         states: States of the same meaning.
     """
@@ -40,13 +40,13 @@ def adam_relative(*settings: str) -> Relative:
 def translate(
     state_dict: StateDict, optimizer: Optimizer, relative: Relative | None
 ) -> tuple[StateDict, str]:
-    """Return the part of another optimizer's state that means the same here, and a sentence about it.
+    """Return the compatible part of another optimizer's state, and a message that describes it.
 
-    Of an optimizer that is no relative only the step size is taken over: the state of a scheduler agrees with it.
+    From an unrelated optimizer only the learning rate is kept, to stay consistent with the scheduler's state.
 
     Args:
         state_dict: What the other optimizer has saved.
-        optimizer: Into which it is to be loaded.
+        optimizer: The optimizer to load it into.
         relative: The optimizer whose states mean the same.
     """
     saved_groups = state_dict["param_groups"]
@@ -68,7 +68,7 @@ def translate(
     taken = sorted(names & kept - _ALWAYS_KEPT) + sorted(set().union(*state.values()))
     dropped = _state_names(saved_states) - _state_names(state) | names - kept
     sentence = (
-        f"{type(optimizer).__name__} has loaded the state of another optimizer. Taken over: {', '.join(taken)}. "
+        f"{type(optimizer).__name__} has loaded the state of another optimizer. Kept: {', '.join(taken)}. "
         f"Dropped: {', '.join(sorted(dropped)) or 'nothing'}."
     )
     return {**state_dict, "state": state, "param_groups": groups}, sentence

@@ -1,9 +1,9 @@
-"""Work with parameters of which this process holds a part.
+"""Helpers for sharded parameters.
 
-Such a part is a ``DTensor``, as FSDP2 and tensor parallelism make them, or a slice that a strategy has declared.
+A shard is a ``DTensor``, as created by FSDP2 and tensor parallelism, or a slice declared by a strategy.
 
-Update rules that treat each element alone are applied to the local parts. What they need of a whole layer is a norm:
-the sums of squares of all local parts are added up by one collective.
+Element-wise updates run on the local shards. Per-layer norms are computed by summing the local sums of squares in one
+collective.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _PLAIN = frozenset({Tensor, torch.nn.Parameter})
 
 
 class MeshDims(NamedTuple):
-    """A device mesh, and those of its dimensions over which a tensor is cut."""
+    """A device mesh and the mesh dimensions along which a tensor is sharded."""
 
     mesh: DeviceMesh
     dims: tuple[int, ...]
@@ -62,7 +62,7 @@ def local_rows(rows: Tensor, param: Tensor) -> Tensor:
     """Return the part of rows that belongs to the local part of a parameter.
 
     Args:
-        rows: Of the parameter's shape after a first dimension; whole or cut.
+        rows: Tensor of shape ``(n, *param.shape)``, full or sharded.
         param: The parameter.
     """
     if is_sharded(param) and not is_sharded(rows):
@@ -81,7 +81,7 @@ def declare_rows(rows: Tensor, param: Tensor) -> Tensor:
     Checkpoints of torch then know where they belong.
 
     Args:
-        rows: Of the shape of the local part after a first dimension.
+        rows: Tensor of shape ``(n, *local_shape)``.
         param: The parameter; where it is whole the rows are returned as they are.
     """
     if not is_sharded(param):
@@ -110,7 +110,7 @@ def _placements_of_rows(param: Any) -> list[Any]:
 
 
 def placed_like(tensor: Tensor, param: Tensor) -> Tensor:
-    """Cut a whole tensor as a parameter is cut, or return it where one of them is not what that needs."""
+    """Shard a full tensor like ``param``. No-op if it is already sharded or ``param`` is not."""
     if not is_sharded(param) or is_sharded(tensor):
         return tensor
     from torch.distributed.tensor import distribute_tensor
@@ -121,17 +121,17 @@ def placed_like(tensor: Tensor, param: Tensor) -> Tensor:
 
 
 def global_squared_norms(params: Iterable[Tensor], dtypes: Iterable[torch.dtype]) -> list[Tensor]:
-    """Compute the squared norm of each gradient, of the whole where this process has a part of it.
+    """Compute the squared norm of each full gradient, reducing over shards.
 
     One all-reduce for each dimension of each mesh, however many tensors there are: one under FSDP2. All ranks must come
     here with the same parameters.
 
     Args:
         params: Parameters with gradients.
-        dtypes: For each the type in which to sum up and to answer.
+        dtypes: Accumulation and output dtype for each parameter.
 
     Returns:
-        Numbers, as tensors without dimensions, equal on all ranks to the last bit.
+        Scalar tensors, bitwise identical on all ranks.
     """
     owners, types = list(params), list(dtypes)
     grads = local_gradients(owners)
@@ -170,13 +170,13 @@ def sum_over_shards(values: list[Tensor], buckets: Iterable[AddsUp | None]) -> l
 
 
 def is_any_cut(params: Sequence[Tensor]) -> bool:
-    """Return whether this process has a part only of any of these parameters."""
+    """Return whether any of these parameters is sharded."""
     # A strategy cuts all parameters or none, so that one tells.
     return bool(params) and (slice_of(params[0]) is not None or any(map(is_sharded, params)))
 
 
 def bucket_of(param: Tensor) -> AddsUp | None:
-    """Return over which ranks a parameter is cut, or ``None`` where this process has the whole."""
+    """Return the ranks across which a parameter is sharded, or ``None`` if it is not."""
     if (whole := slice_of(param)) is not None:
         return whole.ranks
     if not is_sharded(param):

@@ -35,11 +35,11 @@ from lightning_sgd.optimizers._tensors import Lists, TensorType, portions, tenso
 
 
 class Portion(NamedTuple):
-    """The tensors of one call of a kernel, with step size and counts.
+    """The arguments of one kernel call.
 
     Attributes:
         tensors: Parameters, regularised gradients, and the states in the order of ``state_names``.
-        lr: Step size at this position of the stage.
+        lr: Learning rate at this position in the stage.
         steps: Number of steps of each parameter, this one included.
     """
 
@@ -49,10 +49,10 @@ class Portion(NamedTuple):
 
 
 class StagedOptimizer(GroupwiseOptimizer):
-    """An optimizer that cuts training into stages and passes gradients with a pull to the anchor to :meth:`update`.
+    """An optimizer that trains in stages and adds a proximal term to the gradients before :meth:`update`.
 
-    A parameter that gets its first gradient in the middle of a stage has its anchor there. A group counts the steps in
-    which it has a gradient at all. Position and number of the stage are in the group, so a checkpoint holds them.
+    A parameter that gets its first gradient mid-stage is anchored at that point. A group counts only the steps in which
+    it has a gradient. The stage number and position are stored in the group, and therefore in checkpoints.
     """
 
     works_on_slices = True
@@ -60,7 +60,7 @@ class StagedOptimizer(GroupwiseOptimizer):
 
     @abstractmethod
     def update(self, group: ParamGroup, kind: TensorType, portion: Portion) -> None:
-        """Make the step with tensors of one type, or pieces of them."""
+        """Update tensors, or chunks of tensors, that share a device and dtype."""
 
     def count(self, params: list[Tensor]) -> list[int]:
         """Count this step for each parameter, and return the number of its steps so far."""
@@ -70,7 +70,7 @@ class StagedOptimizer(GroupwiseOptimizer):
         return [self.state[param]["step"] for param in params]
 
     def add_param_group(self, param_group: ParamGroup) -> None:
-        """Add a group, which may set any of the constructor's arguments for itself."""
+        """Add a parameter group, which may override any constructor argument."""
         super().add_param_group(param_group)
         group = self.param_groups[-1]
         if group["lambda_w"] is None:
@@ -82,7 +82,7 @@ class StagedOptimizer(GroupwiseOptimizer):
         group.setdefault("stage", 0)
 
     def finish_loading(self, loaded: StateDict) -> None:
-        """Bring the states that torch has just loaded into the form in which a step expects them."""
+        """Convert the loaded state to the form that ``step`` expects."""
         super().finish_loading(loaded)
         for param in chain.from_iterable(group["params"] for group in self.param_groups):
             state = self.state.get(param, {})
@@ -90,16 +90,17 @@ class StagedOptimizer(GroupwiseOptimizer):
                 state["step"] = int(state["step"])  # torch's own optimizers keep a tensor
 
     def reset_stage(self) -> None:
-        """Let the next step start a new stage, with an anchor where the parameters are then.
+        """Start a new stage at the next step, anchored at the parameters' values at that time.
 
-        Call it after weights were exchanged from outside, and, to repeat the authors' code, at every start of an epoch.
+        Call this after replacing the weights externally. To match the authors' code, call it at the start of each
+        epoch.
         """
         for group in self.param_groups:
             group["position"] = 0
             group["stage"] += 1
 
     def step_group(self, group: ParamGroup) -> None:
-        """Make the step of one parameter group."""
+        """Update one parameter group."""
         refuse_capture(type(self).__name__)
         largest = ("max_exp_avg_sq",) if group.get("amsgrad") else ()
         by_type = tensors_by_type(self, group, "anchor", *self.state_names, *largest)
@@ -137,9 +138,9 @@ class StagedOptimizer(GroupwiseOptimizer):
                 self.state[owners[i]]["momentum_buffer"].zero_()
 
     def check_group(self, group: ParamGroup) -> None:
-        """Raise where a setting that both optimizers have is out of range."""
+        """Validate the settings that TRSGD and TRAdam share."""
         super().check_group(group)
-        lambda_w, remedy = group["lambda_w"], "Leave it out for a tenth of `lr`."
+        lambda_w, remedy = group["lambda_w"], "Omit it to use a tenth of `lr`."
         fits = lambda_w is None or is_finite_at_least(lambda_w, 0)
         expect(fits, "lambda_w", "a number ≥ 0", lambda_w, remedy)
         check_stages(group["inner_steps"], group["inner_lr_decay"], lambda_w)
@@ -160,17 +161,17 @@ def _directions(
 
 
 def check_stages(inner_steps: int, inner_lr_decay: InnerDecay, lambda_w: float | None) -> None:
-    """Raise where a setting of the stages is out of range, warn where it does nothing.
+    """Validate the stage settings, and warn about those that have no effect.
 
     Args:
         inner_steps: Steps of a stage.
-        inner_lr_decay: What happens to the step size within a stage.
+        inner_lr_decay: Learning rate decay within a stage.
         lambda_w: Strength, or ``None`` for the default.
     """
     is_count = isinstance(inner_steps, int) and is_whole(inner_steps, least=1)
     expect(is_count, "inner_steps", "an integer ≥ 1", inner_steps, "Try 10.")
-    expect_one_of(inner_lr_decay, InnerDecay, "inner_lr_decay", "Leave it at 'harmonic'.")
+    expect_one_of(inner_lr_decay, InnerDecay, "inner_lr_decay", "The default is 'harmonic'.")
     if inner_steps == 1 and lambda_w:
         warn_no_effect(
-            "`lambda_w` has no effect with stages of one step: the anchor is where w is."
+            "`lambda_w` has no effect with `inner_steps=1`: the anchor always equals the weights."
         )

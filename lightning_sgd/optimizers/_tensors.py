@@ -1,4 +1,4 @@
-"""Sort tensors by type, make their states and refuse unsupported ones, before the mathematics begins."""
+"""Group tensors by device and dtype, initialize their state and reject unsupported ones."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class TensorType(NamedTuple):
 
 
 def refuse_complex(params: Iterable[Tensor], name: str) -> None:
-    """Refuse parameters that the update rule is not defined for.
+    """Reject complex parameters.
 
     Args:
         params: The parameters of a group.
@@ -51,11 +51,11 @@ def refuse_complex(params: Iterable[Tensor], name: str) -> None:
 
 
 def refuse_sharded(params: Iterable[Tensor], name: str, remedy: str) -> None:
-    """Refuse parameters of which this process holds a part only, as a ``DTensor`` or in a flat parameter of FSDP1.
+    """Reject sharded parameters: a ``DTensor``, or part of an FSDP1 flat parameter.
 
     Args:
         params: The parameters of a group.
-        name: Name of what refuses, for the message.
+        name: Name of the caller, for the message.
         remedy: What to use instead.
 
     Raises:
@@ -64,17 +64,17 @@ def refuse_sharded(params: Iterable[Tensor], name: str, remedy: str) -> None:
     for param in params:
         if is_sharded(param):
             raise ValueError(
-                f"Expected `params` of {name} to be whole tensors, got a {type(param).__name__}. {remedy}"
+                f"Expected `params` of {name} to be unsharded tensors, got a {type(param).__name__}. {remedy}"
             )
     refuse_flattened(params, name, remedy)
 
 
 def refuse_flattened(params: Iterable[Tensor], name: str, remedy: str) -> None:
-    """Refuse parameters that FSDP1 has put into a flat one, where the update rule needs norms of layers.
+    """Reject parameters flattened by FSDP1, for update rules that need per-layer norms.
 
     Args:
         params: The parameters of a group.
-        name: Name of what refuses, for the message.
+        name: Name of the caller, for the message.
         remedy: What to use instead.
 
     Raises:
@@ -82,18 +82,17 @@ def refuse_flattened(params: Iterable[Tensor], name: str, remedy: str) -> None:
     """
     if any(map(is_flattened, params)):
         raise ValueError(
-            f"Expected `params` of {name} to be layers, got parts of one that FullyShardedDataParallel or DeepSpeed "
-            "has flattened. "
-            f"{remedy}"
+            f"Expected `params` of {name} to be per-layer tensors, got shards that FullyShardedDataParallel or "
+            f"DeepSpeed has flattened. {remedy}"
         )
 
 
 def refuse_sparse(params: Iterable[Tensor], name: str) -> None:
-    """Refuse gradients that the update rule would have to fill up.
+    """Reject sparse gradients.
 
     Args:
         params: Parameters, with or without gradients.
-        name: Name of what refuses, for the message.
+        name: Name of the caller, for the message.
 
     Raises:
         ValueError: If a gradient is sparse.
@@ -208,7 +207,7 @@ def scalar_buffer(optimizer: Optimizer, params: list[Tensor], name: str) -> Tens
 
 
 def scalar_dtype(param: Tensor) -> torch.dtype:
-    """Return the type of numbers that belong to a parameter: its own, but no less than single precision.
+    """Return the dtype of a parameter's scalar state: its own dtype, but at least float32.
 
     Args:
         param: The parameter.
@@ -221,7 +220,7 @@ def scalar_dtype(param: Tensor) -> torch.dtype:
 
 
 def restore_scalar_states(optimizer: Optimizer, state_dict: Mapping[str, Any], *names: str) -> None:
-    """Undo what ``Optimizer.load_state_dict`` does to numbers of half-precision parameters: it rounds them.
+    """Restore the precision of scalar state, which ``Optimizer.load_state_dict`` casts to the parameter's dtype.
 
     Args:
         optimizer: It has just loaded ``state_dict``.
@@ -259,7 +258,7 @@ def _saved_states(
 
 
 def portions(lists: Lists, limit: int = 2**18) -> Iterator[tuple[list[int], Lists]]:
-    """Cut parallel lists into portions of so many elements, for steps that need temporary copies.
+    """Split parallel lists into chunks of ``limit`` elements, for updates that need temporary copies.
 
     On a CPU the copies then stay in the cache and need no fresh memory; elsewhere everything is one portion.
 
@@ -268,7 +267,7 @@ def portions(lists: Lists, limit: int = 2**18) -> Iterator[tuple[list[int], List
         limit: Number of elements; larger tensors are cut if they are contiguous, and come alone if not.
 
     Returns:
-        Portions, each with the places in the lists that its tensors are, or are pieces of.
+        Pairs of list indices and the chunk that holds those tensors, or pieces of them.
 
     Example:
         >>> params = [torch.zeros(size) for size in (3, 3, 9, 1)]

@@ -42,7 +42,7 @@ _KERNELS = Kernels(mass_for_loop_, mass_foreach_, mass_fused_, fused_mass_works)
 
 
 class MaSS(GroupwiseOptimizer):
-    r"""Nesterov SGD with a compensation term that keeps it stable at SGD's step size.
+    r"""Nesterov SGD with a compensation term that keeps it stable at plain SGD's learning rate.
 
     With the gradient :math:`g_t` taken at the parameters :math:`u_t`, and ``lr`` [η1], ``alpha`` [α],
     ``kappa_tilde`` [κ̃],
@@ -59,27 +59,29 @@ class MaSS(GroupwiseOptimizer):
     Shapes: parameters of any shape, real floating-point, dense gradients.
     Cost: one buffer of the size of the parameters, no extra pass; one fused kernel per step where torch has it.
 
-    When ``lr`` follows a schedule the momentum is kept in units of the gradient, as in ``torch.optim.SGD``; a
-    secondary step size given as ``eta2`` scales along with ``lr``. ``OneCycleLR`` and ``CyclicLR`` need
-    ``cycle_momentum: false``: the acceleration is given by ``alpha``, which they do not know.
+    Under a learning rate schedule, the momentum stays in gradient units, as in ``torch.optim.SGD``, and ``eta2`` scales
+    with ``lr``. ``OneCycleLR`` and ``CyclicLR`` need ``cycle_momentum: false``, because momentum is set through
+    ``alpha``.
 
     Args:
-        params: Parameters or parameter groups; a group may set its own values of the arguments below.
-        lr: Step size [η1], about half of the largest step size at which plain SGD is stable.
+        params: Parameters or parameter groups. A group may override any of the arguments below.
+        lr: Learning rate [η1]. Use about half the largest value at which plain SGD is stable.
         alpha: Inverse time scale of the acceleration [α], in (0, 1]; smaller means more momentum.
         kappa_tilde: Statistical condition number [κ̃], from 1 (Nesterov) to 1/alpha (plain SGD).
         gamma: Acceleration [γ] in [0, 1); with ``eta2`` it replaces ``alpha`` and ``kappa_tilde``.
-        eta2: Secondary step size [η2] at step size ``lr``; with ``gamma`` it replaces ``alpha`` and ``kappa_tilde``.
+        eta2: Secondary learning rate [η2] at the given ``lr``; with ``gamma`` it replaces ``alpha`` and
+            ``kappa_tilde``.
         weight_decay: L2 penalty, added to the gradient and so to the compensation too.
         decoupled_weight_decay: Shrink the parameters by ``lr * weight_decay`` instead of adding to the gradient.
-        restart_on_lr_drop: Clear the buffer whenever ``lr`` falls, as the authors' code does; ``lr`` must be a float.
-        maximize: Ascend instead of descend.
-        foreach: Use multi-tensor operations; by default only where the fused kernel is not available.
+        restart_on_lr_drop: Reset the momentum whenever ``lr`` decreases, as the authors' code does. Requires a
+            float ``lr``.
+        maximize: Maximize the objective instead of minimizing it.
+        foreach: Use the multi-tensor implementation. By default it is used when the fused kernel is not available.
         fused: Use torch's fused SGD kernel; by default wherever it is available.
         differentiable: Let autograd run through ``step``; then neither ``foreach`` nor ``fused`` is used.
 
     Raises:
-        ValueError: If an argument is out of range, or parameters are complex or gradients sparse.
+        ValueError: If an argument is out of range, a parameter is complex or a gradient is sparse.
 
     Example:
         >>> w = torch.nn.Parameter(torch.tensor([1.0, -2.0]))
@@ -140,7 +142,7 @@ class MaSS(GroupwiseOptimizer):
         if gamma is not None or eta2 is not None:
             if (alpha, kappa_tilde) != (0.05, 2.0):
                 warn_no_effect(
-                    "`alpha` and `kappa_tilde` have no effect beside `gamma` and `eta2`."
+                    "`alpha` and `kappa_tilde` have no effect when `gamma` and `eta2` are set."
                 )
             _replace_steps(defaults, gamma, eta2)
         super().__init__(params, defaults)
@@ -165,7 +167,7 @@ class MaSS(GroupwiseOptimizer):
             L1: Smallest number with E[‖x‖²xxᵀ] ⪯ L1·H [L₁].
             mu: Smallest non-zero eigenvalue of the Hessian [μ].
             kappa_tilde: Statistical condition number for single samples [κ̃].
-            batch_size: Samples behind one step, over all ranks and accumulated batches [m]; see
+            batch_size: Samples per optimizer step, across all ranks and accumulated batches [m]. See
                 :func:`~lightning_sgd.effective_batch_size`.
             **settings: Further arguments of :class:`MaSS`.
 
@@ -181,13 +183,13 @@ class MaSS(GroupwiseOptimizer):
         )
 
     def add_param_group(self, param_group: ParamGroup) -> None:
-        """Add a group, which may set any of the constructor's arguments for itself."""
+        """Add a parameter group, which may override any constructor argument."""
         super().add_param_group(param_group)
         # A scheduler has changed `lr` by the time `swap_to_w` or a restart asks for the one of the last step.
         self.param_groups[-1].setdefault("last_lr", None)
 
     def complete_group(self, group: ParamGroup) -> ParamGroup:
-        """Replace ``gamma`` and ``eta2`` by the ``alpha`` and ``kappa_tilde`` that mean the same."""
+        """Convert ``gamma`` and ``eta2`` to the equivalent ``alpha`` and ``kappa_tilde``."""
         if "gamma" in group or "eta2" in group:
             # η2 is given in units of the parameters, so it has a meaning beside a step size only.
             group.setdefault("lr", self.defaults["lr"])
@@ -195,7 +197,7 @@ class MaSS(GroupwiseOptimizer):
         return group
 
     def _find_relative(self, saved_groups: list[ParamGroup]) -> Relative | None:
-        """Return Nesterov SGD as of torch; its buffer only where a gradient has the same weight in it."""
+        """Return torch's Nesterov SGD, including its buffer only if that weights gradients the same way."""
         same = all(
             saved.get("nesterov") and math.isclose(1 - saved["dampening"], _coefficients(own).gain)
             for own, saved in zip(self.param_groups, saved_groups, strict=False)
@@ -203,7 +205,7 @@ class MaSS(GroupwiseOptimizer):
         return sgd_relative() if same else sgd_relative()._replace(states=frozenset())
 
     def finish_loading(self, loaded: StateDict) -> None:
-        """Bring the states that torch has just loaded into the form in which a step expects them."""
+        """Convert the loaded state to the form that ``step`` expects."""
         super().finish_loading(loaded)
         for group in self.param_groups:
             # A buffer of SGD comes without it.
@@ -211,13 +213,13 @@ class MaSS(GroupwiseOptimizer):
                 group.setdefault("last_lr", group["lr"])
 
     def step_group(self, group: ParamGroup) -> None:
-        """Make the step of one parameter group."""
+        """Update one parameter group."""
         # The authors restart with v = u at every drop, which is a momentum of zero.
         if group["restart_on_lr_drop"] and group["lr"] < (group["last_lr"] or 0.0):
             self._restart(group)
         coefficients = _coefficients(group)
         # torch's kernel writes no buffer without momentum.
-        obstacle = None if coefficients.gamma > 0 else "made for γ = 0"
+        obstacle = None if coefficients.gamma > 0 else "available for γ = 0"
         decay, decoupled = group["weight_decay"], group["decoupled_weight_decay"]
         for kind, (_, lists) in tensors_by_type(self, group, "momentum_buffer").items():
             params, grads, buffers = lists
@@ -239,10 +241,10 @@ class MaSS(GroupwiseOptimizer):
             group["last_lr"] = lr.detach().clone() if isinstance(lr, Tensor) else lr
 
     def check_params(self, params: list[Tensor]) -> None:
-        """Raise where the update rule is not defined for a parameter."""
+        """Raise if a parameter is not supported by the update rule."""
         super().check_params(params)
         if self.param_groups[-1]["differentiable"]:
-            remedy = "Leave `differentiable` out: autograd does not run through local parts."
+            remedy = "Set `differentiable=False`: autograd does not run through local shards."
             refuse_sharded(params, "MaSS with `differentiable`", remedy)
 
     def _restart(self, group: ParamGroup) -> None:
@@ -251,7 +253,7 @@ class MaSS(GroupwiseOptimizer):
                 self.state[param]["momentum_buffer"].zero_()
 
     def check_group(self, group: ParamGroup) -> None:
-        """Raise where a setting is out of range, warn where it does nothing."""
+        """Validate a group's settings, and warn about those that have no effect."""
         super().check_group(group)
         alpha, kappa_tilde = group["alpha"], group["kappa_tilde"]
         expect(
@@ -259,7 +261,7 @@ class MaSS(GroupwiseOptimizer):
             "lr",
             "a float when `restart_on_lr_drop` is set",
             Words("a tensor"),
-            "Comparing tensors would wait for the device at every step.",
+            "Comparing tensors would synchronize with the device at every step.",
         )
         fits = is_finite_at_least(alpha, 0) and 0 < alpha <= 1
         expect(fits, "alpha", "in (0, 1]", alpha, "Try 0.05.")
@@ -278,10 +280,10 @@ class MaSS(GroupwiseOptimizer):
 
     @contextmanager
     def swap_to_w(self) -> Iterator[None]:
-        r"""Let the parameters hold w inside a ``with`` block, and u again, bit by bit, after it.
+        r"""Temporarily set the parameters to the iterate w. On exit they are restored to a bitwise identical u.
 
-        The parameters are u, where gradients are taken. The other sequence is w = u + lr·b, the end point of the last
-        plain gradient step. Costs one copy of the parameters for as long as the block lasts.
+        The parameters normally hold u, where gradients are evaluated. The other sequence is w = u + lr·b, the result of
+        the last plain gradient step. Keeps one copy of the parameters while the context is active.
 
         Raises:
             ValueError: If parameters or states are sharded: FSDP keeps gathered copies, and would evaluate these.
@@ -297,15 +299,15 @@ class MaSS(GroupwiseOptimizer):
             >>> print(f"{w.item():.2f}")
             0.74
         """
-        remedy = "FSDP keeps gathered copies, which would not change. Evaluate at u, the parameters as they are."
+        remedy = "FSDP's gathered copies would not be updated. Evaluate the current parameters (u) instead."
         for group in self.param_groups:
             refuse_sharded(group["params"], "`swap_to_w`", remedy)
             for param in group["params"]:
                 momentum = self.state.get(param, {}).get("momentum_buffer", param)
                 if momentum.shape != param.shape:
                     raise ValueError(
-                        "Expected states of `swap_to_w` to be whole tensors, got slices, as ShardedStepStrategy keeps "
-                        "them. Evaluate at u, the parameters as they are."
+                        "Expected states of `swap_to_w` to be unsharded tensors, got shards (as with "
+                        "ShardedStepStrategy). Evaluate the current parameters (u) instead."
                     )
         kept: list[tuple[Tensor, Tensor]] = []
         try:
@@ -335,7 +337,7 @@ def _replace_steps(group: ParamGroup, gamma: float | None, eta2: float | None) -
     """Write (gamma, eta2) into a group as the (alpha, kappa_tilde) that mean the same."""
     if gamma is None or eta2 is None:
         missing, given = ("gamma", "eta2") if gamma is None else ("eta2", "gamma")
-        expect(False, missing, f"given together with `{given}`", None, "Give both or neither.")
+        expect(False, missing, f"given together with `{given}`", None, "Set both or neither.")
         return
     group["alpha"], group["kappa_tilde"] = mass_parameters_from_steps(
         gamma, eta2, float(group["lr"])

@@ -48,7 +48,7 @@ _KERNELS = Kernels(novograd_for_loop_, novograd_foreach_, novograd_fused_, fused
 
 
 class NovoGrad(GroupwiseOptimizer):
-    r"""SGD with momentum on gradients that are normalised layer by layer.
+    r"""SGD with momentum and layer-wise gradient normalization.
 
     Every parameter tensor w, called a layer, keeps a momentum m of its shape and one number v. With its gradient
     g, ``lr`` [λ], ``betas`` [β₁, β₂], ``eps`` [ε] and ``weight_decay`` [d],
@@ -58,10 +58,10 @@ class NovoGrad(GroupwiseOptimizer):
         m &\leftarrow \beta_1 m + \Big(\frac{g}{\sqrt v+\epsilon} + d\,w\Big) \\
         w &\leftarrow w - \lambda m .
 
-    The size of the gradients has no influence: a loss multiplied by a constant gives the same steps. A step moves a
-    layer by at most :math:`\lambda/((1-\beta_1)\sqrt{1-\beta_2})`, whatever its number of weights, and by
-    :math:`\lambda/(1-\beta_1)`, 20 ``lr`` by default, along a constant gradient. Step sizes are therefore not
-    those of Adam, and the effective decay per step is 20 ``lr * weight_decay``.
+    The update is invariant to the scale of the loss. A step moves a layer by at most
+    :math:`\lambda/((1-\beta_1)\sqrt{1-\beta_2})`, regardless of its size, and by :math:`\lambda/(1-\beta_1)` (20 ``lr``
+    by default) for a constant gradient. Learning rates therefore do not transfer from Adam, and the effective decay per
+    step is 20 ``lr * weight_decay``.
 
     Shapes: parameters of any shape, real floating-point, dense gradients; whole, or sharded as by FSDP2.
     Cost: one buffer of the size of the parameters and one number per tensor, half of what Adam keeps; one more pass
@@ -69,22 +69,23 @@ class NovoGrad(GroupwiseOptimizer):
     Numbers are kept in float32 for parameters of half precision.
 
     Args:
-        params: Parameters or parameter groups; a group may set its own values of the arguments below.
-        lr: Step size [λ].
+        params: Parameters or parameter groups. A group may override any of the arguments below.
+        lr: Learning rate [λ].
         betas: Decay rates of momentum and second moments [β₁, β₂], each in [0, 1).
-        eps: Added to the root of the second moment [ε].
-        weight_decay: Decay [d], added to the normalised gradient; 0.001 is usual, and none for biases and norms.
-        grad_averaging: Weigh what enters the momentum with 1 − β₁, as Adam does, from the second step on.
-        amsgrad: Divide by the root of the largest second moment so far.
+        eps: Term added to the square root of the second moment [ε].
+        weight_decay: Weight decay [d], added to the normalized gradient. Typically 0.001, and 0 for biases and
+            norms.
+        grad_averaging: Scale the momentum's input by 1 − β₁, as Adam does, starting at the second step.
+        amsgrad: Use the running maximum of the second moment (AMSGrad).
         decoupled_weight_decay: Shrink the parameters by ``lr * weight_decay`` instead of adding to the momentum.
         variant: ``paper``; ``openseq2seq`` for ε inside the root and averaging from the first step on; ``apex`` for a
             momentum of the raw gradients that is normalised when it is used, bias corrections and decoupled decay.
-        maximize: Ascend instead of descend.
-        foreach: Use multi-tensor operations; by default only where the fused kernel is not available.
+        maximize: Maximize the objective instead of minimizing it.
+        foreach: Use the multi-tensor implementation. By default it is used when the fused kernel is not available.
         fused: Use torch's fused SGD kernel; by default wherever it is available on the CPU.
 
     Raises:
-        ValueError: If an argument is out of range, or parameters are complex or flattened by FSDP1 or gradients
+        ValueError: If an argument is out of range, a parameter is complex or flattened by FSDP1, or a gradient is
             sparse.
 
     Example:
@@ -149,12 +150,12 @@ class NovoGrad(GroupwiseOptimizer):
         super().__init__(params, defaults)
 
     def check_params(self, params: list[Tensor]) -> None:
-        """Raise where the update rule is not defined for a parameter."""
+        """Raise if a parameter is not supported by the update rule."""
         super().check_params(params)
         refuse_flattened(params, "NovoGrad", USE_FSDP2)
 
     def measure_gradients(self) -> None:
-        """Compute the norms of sharded gradients, of all groups by one collective."""
+        """Compute the norms of sharded gradients, in one collective for all groups."""
         owners = [p for g in self.param_groups for p in g["params"] if p.grad is not None]
         self._squares = {}
         if is_any_cut(owners):
@@ -163,12 +164,12 @@ class NovoGrad(GroupwiseOptimizer):
             self._squares = dict(zip(owners, norms, strict=True))
 
     def finish_loading(self, loaded: StateDict) -> None:
-        """Bring the states that torch has just loaded into the form in which a step expects them."""
+        """Convert the loaded state to the form that ``step`` expects."""
         super().finish_loading(loaded)
         restore_scalar_states(self, loaded, "second_moment", "max_second_moment", "step")
 
     def step_group(self, group: ParamGroup) -> None:
-        """Make the step of one parameter group."""
+        """Update one parameter group."""
         # The form of apex keeps a momentum of raw gradients, so decay cannot be inside of it.
         decoupled = group["decoupled_weight_decay"] or group["variant"] == "apex"
         decay = group["weight_decay"]
@@ -216,7 +217,7 @@ class NovoGrad(GroupwiseOptimizer):
         return scalar_buffer(self, params, "step").add_(1)
 
     def check_group(self, group: ParamGroup) -> None:
-        """Raise where a setting is out of range, warn where it does nothing."""
+        """Validate a group's settings, and warn about those that have no effect."""
         super().check_group(group)
         check_betas(group["betas"], "Try (0.95, 0.98).")
         expect(
@@ -231,22 +232,22 @@ def _obstacle(kind: TensorType, settings: NovoGradSettings) -> str | None:
     """Return why the fused kernel cannot make the step with these settings."""
     if torch.compiler.is_compiling():
         # It takes its coefficients as numbers of Python, which end the graph and are compiled in.
-        return "made for compiled steps"
+        return "available for compiled steps"
     if kind.device.type != "cpu" and not settings.uniform:
         # Coefficients that differ from tensor to tensor would have to be read on the host, which waits for the device.
         return "available for these settings outside the CPU"
     # torch's kernel writes no buffer without momentum, and the one call for all tensors divides by β₁.
-    return None if settings.beta1 > 0 else "made for β₁ = 0"
+    return None if settings.beta1 > 0 else "available for β₁ = 0"
 
 
 def _check_variant(group: ParamGroup) -> None:
-    expect_one_of(group["variant"], NovoGradVariant, "variant", "Leave it at 'paper'.")
+    expect_one_of(group["variant"], NovoGradVariant, "variant", "The default is 'paper'.")
     if group["variant"] != "apex":
         return
     expect(
         not group["amsgrad"],
         "amsgrad",
-        "False beside `variant='apex'`",
+        "False with `variant='apex'`",
         True,
         "Use 'paper' or 'openseq2seq'.",
     )
@@ -254,6 +255,6 @@ def _check_variant(group: ParamGroup) -> None:
         warn_no_effect("`decoupled_weight_decay` has no effect: decay is always decoupled in apex.")
     if not group["grad_averaging"]:
         warn_outside_intended_use(
-            "`variant='apex'` corrects the bias of an average, and `grad_averaging` is off: the first steps are "
-            "1/(1 − β₁) times as long as the gradients ask for. Set `grad_averaging: true`, apex's own default."
+            "`variant='apex'` applies bias correction, but `grad_averaging` is off: the first steps are too "
+            "large by a factor of 1/(1 − β₁). Set `grad_averaging: true`, which is the default in apex."
         )

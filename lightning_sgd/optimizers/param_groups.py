@@ -25,25 +25,25 @@ WRAPPERS = re.compile(r"\b_(?:orig_mod|checkpoint_wrapped_module|fsdp_wrapped_mo
 def param_groups(
     module: nn.Module, groups: Sequence[Settings] = (), *, decay_norms_and_biases: bool = True
 ) -> list[dict[str, Any]]:
-    r"""Sort the parameters of a module into groups with settings of their own, for any optimizer.
+    r"""Build parameter groups for any optimizer by matching parameter names.
 
     A group is written as for ``torch.optim``, with regular expressions in place of the parameters:
     ``{"params": r"^backbone\.", "lr": 1e-4}``. What it does not set comes from the optimizer's arguments.
 
-    * An expression matches where it is found anywhere in a name (``re.search``); ``^`` and ``$`` bind it to the ends.
-    * The first group that matches a parameter gets it. Parameters that no group matches are the last group.
-    * A tensor with several names, such as tied embeddings, is in one group, found by any of its names.
+    * A pattern may match anywhere in a name (``re.search``). Use ``^`` and ``$`` to anchor it.
+    * A parameter joins the first group that matches. Unmatched parameters form a final group.
+    * A tensor with several names, such as a tied embedding, is matched by any of them and appears only once.
 
     Args:
         module: The module, usually ``self`` in ``configure_optimizers``.
         groups: The groups. ``params`` is a regular expression or a list of them; every other key is an argument of the
             optimizer. A ``name`` is shown by Lightning's ``LearningRateMonitor``.
-        decay_norms_and_biases: ``False`` sets ``weight_decay`` to 0 for biases, for the parameters of normalisation
-            layers, and for all others that have less than two dimensions, such as scales. Each group is then two: first
-            the parameters with decay, then those without.
+        decay_norms_and_biases: If ``False``, set ``weight_decay`` to 0 for biases, normalization layers and all
+            other parameters with fewer than two dimensions. Each group is then split in two: first with decay, then
+            without.
 
     Returns:
-        The groups, as the first argument of an optimizer. Empty ones are left out.
+        The non-empty groups, to pass as an optimizer's first argument.
 
     Raises:
         ValueError: If an expression matches no parameter, or only parameters of earlier groups.
@@ -94,7 +94,7 @@ def _take(
             "params",
             "a pattern for parameters that no earlier group has taken",
             _shown(pattern),
-            "The first group that matches gets a parameter: put this one before the more general one.",
+            "A parameter joins the first group that matches: move this group before the more general one.",
         )
         chosen += free
         for param in free:
@@ -132,7 +132,7 @@ def _shown(pattern: str) -> Words:
 
 
 def _ends(name: str) -> Iterator[str]:
-    """Yield what begins or ends a name at a dot, and each part."""
+    """Yield the components, prefixes and suffixes of a dotted name."""
     parts = name.split(".")
     yield from parts
     for index in range(1, len(parts)):
@@ -141,7 +141,7 @@ def _ends(name: str) -> Iterator[str]:
 
 
 def _check_settings(group: Settings) -> None:
-    """Refuse a group without parameters, and keys that resemble an argument of an optimizer and are none.
+    """Reject a group that has no ``params`` or a misspelled optimizer argument.
 
     torch takes any key, and a misspelt one would change nothing.
     """
@@ -157,7 +157,7 @@ def _check_settings(group: Settings) -> None:
         value = _plain(key, group.get(key, 0.0))
         fits = isinstance(value, Tensor) or is_finite_at_least(value, 0)
         expect(
-            fits, key, "a number ≥ 0 in each group", value, "Leave it out for the optimizer's own."
+            fits, key, "a number ≥ 0 in each group", value, "Omit it to use the optimizer's value."
         )
     known = {"params", "name"}.union(*map(_arguments, _family(Optimizer)))
     for key in group.keys() - known:

@@ -38,7 +38,7 @@ _PORTION = 2**16
 
 
 class SignProx(GroupwiseOptimizer):
-    r"""Steps of one length along the sign of a proximal-gradient step, for losses with a regulariser.
+    r"""Sign-based proximal gradient descent for regularized losses.
 
     With the gradient g of the loss at the parameters w, ``lr`` [γ] and the regulariser r,
 
@@ -48,7 +48,7 @@ class SignProx(GroupwiseOptimizer):
     is smooth the sign is that of g + r'(w): with the norm l1, parameters with a gradient below ``strength`` [λ] move
     towards zero.
 
-    A step has the length :math:`\gamma\sqrt d` for d parameters, also at the end: ``lr`` has to fall to zero.
+    With d parameters a step has norm :math:`\gamma\sqrt d`, even near the optimum, so ``lr`` must decay to zero.
 
     ====================  ======================================================  ===============================
     ``regularizer``       r(w)                                                    Makes
@@ -60,29 +60,30 @@ class SignProx(GroupwiseOptimizer):
     ``box``               0 within ``bounds``, else infinite                      parameters bounded
     ====================  ======================================================  ===============================
 
-    Without ``clamp_at_zero`` a step may pass zero, or a bound, by up to γ. With it parameters become exactly zero.
+    Without ``clamp_at_zero``, a step may overshoot zero or a bound by up to γ. With it, parameters can become exactly
+    zero.
 
     Shapes: parameters of any shape, real floating-point, dense gradients. Rows are slices along the first dimension.
     Cost: no state without momentum, else one buffer of the size of the parameters; about four times a step of SGD.
 
     Args:
-        params: Parameters or parameter groups; a group may set its own values of the arguments below.
-        lr: Length of the step of each parameter [γ].
+        params: Parameters or parameter groups. A group may override any of the arguments below.
+        lr: Learning rate [γ]: the distance that each parameter moves per step.
         regularizer: The regulariser [r], see the table.
-        strength: Factor of its norm [λ], to be compared with the gradient of one parameter; none for constraints.
-        l2_strength: Factor of half the squared norm in an elastic net [λ₂].
-        bounds: Lower and upper bound of a box.
-        clamp_at_zero: Stop at zero where a step would pass it; with a constraint, stay within the bounds.
-        momentum: Weight of the past in an average of the gradients, which takes the place of g; in [0, 1).
+        strength: Regularization strength [λ], on the scale of a single gradient entry. Unused for constraints.
+        l2_strength: Strength of the L2 term of ``elastic_net`` [λ₂].
+        bounds: Lower and upper bound for ``box``.
+        clamp_at_zero: Stop at zero instead of crossing it. With a constraint, stay within the bounds.
+        momentum: Decay rate of a moving average of the gradients that replaces g, in [0, 1).
         weight_decay: L2 penalty, added to the gradient.
         decoupled_weight_decay: Shrink the parameters by ``lr * weight_decay`` instead of adding to the gradient.
-        maximize: Ascend on the loss instead of descend.
-        foreach: Use multi-tensor operations; by default only where the fused kernel is not available.
+        maximize: Maximize the objective instead of minimizing it.
+        foreach: Use the multi-tensor implementation. By default it is used when the fused kernel is not available.
         fused: Use torch's fused SGD kernel for the average; by default wherever it is available.
 
     Raises:
-        ValueError: If an argument is out of range, parameters are complex or gradients sparse, or rows are cut by
-            sharding.
+        ValueError: If an argument is out of range, a parameter is complex, a gradient is sparse, or sharding splits
+            the rows of a ``group`` regularizer.
 
     Example:
         >>> w = torch.nn.Parameter(torch.tensor([0.25, -1.0]))
@@ -144,7 +145,7 @@ class SignProx(GroupwiseOptimizer):
 
     @property
     def works_on_slices(self) -> bool:  # type: ignore[override]  # of other classes it depends on no setting
-        """Whether a step needs nothing of whole rows."""
+        """Whether the update can run on shards that split rows."""
         return all(group["regularizer"] != "group" for group in self.param_groups)
 
     def _find_relative(self, saved_groups: list[ParamGroup]) -> Relative | None:
@@ -157,14 +158,14 @@ class SignProx(GroupwiseOptimizer):
         return relative if same else relative._replace(states=frozenset())
 
     def check_params(self, params: list[Tensor]) -> None:
-        """Raise where the update rule is not defined for a parameter."""
+        """Raise if a parameter is not supported by the update rule."""
         super().check_params(params)
         if self.param_groups[-1]["regularizer"] == "group":
             refuse_flattened(params, "SignProx with `regularizer='group'`", USE_FSDP2)
             _refuse_cut_rows(params)
 
     def step_group(self, group: ParamGroup) -> None:
-        """Make the step of one parameter group."""
+        """Update one parameter group."""
         momentum, decay = group["momentum"], group["weight_decay"]
         decoupled = group["decoupled_weight_decay"]
         # Made anew in every step, because a schedule may change any setting of a group.
@@ -190,7 +191,7 @@ class SignProx(GroupwiseOptimizer):
             if momentum:
                 _begin_averages([owner in known for owner in owners], lists, settings)
             # torch's kernel writes no buffer without momentum.
-            obstacle = None if momentum else "made for steps without momentum"
+            obstacle = None if momentum else "available without momentum"
             step = self.select_kernel(_KERNELS, group, kind, obstacle)
             # Rows must stay whole for groups.
             is_group = settings.penalty.regularizer == "group"
@@ -199,7 +200,7 @@ class SignProx(GroupwiseOptimizer):
                 step(params, grads, averages[0] if averages else [], lr=lr, settings=settings)
 
     def check_group(self, group: ParamGroup) -> None:
-        """Raise where a setting is out of range, warn where it does nothing."""
+        """Validate a group's settings, and warn about those that have no effect."""
         super().check_group(group)
         checked_penalty(
             *(group[key] for key in ("regularizer", "strength", "l2_strength", "bounds"))
@@ -226,5 +227,5 @@ def _refuse_cut_rows(params: list[Tensor]) -> None:
             "Shard along the first dimension, as FSDP2 does, so that every rank has whole rows."
         )
         expect(
-            not cut, "params", "of whole rows with `regularizer='group'`", Words(str(cut)), remedy
+            not cut, "params", "sharded by whole rows with `regularizer='group'`", Words(str(cut)), remedy
         )

@@ -28,40 +28,41 @@ _ADAM_KERNELS = Kernels(adam_for_loop_, adam_foreach_, adam_fused_, fused_adam_w
 
 
 class TRSGD(StagedOptimizer):
-    r"""SGD with momentum in stages, each with a pull towards its start and falling steps, for very small batches.
+    r"""Trajectory-regularized SGD with momentum, for very small batches.
 
-    A stage has ``inner_steps`` [S] steps, k = 0, …, S − 1. With ``lr`` [η], ``lambda_w`` [λ_w], ``momentum`` [μ],
-    ``weight_decay`` [d] and a, the parameters w at the start of the stage,
+    Training runs in stages of ``inner_steps`` [S] steps, k = 0, …, S − 1. A proximal term pulls the parameters w
+    towards the anchor a, their value at the start of the stage. With ``lr`` [η], ``lambda_w`` [λ_w], ``momentum`` [μ]
+    and ``weight_decay`` [d],
 
     .. math::
         b &\leftarrow \mu\,b + g + \frac{2\lambda_w}{\eta}\,(w - a) + d\,w \\
         w &\leftarrow w - \frac{\eta}{k+1}\,b .
 
-    The momentum b goes on from stage to stage. The average step size within a stage is 0.29 ``lr`` for S = 10: compare
-    with plain SGD at such an ``lr`` before you credit the pull, see the card. ``inner_steps=1`` is SGD.
+    The momentum b carries over between stages. For S = 10 the mean learning rate within a stage is 0.29 ``lr``: compare
+    with plain SGD at that rate before attributing a gain to the proximal term. ``inner_steps=1`` is SGD.
 
     Shapes: parameters of any shape, real floating-point, dense gradients.
     Cost: two buffers of the size of the parameters, momentum and anchor; one more pass for the pull, except in the
     first step of a stage.
 
-    The pull is not clipped: clipping comes before it. After exchanging weights from outside call ``reset_stage()``.
+    The proximal term is added after gradient clipping. Call ``reset_stage()`` after replacing the weights externally.
 
     Args:
-        params: Parameters or parameter groups; a group may set its own values of the arguments below.
-        lr: Step size at the start of a stage [η].
-        lambda_w: Strength of the pull per unit of ``lr`` [λ_w]; by default a tenth of the ``lr`` that is given here,
-            for each group. With momentum 0.9 the pull is unstable from about 0.5 on.
-        inner_steps: Steps of a stage [S].
-        inner_lr_decay: ``harmonic`` divides the step size by k + 1 within a stage, ``none`` leaves it.
-        momentum: Decay rate of the momentum [μ], in [0, 1).
+        params: Parameters or parameter groups. A group may override any of the arguments below.
+        lr: Learning rate at the start of a stage [η].
+        lambda_w: Strength of the proximal term [λ_w]. Defaults to a tenth of each group's initial ``lr``. With
+            momentum 0.9, values from about 0.5 are unstable.
+        inner_steps: Number of steps per stage [S].
+        inner_lr_decay: ``harmonic`` divides the learning rate by k + 1 within a stage; ``none`` keeps it constant.
+        momentum: Momentum factor [μ], in [0, 1).
         weight_decay: L2 penalty, added to the gradient [d].
         reset_momentum: Clear the momentum at the start of every stage.
-        maximize: Ascend on the loss instead of descend.
-        foreach: Use multi-tensor operations; by default only where the fused kernel is not available.
+        maximize: Maximize the objective instead of minimizing it.
+        foreach: Use the multi-tensor implementation. By default it is used when the fused kernel is not available.
         fused: Use torch's fused SGD kernel; by default wherever it is available.
 
     Raises:
-        ValueError: If an argument is out of range, or parameters are complex or gradients sparse.
+        ValueError: If an argument is out of range, a parameter is complex or a gradient is sparse.
         RuntimeError: If a step is captured in a CUDA graph.
 
     Example:
@@ -121,14 +122,14 @@ class TRSGD(StagedOptimizer):
         super().__init__(params, defaults)
 
     def check_group(self, group: ParamGroup) -> None:
-        """Raise where a setting is out of range."""
+        """Validate a group's settings."""
         super().check_group(group)
         momentum = group["momentum"]
         fits = is_finite_at_least(momentum, 0) and momentum < 1
         expect(fits, "momentum", "in [0, 1)", momentum, "Try 0.9.")
 
     def update(self, group: ParamGroup, kind: TensorType, portion: Portion) -> None:
-        """Make the step of SGD."""
+        """Apply the SGD update."""
         # The pull is in the gradients already, so kernels make a plain step of SGD.
         step = self.select_kernel(_SGD_KERNELS, group, kind)
         decay, momentum = group["weight_decay"], group["momentum"]
@@ -136,42 +137,42 @@ class TRSGD(StagedOptimizer):
 
 
 class TRAdam(StagedOptimizer):
-    r"""Adam in stages, each with a pull towards its start and falling steps, for very small batches.
+    r"""Trajectory-regularized Adam, for very small batches.
 
-    A stage has ``inner_steps`` [S] steps, k = 0, …, S − 1. With ``lr`` [η], ``lambda_w`` [λ_w], ``betas`` [β₁, β₂],
-    ``eps`` [ε], ``weight_decay`` [d] and a, the parameters w at the start of the stage,
+    Training runs in stages of ``inner_steps`` [S] steps, k = 0, …, S − 1. A proximal term pulls the parameters w
+    towards the anchor a, their value at the start of the stage. With ``lr`` [η], ``lambda_w`` [λ_w], ``betas`` [β₁,
+    β₂], ``eps`` [ε] and ``weight_decay`` [d],
 
     .. math::
         h &= g + \frac{2\lambda_w}{\eta}\,(w - a) + d\,w \\
         m &\leftarrow \beta_1 m + (1-\beta_1)\,h, \qquad v \leftarrow \beta_2 v + (1-\beta_2)\,h^2 \\
         w &\leftarrow w - \frac{\eta}{k+1}\,\frac{\sqrt{1-\beta_2^t}}{1-\beta_1^t}\,\frac{m}{\sqrt v+\epsilon} .
 
-    The moments and t, the number of all steps, go on from stage to stage. ``inner_steps=1`` is Adam, up to the place of
-    ε: ``torch.optim.Adam`` adds it after the correction of the bias.
+    The moments and the step count t carry over between stages. ``inner_steps=1`` is Adam, except that
+    ``torch.optim.Adam`` adds ε after bias correction.
 
     Shapes: parameters of any shape, real floating-point, dense gradients.
     Cost: three buffers of the size of the parameters, Adam's two and the anchor, one more with ``amsgrad``; one more
     pass for the pull, except in the first step of a stage.
 
-    The pull is not clipped: clipping comes before it. After exchanging weights from outside call ``reset_stage()``.
+    The proximal term is added after gradient clipping. Call ``reset_stage()`` after replacing the weights externally.
 
     Args:
-        params: Parameters or parameter groups; a group may set its own values of the arguments below.
-        lr: Step size at the start of a stage [η].
-        lambda_w: Strength of the pull per unit of ``lr`` [λ_w]; by default a tenth of the ``lr`` that is given here,
-            for each group.
-        inner_steps: Steps of a stage [S].
-        inner_lr_decay: ``harmonic`` divides the step size by k + 1 within a stage, ``none`` leaves it.
+        params: Parameters or parameter groups. A group may override any of the arguments below.
+        lr: Learning rate at the start of a stage [η].
+        lambda_w: Strength of the proximal term [λ_w]. Defaults to a tenth of each group's initial ``lr``.
+        inner_steps: Number of steps per stage [S].
+        inner_lr_decay: ``harmonic`` divides the learning rate by k + 1 within a stage; ``none`` keeps it constant.
         betas: Decay rates of the moments [β₁, β₂], each in [0, 1).
-        eps: Added to the root of the second moments [ε].
+        eps: Term added to the square root of the second moment [ε].
         weight_decay: L2 penalty, added to the gradient [d].
-        amsgrad: Divide by the root of the largest second moments so far.
-        maximize: Ascend on the loss instead of descend.
-        foreach: Use multi-tensor operations; by default only where the fused kernel is not available.
+        amsgrad: Use the running maximum of the second moment (AMSGrad).
+        maximize: Maximize the objective instead of minimizing it.
+        foreach: Use the multi-tensor implementation. By default it is used when the fused kernel is not available.
         fused: Use torch's fused Adam kernel; by default wherever it is available.
 
     Raises:
-        ValueError: If an argument is out of range, or parameters are complex or gradients sparse.
+        ValueError: If an argument is out of range, a parameter is complex or a gradient is sparse.
         RuntimeError: If a step is captured in a CUDA graph.
 
     Example:
@@ -232,7 +233,7 @@ class TRAdam(StagedOptimizer):
         super().__init__(params, defaults)
 
     def check_group(self, group: ParamGroup) -> None:
-        """Raise where a setting is out of range."""
+        """Validate a group's settings."""
         super().check_group(group)
         check_betas(group["betas"], "Try (0.9, 0.999).")
         expect(
@@ -240,7 +241,7 @@ class TRAdam(StagedOptimizer):
         )
 
     def update(self, group: ParamGroup, kind: TensorType, portion: Portion) -> None:
-        """Make the step of Adam."""
+        """Apply the Adam update."""
         params, grads, averages, squares, *largest = portion.tensors
         beta1, beta2 = group["betas"]
         # Made anew in every step, because a schedule may change any setting of a group.

@@ -202,7 +202,7 @@ def _charts(metrics: Mapping[str, Series]) -> Gallery:
             f"Showing the first {len(drawn)} of {len(found):,} charts by name; the table lists all."
         )
     if any(len(series) > MAX_POINTS for panel in drawn for series in panel.curves.values()):
-        left_out += f" Curves of more than {MAX_POINTS:,} values are downsampled to the minimum and maximum of each interval."
+        left_out += f" Curves of more than {MAX_POINTS:,} values show the minimum and maximum of each interval."
     return Gallery([Picture(panel.title, draw(panel)) for panel in drawn], left_out.strip())
 
 

@@ -378,5 +378,5 @@ def test_bad_settings_are_refused_in_one_sentence(settings, message):
 
 
 def test_a_pull_without_effect_is_named():
-    with pytest.warns(NoEffectWarning, match="stages of one step"):
+    with pytest.warns(NoEffectWarning, match="with `inner_steps=1`"):
         TrajectoryRegularization(inner_steps=1, lambda_w=0.1)

@@ -98,7 +98,7 @@ def test_optimizer_and_schedule_may_be_functions_of_a_module(build):
         *("--model.optimizer.kappa_tilde=3", "--model.scheduler=lightning_sgd.DiminishingLR"),
         *("--model.scheduler.mu=1e-1", "--model.scheduler.L=1", *QUIET),
     )
-    with pytest.warns(UserWarning, match="The theorems are about plain SGD"):
+    with pytest.warns(UserWarning, match="This schedule assumes plain SGD"):
         optimizer, scheduler = cli.model.built()
     assert type(optimizer) is MaSS
     assert type(scheduler) is DiminishingLR
@@ -111,7 +111,7 @@ def test_optimizer_and_schedule_may_be_functions_of_a_module(build):
 def test_every_parser_mode_reads_the_same_settings(build, tmp_path, mode):
     file = write(tmp_path, mode)
     cli = build("--config", file, parser_kwargs={"parser_mode": mode})
-    with pytest.warns(UserWarning, match="The theorems are about plain SGD"):
+    with pytest.warns(UserWarning, match="This schedule assumes plain SGD"):
         optimizer, scheduler = cli.model.built()
     assert type(optimizer) is TRAdam
     assert type(scheduler) is BiasedSGDLR

@@ -80,7 +80,7 @@ def test_classes_are_predicted_by_name(command, houses, tmp_path):
 def test_mistakes_are_told_in_one_line(complaint, houses):
     fit = ["fit", "--config", "grownet.yaml", "--data.path"]
     assert "Did you mean 'price'?" in complaint(*fit, "houses.csv", "--data.target", "prise")
-    assert "There is none of this name" in complaint(*fit, "house.csv")
+    assert "No such file exists" in complaint(*fit, "house.csv")
     assert "add '--ckpt_path FILE'" in complaint("predict", "--config", "grownet.yaml")
 
 

@@ -272,7 +272,7 @@ def test_looking_at_the_data_in_a_resumed_epoch_shows_all_of_it(tmp_path, record
         ({"num_test": -1}, "Expected `num_test` to be at least 1, got -1"),
         (
             {"num_val": 1000, "num_test": 797},
-            r"Expected `num_val \+ num_test` to be less than the 1797 samples that there are, got 1797",
+            r"Expected `num_val \+ num_test` to be less than the 1797 samples in the dataset, got 1797",
         ),
         ({"num_workers": -1}, "Expected `num_workers` to be at least 0, got -1"),
         ({"label_noise": 1.1}, r"Expected `label_noise` to be in \[0, 1\], got 1.1"),

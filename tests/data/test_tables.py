@@ -261,7 +261,7 @@ def test_a_new_table_is_coded_as_the_old_one(tmp_path):
     assert 200_000 < found["price"].mean() < 400_000
     loaded = TableDataModule.load_from_checkpoint(tmp_path / "saved.ckpt", path=half)
     assert loaded.feature_names == data.feature_names
-    with pytest.raises(ValueError, match="to be a table with a checkpoint, got a table alone"):
+    with pytest.raises(ValueError, match="to be a table with a checkpoint, got no checkpoint"):
         trainer(tmp_path).predict(model, datamodule=TableDataModule(half, **settings))
 
 
@@ -310,7 +310,7 @@ def test_a_single_row_at_the_end_is_left_out():
 
 def test_columns_that_tell_nothing_are_left_out():
     columns = {"x": range(60), "same": [3.1] * 60, "text": [f"t{n}" for n in range(60)]}
-    with pytest.warns(UserWarning, match="`text` is left out, because it has 42 names in 42 rows"):
+    with pytest.warns(UserWarning, match="`text` is dropped because it has 42 distinct values in 42 rows"):
         data = ready({**columns, "target": range(60)})
     assert data.feature_names == ["x"]
     data = ready({**columns, "target": range(60)}, categorical=["text"], max_categories=5)
@@ -329,7 +329,7 @@ def test_columns_that_tell_nothing_are_left_out():
         ("\na3", "\n\na3", {}, r"got 0 in row 4 of t\.csv"),
         ("NA", "", {}, r"`price` to be present in every row, got an empty cell in row 6 of t\.csv"),
         ("NA", "inf", {}, r"Expected `price` to be finite, got inf in row 6 of t\.csv"),
-        ("size", "town", {}, r"different names of columns, got \['town'\]"),
+        ("size", "town", {}, r"unique column names, got \['town'\]"),
         (
             "x",
             "x",
@@ -364,15 +364,15 @@ def test_a_mistake_among_numbers_is_no_name(tmp_path):
 def test_bad_sources_are_named(tmp_path):
     (tmp_path / "latin.csv").write_bytes("a,b\n1,2\nKöln,3\n".encode("latin-1"))
     for source, message in [
-        (str(tmp_path / "none.csv"), "to be a file, got .*There is none of this name"),
+        (str(tmp_path / "none.csv"), "to be a file, got .*No such file exists"),
         ("table.xlsx", r"whose name ends with one of \.csv, \.tsv, \.parquet"),
         ("sklearn:california", "breast_cancer, diabetes, digits, iris, wine"),
         (str(tmp_path / "latin.csv"), r"in UTF-8, got other bytes in line 3 of latin\.csv"),
         (write(tmp_path / "empty.csv", ""), "a table with a header"),
         (write(tmp_path / "head.csv", "a,b\n"), "a table with rows, got none"),
         (np.zeros(3), r"to be a table, got a ndarray of shape \(3,\)"),
-        ({"a": [1, 2], "b": [1]}, "columns of one length"),
-        (pd.DataFrame([[1, 2]], columns=["a", "a"]), r"different names of columns, got \['a'\]"),
+        ({"a": [1, 2], "b": [1]}, "columns of equal length"),
+        (pd.DataFrame([[1, 2]], columns=["a", "a"]), r"unique column names, got \['a'\]"),
     ]:
         with pytest.raises(ValueError, match=message):
             ready(source)

@@ -125,7 +125,7 @@ def test_resume_within_a_search_is_bit_exact():
     assert resumed.U == through.U
 
 
-@pytest.mark.parametrize(("min_lr", "rest"), [(0.0, "the parameters stay"), (0.01, "`min_lr`")])
+@pytest.mark.parametrize(("min_lr", "rest"), [(0.0, "from now on it is 0"), (0.01, "`min_lr`")])
 def test_no_certain_step_is_told_once_with_floor_and_budget(min_lr, rest):
     # α* = 0 is a legitimate answer, but a training that stands still must say so.
     # Floor (0.01 + 2·0.01)/(1 − 0.01) = 0.0303; from U = 0.02 not even δ = 0.07 would do: √((0.02 − 0.01)/2.02).
@@ -197,7 +197,7 @@ def test_other_steps_than_those_of_sgd_are_told(optimizer):
     plain = sgd(0.1)
     plain.param_groups[0]["momentum"] = 0.9
     other = MaSS(plain.param_groups[0]["params"], lr=0.1)
-    with pytest.warns(OutsideIntendedUseWarning, match=r"plain SGD, and MaSS|without momentum"):
+    with pytest.warns(OutsideIntendedUseWarning, match=r"plain SGD, got MaSS|without momentum"):
         BiasedSGDLR(plain if optimizer == "momentum" else other, SHIFTED, U0=1.0)
 
 

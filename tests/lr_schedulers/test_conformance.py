@@ -255,7 +255,7 @@ def used(optimizer, schedule, num_steps, calls):
     return seen
 
 
-@pytest.mark.filterwarnings("ignore:.*moves on by itself:UserWarning")
+@pytest.mark.filterwarnings("ignore:.*will step itself:UserWarning")
 @pytest.mark.parametrize("calls", [(), (5, 10, 15), (7,)], ids=["never", "by epoch", "once"])
 def test_a_schedule_that_nobody_calls_moves_on_by_itself(make, calls):
     # A plain LightningCLI, or a user who forgets `interval`, calls once per epoch.
@@ -284,7 +284,7 @@ def test_a_wrong_interval_is_named_once_at_the_second_step(make):
     used(optimizer, scheduler, 8, (5,))  # not again, or the warning would be an error here
 
 
-@pytest.mark.filterwarnings("ignore:.*moves on by itself:UserWarning")
+@pytest.mark.filterwarnings("ignore:.*will step itself:UserWarning")
 @pytest.mark.parametrize(("period", "steps"), [(1, 6), (1, 1), (4, 10), (4, 3)])
 def test_a_schedule_that_moves_on_by_itself_resumes_exactly(make, period, steps):
     optimizer = sgd(0.1)

@@ -158,7 +158,7 @@ def test_other_steps_than_those_of_sgd_are_told():
         group["momentum"] = 0.9
     with pytest.warns(OutsideIntendedUseWarning, match="SGD without momentum; set `momentum` to 0"):
         DiminishingLR(optimizer, **HERE)
-    with pytest.warns(OutsideIntendedUseWarning, match="about plain SGD, and MaSS makes other"):
+    with pytest.warns(OutsideIntendedUseWarning, match="assumes plain SGD, got MaSS"):
         DiminishingLR(MaSS(optimizer.param_groups[0]["params"], lr=0.1), **HERE)
 
 

@@ -84,7 +84,7 @@ def test_missing_gradients_and_wrong_settings():
             GradientGaussianity(**settings)
     with pytest.raises(ValueError, match="Expected `gradients` to be of shape"):
         metric.update(torch.ones(1, 2, 3))
-    with pytest.raises(ValueError, match="Expected `gradients` to be at most 5000 in all"):
+    with pytest.raises(ValueError, match="Expected `gradients` to be at most 5000 in total"):
         metric.update(normal(4990, 5))
 
 

@@ -352,7 +352,7 @@ def test_a_training_that_diverges_says_so(tmp_path, caplog):
     data = loader(X, Y)
     with caplog.at_level("INFO"):
         fit(tmp_path, small(num_learners=1, norm="none", lr=1e30), data, data)
-    assert "GrowNet: 1 learner, whose weights are no finite numbers" in caplog.text
+    assert "GrowNet: 1 learner with non-finite weights" in caplog.text
     with pytest.raises(ValueError, match="`targets` to be finite numbers"):
         small().fit_initial_score(torch.tensor([1.0, float("nan")]))
 
@@ -533,14 +533,14 @@ def test_settings_out_of_range_are_refused(settings, message):
 
 
 def test_first_order_of_a_squared_error_is_told_to_have_no_effect():
-    with pytest.warns(NoEffectWarning, match="`order` has no effect on squared errors"):
+    with pytest.warns(NoEffectWarning, match="`order` has no effect with `squared_error`"):
         small(order=1)
 
 
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"callbacks": [EMAWeightAveraging()]}, "`callbacks` to be without averages of weights"),
+        ({"callbacks": [EMAWeightAveraging()]}, "`callbacks` to be without weight averaging"),
         ({"strategy": LocalSGDStrategy(2)}, "`strategy` to be one device or `ddp`, got LocalSGD"),
         ({"strategy": "ddp", "sync_batchnorm": True}, "`sync_batchnorm` to be False"),
     ],
@@ -553,13 +553,13 @@ def test_what_cannot_follow_a_growing_model_is_refused(tmp_path, settings, messa
 def test_an_optimizer_for_the_whole_training_is_refused(tmp_path):
     model = small()
     model.configure_optimizers = lambda: SGD(model.parameters())  # as LightningCLI does it
-    with pytest.raises(ValueError, match="Every phase has an optimizer of its own"):
+    with pytest.raises(ValueError, match="Each phase creates its own optimizer"):
         fit(tmp_path, model)
 
 
 def test_an_end_within_a_stage_is_warned_about(tmp_path):
     with pytest.warns(
-        UserWarning, match="`max_epochs=2` ends the training in the middle of stage 1"
+        UserWarning, match="`max_epochs=2` ends training in the middle of stage 1"
     ):
         fit(tmp_path, small(), max_epochs=2)
 

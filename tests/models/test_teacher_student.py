@@ -62,12 +62,12 @@ def test_model_and_data_have_one_teacher():
 
 
 def test_data_of_another_teacher_are_refused(tmp_path):
-    with pytest.raises(ValueError, match="`seed` to be 1 as that of the data, got 0"):
+    with pytest.raises(ValueError, match="`seed` to be 1 as in the data module, got 0"):
         fit(tmp_path, Trained(loss="sampled"), TeacherStudentData(seed=1))
 
 
 def test_noise_without_samples_is_told_to_have_no_effect(tmp_path):
-    with pytest.warns(NoEffectWarning, match="`noise_std` has no effect on the loss `population`"):
+    with pytest.warns(NoEffectWarning, match="`noise_std` has no effect with `loss='population'`"):
         fit(tmp_path, Trained(), TeacherStudentData(noise_std=0.1), steps=1)
 
 

@@ -92,7 +92,7 @@ def test_of_a_stranger_only_the_step_size_is_taken_over(make, plugin):
     stranger = STRANGERS[plugin.name](params, lr=0.0625)
     run(stranger, params, steps=2)
     optimizer, untouched = make(params), make(parameters())
-    with pytest.warns(UserWarning, match=r"of another optimizer\. Taken over: lr\. Dropped: .*"):
+    with pytest.warns(UserWarning, match=r"of another optimizer\. Kept: lr\. Dropped: .*"):
         optimizer.load_state_dict(stranger.state_dict())
     kept = {
         **untouched.param_groups[0],
@@ -115,7 +115,7 @@ def test_adam_goes_on_as_tradam(amsgrad):
         run(adam, params, steps=3)
     run(adams[1], theirs, steps=3, first=3)
     ours = lightning_sgd.TRAdam(ours_from, lambda_w=0.0, inner_steps=1)
-    with pytest.warns(UserWarning, match="Taken over: amsgrad, betas, eps"):
+    with pytest.warns(UserWarning, match="Kept: amsgrad, betas, eps"):
         ours.load_state_dict(adams[0].state_dict())
     run(ours, ours_from, steps=3, first=3)
     for a, b in zip(ours_from, theirs, strict=True):
@@ -278,7 +278,7 @@ def test_the_bias_of_a_loaded_buffer_can_be_read_before_a_step():
     params[0].grad = torch.ones(3)
     theirs.step()
     ours = lightning_sgd.MaSS(params, lr=0.3, gamma=0.5, eta2=0.0)
-    with pytest.warns(UserWarning, match=r"Taken over: .*momentum_buffer"):
+    with pytest.warns(UserWarning, match=r"Kept: .*momentum_buffer"):
         ours.load_state_dict(theirs.state_dict())
     # Of Nesterov's two sequences SGD holds the one ahead: w = u + η·γ·v.
     before = params[0].detach().clone()

@@ -92,7 +92,7 @@ def test_the_state_of_a_relative_is_taken_over(make, plugin, implementation):
     peer = PEERS[plugin.name](params)
     run(peer, params, steps=2)
     optimizer = make(params)
-    with pytest.warns(UserWarning, match="the values of the constructor stay"):
+    with pytest.warns(UserWarning, match="keeping the constructor's values"):
         optimizer.load_state_dict(peer.state_dict())
     assert optimizer.param_groups[0]["lr"] == 0.1
     run(optimizer, params, steps=2)
@@ -123,7 +123,7 @@ def test_plain_sgd_without_momentum_has_no_buffer_to_take_over(make):
     sgd = torch.optim.SGD(params, lr=0.1)
     run(sgd, params, steps=1)
     optimizer = make(params)
-    with pytest.warns(UserWarning, match="the values of the constructor stay"):
+    with pytest.warns(UserWarning, match="keeping the constructor's values"):
         optimizer.load_state_dict(sgd.state_dict())
     run(optimizer, params, steps=1)
 
@@ -229,7 +229,7 @@ def test_every_optimizer_is_told_that_its_kernel_is_not_used(make, plugin):
             for _ in range(3):
                 param.grad = torch.ones(2, 3).T
                 optimizer.step()
-        assert ["other strides" in str(w.message) for w in caught] == [True]
+        assert ["mismatched strides" in str(w.message) for w in caught] == [True]
         assert caught[0].filename == __file__
 
 

@@ -486,5 +486,5 @@ def test_the_other_sequence_is_refused_where_a_rank_has_slices_of_the_states():
     weight.grad = torch.ones(4)
     optimizer.step()
     optimizer.state[weight]["momentum_buffer"] = torch.ones(1)
-    with pytest.raises(ValueError, match="to be whole tensors, got slices"), optimizer.swap_to_w():
+    with pytest.raises(ValueError, match="to be unsharded tensors, got shards"), optimizer.swap_to_w():
         pass

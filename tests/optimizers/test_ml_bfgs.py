@@ -416,8 +416,8 @@ def test_what_no_block_names_is_trained_by_sgd():
         ("layers", True, "Expected `blocks` to be .*Did you mean 'layer'"),
         ([["a"]], False, r"Pass `model.named_parameters\(\)`"),
         ([["c"]], True, r"Expected `blocks` to be names among \['a', 'b'\], got \['c'\]"),
-        ([["a"], ["a"]], True, "each name once"),
-        (3, True, "a rule or lists of names"),
+        ([["a"], ["a"]], True, "free of duplicate names"),
+        (3, True, "a rule or lists of parameter names"),
     ],
 )
 def test_impossible_blocks_are_refused(blocks, named, words):
@@ -529,5 +529,5 @@ def test_impossible_settings_are_refused(settings):
 
 
 def test_a_length_beside_the_reference_has_no_effect():
-    with pytest.warns(NoEffectWarning, match="directions have length 1"):
+    with pytest.warns(NoEffectWarning, match="always normalizes directions"):
         MLBFGS(parameters(), variant="reference", direction_norm="graft")

@@ -581,7 +581,7 @@ def test_fused_without_momentum_says_that_it_is_not_used():
         ),
         (
             {"variant": "apex", "amsgrad": True, "grad_averaging": True},
-            r"Expected `amsgrad` to be False beside `variant='apex'`",
+            r"Expected `amsgrad` to be False with `variant='apex'`",
         ),
         ({"foreach": True, "fused": True}, r"Expected `foreach` to be None or False"),
     ],

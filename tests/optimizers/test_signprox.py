@@ -234,7 +234,7 @@ def test_the_buffer_of_sgd_is_taken_over_where_it_is_an_average():
         sgd = torch.optim.SGD(params, lr=0.1, momentum=0.9, dampening=dampening)
         run(sgd, params, steps=2)
         ours = SignProx(params)
-        with pytest.warns(UserWarning, match=r"Taken over: .*momentum"):
+        with pytest.warns(UserWarning, match=r"Kept: .*momentum"):
             ours.load_state_dict(sgd.state_dict())
         assert ours.param_groups[0]["momentum"] == 0.9
         assert ("momentum_buffer" in ours.state[params[0]]) == taken

@@ -20,7 +20,7 @@ IMPLEMENTATIONS = {
     "foreach": {"foreach": True},
     "fused": {"fused": True},
 }
-S1 = pytest.mark.filterwarnings("ignore:`lambda_w` has no effect with stages of one step")
+S1 = pytest.mark.filterwarnings("ignore:`lambda_w` has no effect with `inner_steps=1`")
 
 
 @pytest.fixture(params=IMPLEMENTATIONS, name="implementation")
@@ -395,7 +395,7 @@ def test_bad_settings_are_refused_in_one_sentence(optimizer_class, settings, mes
 
 
 def test_a_pull_without_effect_is_named():
-    with pytest.warns(NoEffectWarning, match="stages of one step"):
+    with pytest.warns(NoEffectWarning, match="`inner_steps=1`"):
         TRSGD([torch.nn.Parameter(torch.ones(1))], inner_steps=1, lambda_w=0.1)
 
 

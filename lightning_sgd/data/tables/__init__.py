@@ -1,4 +1,4 @@
-"""Tables of any origin, as batches of numbers for any model."""
+"""Tabular data from files or memory, encoded as batches of tensors."""
 
 from lightning_sgd.data.tables.module import TableDataModule
 

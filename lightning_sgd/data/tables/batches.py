@@ -16,7 +16,7 @@ class TableRows(Dataset[Batch]):
     """Rows of several tensors; a list of indices gives a whole batch, several times faster than stacking rows.
 
     Args:
-        tensors: Each with a first dimension of the same size; a single one is a batch by itself.
+        tensors: Tensors with the same first dimension. A single tensor is returned without a tuple.
     """
 
     def __init__(self, *tensors: Tensor) -> None:
@@ -41,7 +41,7 @@ class TableGroups(Dataset[Batch]):
     """Whole groups of rows; a batch of groups is a dictionary with the rows of all of them.
 
     Args:
-        tensors: By key; that of ``group`` tells which rows belong together.
+        tensors: Tensors by batch key. ``group`` holds each row's group ID.
     """
 
     def __init__(self, tensors: dict[str, Tensor]) -> None:
@@ -61,5 +61,5 @@ class TableGroups(Dataset[Batch]):
 
 
 def as_it_is(batch: Batch) -> Batch:
-    """Return a batch that the data set has already put together."""
+    """Return an already collated batch unchanged."""
     return batch

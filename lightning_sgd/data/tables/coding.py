@@ -1,4 +1,4 @@
-"""Turn columns into features and targets, as fitted on the training part, and outputs back into labels and units."""
+"""Encode columns as features and targets, and decode model outputs to the original labels and units."""
 
 from __future__ import annotations
 
@@ -20,15 +20,14 @@ Rows: TypeAlias = NDArray[np.int64]
 Task: TypeAlias = Literal["regression", "classification", "ranking"]
 
 MISSING_NAME = ""
-"""Stands for a missing value among the names of a category."""
+"""The category that represents a missing value."""
 
 
 class FeatureCoding:
-    """How each column becomes features; all of it is in ``columns``, in plain types for a checkpoint.
+    """The encoding of each feature column, stored in ``columns`` as plain types for checkpointing.
 
-    A column of numbers gives one feature with mean 0 and standard deviation 1, and one more that tells where a value is
-    missing, if any is in the training part; a missing value has the mean. A column of names gives a feature of 0 and 1
-    for each name; rarer and unseen names have 0 in all of them.
+    Numeric columns are standardized and mean-imputed, with an indicator feature if the training split has missing
+    values. Categorical columns are one-hot encoded; rare and unseen categories map to all zeros.
     """
 
     def __init__(self, columns: list[dict[str, Any]]) -> None:
@@ -44,7 +43,7 @@ class FeatureCoding:
         max_categories: int,
         weights: NDArray[np.float64] | None = None,
     ) -> FeatureCoding:
-        """Find the type of each column, and what its coding needs, from some rows and their weights."""
+        """Infer each column's type and fit its encoding on the given rows and weights."""
         columns: list[dict[str, Any]] = []
         for name in names:
             if name in categorical or table.is_text(name):
@@ -93,7 +92,7 @@ class FeatureCoding:
 
 
 def _find_names(names: Sequence[str], table: Table, column: str) -> Rows:
-    """Find the place of each cell among names, or -1; a name that is spelt the same goes before a similar one."""
+    """Return each cell's category index, or -1. Exact matches take precedence over equivalent spellings."""
     places = {name: place for place, name in enumerate(names)}
     similar = {_meaning(name): place for name, place in places.items()}
 
@@ -107,7 +106,7 @@ def _find_names(names: Sequence[str], table: Table, column: str) -> Rows:
 
 
 def _meaning(name: str) -> Decimal | str:
-    """Make equal what programs write in different ways: 2 and 2.0; True, TRUE and 1."""
+    """Normalize equivalent spellings, such as 2 and 2.0, or True, TRUE and 1."""
     try:
         number = Decimal({"true": "1", "false": "0"}.get(name.lower(), name))
     except InvalidOperation:
@@ -134,7 +133,7 @@ def _fit_numbers(
 def mean_and_deviation(
     values: NDArray[np.float64], weights: NDArray[np.float64] | None = None
 ) -> tuple[float, float]:
-    """Compute both, where a weight of 2 counts as two equal rows.
+    """Compute the weighted mean and standard deviation. A weight of 2 counts as two identical rows.
 
     Example:
         >>> mean_and_deviation(np.array([1.0, 4.0]), np.array([2.0, 1.0])) == mean_and_deviation(
@@ -147,13 +146,14 @@ def mean_and_deviation(
 
 
 def _is_category(name: str, texts: NDArray[np.object_]) -> bool:
-    """Return whether names come again often enough to learn from; warn where they do not."""
+    """Return whether a column's cardinality is low enough for one-hot encoding, and warn if it is not."""
     num_names = len({text for text in texts if text is not None})
     is_category = num_names <= max(20, len(texts) // 10)
     if not is_category:
         warn_at_user_line(
-            f"`{name}` is left out, because it has {num_names} names in {len(texts)} rows, such as {texts[0]!r}. With "
-            "a TableDataModule, name it in `ignore` if that is right, or in `categorical` to keep the frequent names."
+            f"`{name}` is dropped because it has {num_names} distinct values in {len(texts)} rows, such as "
+            f"{texts[0]!r}. With a TableDataModule, list it in `ignore` to confirm this, or in `categorical` to "
+            "keep the most frequent values."
         )
     return is_category
 
@@ -166,14 +166,14 @@ def _most_frequent(texts: NDArray[np.object_], most: int) -> list[str]:
 
 
 class TargetCoding:
-    """How the target becomes numbers, and what a model returns becomes labels or units again.
+    """Encode the target column, and decode model outputs to its labels or units.
 
     Args:
         name: The column.
-        task: What is learned.
+        task: Regression, classification or ranking.
         classes: Names of the classes, in order.
-        mean: What is subtracted from numbers.
-        std: What numbers are divided by then.
+        mean: Mean used to standardize a regression target.
+        std: Standard deviation used to standardize a regression target.
     """
 
     def __init__(
@@ -211,7 +211,7 @@ class TargetCoding:
 
     @property
     def num_outputs(self) -> int:
-        """How many numbers a model returns for each row: one for each class, but one in all for two classes."""
+        """The number of model outputs, one per class for multiclass targets and otherwise 1."""
         return len(self.classes) if len(self.classes) > 2 else 1
 
     @property
@@ -232,7 +232,7 @@ class TargetCoding:
         unknown = np.flatnonzero(found < 0)
         if len(unknown):
             known = ", ".join(self.classes[:20])
-            remedy = "The model has not learned another one."
+            remedy = "The model was not trained on this class."
             table.refuse_cell(self.name, f"one of {known}", int(unknown[0]), remedy)
         return torch.from_numpy(found)
 
@@ -249,9 +249,9 @@ class TargetCoding:
         expect(
             scores.shape[1] in allowed,
             "predict_step",
-            f"a function that returns {self.num_outputs} numbers for each row",
+            f"a function that returns {self.num_outputs} values per row",
             Words(f"{scores.shape[1]} for `{self.name}`"),
-            "Give the model as many outputs as `num_outputs` of the data says.",
+            "Set the model's output size to the data module's `num_outputs`.",
         )
         if self.task != "classification":
             return {self.name: (scores[:, 0] * self.std + self.mean).numpy()}

@@ -1,4 +1,4 @@
-"""Columns of a table as numbers and as text, with the row and the column of every mistake."""
+"""Numeric and text columns of a table, with errors that name the offending row and column."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ Numbers: TypeAlias = NDArray[np.float64]
 Texts: TypeAlias = NDArray[np.object_]
 
 MISSING = frozenset({"", "na", "n/a", "#n/a", "<na>", "nan", "nat", "null", "none", "?"})
-"""What stands for a missing value, in small letters."""
+"""Lowercase spellings of a missing value."""
 
 CODE = re.compile(r"^0\d", re.MULTILINE)
-"""Begins what is no quantity, such as the code of a town."""
+"""Matches a leading zero, which marks an identifier such as a postal code."""
 
 DECIMAL_COMMA = re.compile(r"\s*[+-]?(\d*|\d{1,3}(\.\d{3})+),\d+\s*")
 """Matches numbers such as 0,5 and 1.234,5."""
@@ -32,7 +32,7 @@ THOUSANDS = re.compile(r"\s*[+-]?\d{1,3}(\.\d{3})+\s*")
 NOTHING = np.zeros(0, dtype=np.int64)
 
 MAX_SHARE_OF_MISTAKES = 0.05
-"""A column with fewer cells that are no numbers is one of numbers with mistakes, not one of categories."""
+"""A column with a smaller fraction of non-numeric cells is treated as numeric with errors, not as categorical."""
 
 
 @dataclass(frozen=True)
@@ -44,7 +44,7 @@ class Table:
         columns: By name, in order.
         first_row: What users call the first row: 2 in a file, below its header.
         written: By name, what the source holds, where reading may change it: an array, or cells joined by NUL.
-        categorical: Columns that the source declares to hold names.
+        categorical: Columns that the source declares as categorical.
         decimal_commas: Columns with a decimal comma; ``None`` for a source that cannot have any.
     """
 
@@ -63,8 +63,7 @@ class Table:
         column = self._column(name)
         values, wrong = parse(column) if column.dtype == object else (column, NOTHING)
         remedy = (
-            "Correct the cell, leave it empty if the value is missing, or name the column in `categorical` if its "
-            "values are names."
+            "Correct the cell, leave it empty if the value is missing, or list the column in `categorical`."
         )
         if len(wrong):
             self._refuse(name, "a number", column[wrong[0]], int(wrong[0]), remedy)
@@ -77,7 +76,7 @@ class Table:
         return values
 
     def texts(self, name: str) -> Texts:
-        """Return a column as text, with ``None`` where a value is missing; whole numbers have no point."""
+        """Return a column as text, with ``None`` for missing values. Integers have no decimal point."""
         column = self._column(name)
         if column.dtype == object:
             return column  # type: ignore[no-any-return]  # mypy knows no `dtype`
@@ -116,7 +115,7 @@ class Table:
         return replace(self, columns={**self.columns, **again})
 
     def is_text(self, name: str) -> bool:
-        """Return whether a column holds names; refuse one of numbers with a few mistakes."""
+        """Return whether a column is text. Raise for a numeric column with a few invalid cells."""
         column = self._column(name)
         if name in self.categorical or column.dtype != object:
             return name in self.categorical
@@ -130,20 +129,20 @@ class Table:
         return True
 
     def expect_complete(self, name: str, values: NDArray[Any]) -> None:
-        """Refuse a column with a missing value."""
+        """Raise if a column has a missing value."""
         missing = np.flatnonzero(values != values if values.dtype != object else values == None)  # noqa: E711
         if len(missing):
             got, remedy = Words("an empty cell"), "Remove the rows without a value."
             if cell := self.as_written(name)[missing[0]]:
-                remedy += f" {cell!r} counts as empty: if it is a name, choose another one."
+                remedy += f" {cell!r} is read as missing: rename it if it is a category."
             self._refuse(name, "present in every row", got, missing[0], remedy)
 
     def refuse_cell(self, name: str, expected: str, row: int, remedy: str) -> None:
-        """Refuse the value in one row."""
+        """Raise an error about one cell."""
         self._refuse(name, expected, self.texts(name)[row], row, remedy)
 
     def fingerprint(self) -> str:
-        """Return a number that another table has not."""
+        """Return a hash of the table's contents."""
         digest = hashlib.sha256()
         for name, column in self.columns.items():
             digest.update(name.encode("utf-8", "surrogatepass") + b"\0")
@@ -154,10 +153,10 @@ class Table:
         return digest.hexdigest()
 
     def expect_column(self, name: str, argument: str = "path") -> None:
-        """Refuse a name that no column has, and suggest the nearest."""
+        """Raise for an unknown column name, suggesting the closest match."""
         near = difflib.get_close_matches(name, self.columns, n=1)
         known = ", ".join(list(self.columns)[:20]) + (", …" if len(self.columns) > 20 else "")
-        remedy = f"Did you mean {near[0]!r}?" if near else f"There are {known}."
+        remedy = f"Did you mean {near[0]!r}?" if near else f"Available columns: {known}."
         expected, got = f"a column of {self.origin}", name
         if argument == "path":
             expected, got = f"a table with the column {name!r}", Words(f"{self.origin} without it")
@@ -175,7 +174,7 @@ class Table:
 def parse(cells: Sequence[str | None] | Texts) -> tuple[Numbers, NDArray[np.int64]]:
     """Read cells as numbers; also return the places of those that are neither a number nor missing.
 
-    Numbers with leading zeros are codes, such as those of towns, and no numbers.
+    Values with leading zeros, such as postal codes, are not treated as numbers.
 
     Example:
         >>> parse(["1", " 2.5e1", "n/a", "x", "0123"])
@@ -251,7 +250,7 @@ def with_decimal_points(cells: Iterable[str]) -> Sequence[str]:
 
 
 def number_text(value: float) -> str | None:
-    """Write a number as people do.
+    """Format a number, without a decimal point if it is an integer.
 
     Example:
         >>> number_text(3.0), number_text(0.5), number_text(float("nan"))
@@ -263,7 +262,7 @@ def number_text(value: float) -> str | None:
 
 
 def sorted_texts(texts: Iterable[str]) -> list[str]:
-    """Sort numbers by size, and everything else by the alphabet.
+    """Sort numerically if all values are numbers, and alphabetically otherwise.
 
     Example:
         >>> sorted_texts({"10", "9"}), sorted_texts({"b", "a", "10"})

@@ -1,4 +1,4 @@
-"""What a training fixes about its table: the coding of every column, and which rows are held out."""
+"""The state fitted on a training table: the column encodings and the split."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from lightning_sgd.data.tables.columns import Table, parse
 from lightning_sgd.data.tables.splitting import Split, split_rows
 
 FEW_VALUES = 20
-"""So many numbers in a target may stand for classes."""
+"""A numeric target with at most this many distinct values may represent classes."""
 
 
 class Parts(TypedDict):
@@ -29,15 +29,15 @@ class Parts(TypedDict):
 
 @dataclass
 class TableCoding:
-    """The coding of features and target, with the split that it was fitted on.
+    """The feature and target encodings, with the split that they were fitted on.
 
     Attributes:
-        features: Of all columns that are features.
-        target: Of the column to predict.
+        features: Encoding of the feature columns.
+        target: Encoding of the target column.
         parts: Settings of the split.
         weight: Name of the column with weights.
         group: Name of the column with groups.
-        fingerprint: Tells the table of the training from others.
+        fingerprint: Hash that identifies the training table.
         decimal_commas: Columns that had a decimal comma.
     """
 
@@ -83,11 +83,11 @@ class TableCoding:
         others = {target, weight, group, *ignore}
         names = [name for name in table.columns if name not in others]
         coding.features = FeatureCoding.fit(table, names, train, categorical, max_categories)
-        remedy = "All others are constant, or left out."
+        remedy = "All other columns are constant or ignored."
         expect(
             bool(coding.features.columns),
             "path",
-            "a table with a column to learn from",
+            "a table with a usable feature column",
             Words("none"),
             remedy,
         )
@@ -115,9 +115,9 @@ class TableCoding:
             table.expect_complete(self.weight, weights)
             negative = np.flatnonzero(weights < 0)
             if len(negative):
-                remedy = "A weight says how often a row counts."
+                remedy = "Sample weights cannot be negative."
                 table.refuse_cell(self.weight, "at least 0", int(negative[0]), remedy)
-            remedy = "Rows without weight teach nothing."
+            remedy = "Rows with zero weight do not contribute to the loss."
             expect(bool(weights.any()), self.weight, "above 0 in some row", 0, remedy)
             tensors["weight"] = torch.from_numpy(weights).float()
         if self.group is not None:
@@ -143,7 +143,7 @@ class TableCoding:
 
 
 def _task_of(table: Table, target: str) -> Task:
-    """Take names, and two different numbers, for classes."""
+    """Infer the task: classification for a text or binary target, and regression otherwise."""
     if table.is_text(target):
         texts = table.texts(target)
         numbers, wrong = parse(texts)

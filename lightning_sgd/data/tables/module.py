@@ -28,43 +28,43 @@ TaskOrAuto: TypeAlias = Literal["auto", "regression", "classification", "ranking
 
 @read_numbers
 class TableDataModule(ResumableDataModule):
-    """A table of numbers and names, as batches for any model that takes ``(x, y)``.
+    """A data module for tables with numeric and categorical columns, for any model that takes ``(x, y)``.
 
-    ``x`` has shape (n, :attr:`num_features`), float32; ``y`` has shape (n,): the number of the class, int64, or the
-    standardised target, float32. With ``weight`` a batch is ``(x, y, weight)``. With ``group`` it is a dictionary with
-    the keys ``features``, ``target``, ``group`` and, if there is one, ``weight``, and holds groups as a whole.
-    Prediction gives ``x`` alone, for every row, in order.
+    ``x`` is float32 with shape (n, :attr:`num_features`). ``y`` has shape (n,) and holds int64 class indices or float32
+    standardized targets. With ``weight``, a batch is ``(x, y, weight)``. With ``group``, a batch contains complete
+    groups and is a dictionary with the keys ``features``, ``target``, ``group`` and optionally ``weight``. Prediction
+    batches contain only ``x`` and cover all rows in order.
 
-    **Columns.** Types are found. A column of numbers is standardised; a missing value has the mean, and one more
-    feature tells where it was missing. A column of names gives one feature of 0 and 1 for each of the most frequent
-    names. Names that hardly ever come again, such as texts and dates, are left out with a warning.
+    **Columns.** Types are inferred. Numeric columns are standardized and mean-imputed, with an indicator feature for
+    missing values. Categorical columns are one-hot encoded using their most frequent values. High-cardinality columns,
+    such as free text and dates, are dropped with a warning.
 
-    **What is fitted** comes from the training part alone, and stands in the checkpoint: with ``ckpt_path`` a new table
-    is coded as the old one was. ``test`` and ``validate`` with the table of the training use the part that was held
-    out, and all rows of any other table. A resumed run continues with the very next batch.
+    **Encodings** are fitted on the training split only and saved in the checkpoint, so with ``ckpt_path`` a new table
+    is encoded the same way. ``test`` and ``validate`` use the held-out split of the training table, or all rows of any
+    other table. A resumed run continues with the next batch.
 
     Args:
-        path: A ``.csv`` or ``.tsv`` file, also with ``.gz`` behind it, ``.parquet``, ``.npy`` or ``.npz``; or
-            ``sklearn:`` and one of breast_cancer, diabetes, digits, iris, wine. In Python also a DataFrame, a
-            dictionary of columns, an array, or ``(X, y)``.
+        path: A ``.csv`` or ``.tsv`` file (optionally ``.gz``), a ``.parquet``, ``.npy`` or ``.npz`` file, or
+            ``sklearn:`` followed by breast_cancer, diabetes, digits, iris or wine. From Python, also a DataFrame, a
+            dictionary of columns, an array or ``(X, y)``.
         target: Name of the column to predict.
-        task: ``regression``, ``classification`` or ``ranking``. By default a target of names, or of two different
-            numbers, is for classification, and one with a ``group`` for ranking.
-        weight: Name of a column with the weight of each row.
-        group: Name of a column that tells which rows belong together, such as the query in ranking.
-        ignore: Names of columns that are no features. The table of predictions has them, too: a key belongs here.
-        categorical: Names of columns whose numbers are names, such as the code of a town.
-        max_categories: The most names of one column that get a feature.
-        val_fraction: Part of the rows for validation.
-        test_fraction: Part of the rows for test.
-        batch_size: Rows per batch and rank; with ``group`` as many groups as come nearest to it.
-        standardize_target: Whether the target of a regression gets mean 0 and standard deviation 1 for the model. Its
-            losses are in these units then; :meth:`predictions` are in those of the table.
-        seed: Decides on split and order.
+        task: ``regression``, ``classification`` or ``ranking``. ``auto`` selects ranking if ``group`` is set,
+            classification for a text or binary target, and regression otherwise.
+        weight: Name of the column with sample weights.
+        group: Name of the column with group IDs, such as the query in ranking.
+        ignore: Columns to exclude from the features, such as IDs. They are copied to the predictions.
+        categorical: Columns to treat as categorical even if they are numeric, such as postal codes.
+        max_categories: Maximum number of one-hot features per column.
+        val_fraction: Fraction of rows used for validation.
+        test_fraction: Fraction of rows used for testing.
+        batch_size: Rows per batch and rank. With ``group``, this is approximated by a fixed number of groups.
+        standardize_target: Whether to scale a regression target to mean 0 and standard deviation 1. Losses are then
+            in standardized units, while :meth:`predictions` returns the original units.
+        seed: Random seed for splitting and shuffling.
 
     Raises:
-        ValueError: If an argument is out of range, or the table has a mistake: the message names row and column.
-        ImportError: If the library for a kind of file is missing.
+        ValueError: If an argument is out of range or a cell is invalid. The message names the row and column.
+        ImportError: If the file format needs a library that is not installed.
 
     Example:
         >>> data = TableDataModule("sklearn:iris")
@@ -126,12 +126,12 @@ class TableDataModule(ResumableDataModule):
 
     @property
     def feature_names(self) -> list[str]:
-        """The name of each feature, that of its column, with ``=`` and the category if it has any."""
+        """The feature names, ``column=category`` for one-hot features and otherwise based on the column name."""
         return self._fitted().features.names
 
     @property
     def num_outputs(self) -> int:
-        """The number of outputs that a model needs, one for each class, and a single one for two classes or numbers."""
+        """The number of outputs that a model needs, one per class for multiclass targets and otherwise 1."""
         return self._fitted().target.num_outputs
 
     @property
@@ -141,11 +141,11 @@ class TableDataModule(ResumableDataModule):
 
     @property
     def classes(self) -> list[str]:
-        """The names of the classes, in the order of their numbers; none in a regression."""
+        """The class labels in index order. Empty for regression."""
         return self._fitted().target.classes
 
     def setup(self, stage: str) -> None:
-        """Read the table; for a training also find the types of its columns, and split it."""
+        """Read the table. For ``fit``, also infer the column types and split the rows."""
         super().setup(stage)
         self._stage = stage
         self._read()
@@ -157,7 +157,7 @@ class TableDataModule(ResumableDataModule):
             announce(self.trainer, type(self).__name__, "start", self._describe(coding))
 
     def train_dataloader(self) -> ResumableDataLoader[Batch]:
-        """Deliver batches in an order that depends on the number of the epoch."""
+        """Return the training dataloader, shuffled deterministically per epoch."""
         dataset, (num_ranks, rank) = self._dataset(self._split().train), self._ranks()
         # Lightning leaves a DistributedSampler alone and tells it the number of the epoch.
         sampler: DistributedSampler[int] = DistributedSampler(
@@ -172,23 +172,23 @@ class TableDataModule(ResumableDataModule):
         )
 
     def val_dataloader(self) -> DataLoader[Batch] | list[Any]:
-        """Deliver the part for validation, or a whole table that is not the one of the training."""
+        """Return the validation split, or all rows if this is not the training table."""
         return self._held_out(self._split().val)
 
     def test_dataloader(self) -> DataLoader[Batch] | list[Any]:
-        """Deliver the part for test, or a whole table that is not the one of the training."""
+        """Return the test split, or all rows if this is not the training table."""
         return self._held_out(self._split().test)
 
     def predict_dataloader(self) -> DataLoader[Batch]:
-        """Deliver the features of all rows, in order; the table needs no target."""
+        """Return the features of all rows, in order. No target column is needed."""
         dataset = TableRows(self._fitted().encode_features(self._read()))
         return DataLoader(dataset, **self._loader_settings(dataset))
 
     def predictions(self, outputs: Tensor | Sequence[Tensor]) -> dict[str, NDArray[Any]]:
-        """Turn what a model returns for the rows of this table into labels, or into numbers in their units.
+        """Decode a model's outputs for this table to the original labels or units.
 
         Args:
-            outputs: The result of ``Trainer.predict``: scores before a sigmoid or softmax, and standardised numbers.
+            outputs: The result of ``Trainer.predict``: logits or standardized regression values.
 
         Returns:
             Columns by name, ready for ``pandas.DataFrame``: those in ``ignore``, the target, and for classes the
@@ -213,11 +213,11 @@ class TableDataModule(ResumableDataModule):
         return self._fitted().target.decode(outputs)
 
     def state_dict(self) -> dict[str, Any]:
-        """Save how columns are coded, and the position within the epoch."""
+        """Return the column encodings and the position within the epoch."""
         return {"coding": self._fitted().state_dict(), "position": super().state_dict()}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Code this table as that of the checkpoint was."""
+        """Restore the column encodings and the position within the epoch."""
         super().load_state_dict(state_dict["position"])
         self._coding = TableCoding.from_state(state_dict["coding"])
         self._is_loaded = True
@@ -225,7 +225,7 @@ class TableDataModule(ResumableDataModule):
         self._tensors = {}
 
     def _read(self) -> Table:
-        """Read the table, unless it is the one that is there."""
+        """Read the table, unless it is cached and unchanged."""
         version: object = self.path
         if isinstance(self.path, str) and Path(self.path).is_file():
             status = Path(self.path).stat()
@@ -239,7 +239,7 @@ class TableDataModule(ResumableDataModule):
         return self._table
 
     def _fit(self) -> TableCoding:
-        """Find out how the columns are coded."""
+        """Fit the column encodings."""
         table = self._read()
         chosen = {"ignore": self.ignore, "categorical": self.categorical}
         for argument in ("target", "weight", "group"):
@@ -268,14 +268,14 @@ class TableDataModule(ResumableDataModule):
         return self._coding
 
     def _fitted(self) -> TableCoding:
-        """Return the coding; only a training may find one out."""
+        """Return the encodings. Only the ``fit`` stage may create them."""
         if self._coding is None and self._stage == "fit":
             return self._fit()
         remedy = (
-            "Its columns must be coded as those of the training were: pass `ckpt_path`, or build the data by "
+            "The column encodings come from training: pass `ckpt_path`, or use "
             "`TableDataModule.load_from_checkpoint(FILE, path=...)`."
         )
-        got = Words("a table alone")
+        got = Words("no checkpoint")
         expect(self._coding is not None, "path", "a table with a checkpoint", got, remedy)
         assert self._coding is not None
         return self._coding
@@ -328,7 +328,7 @@ class TableDataModule(ResumableDataModule):
         )
         goal = {
             "classification": f"{len(target.classes)} classes",
-            "regression": f"numbers with mean {target.mean:.4g} and deviation {target.std:.4g}",
+            "regression": f"values with mean {target.mean:.4g} and standard deviation {target.std:.4g}",
             "ranking": "relevances",
         }[target.task]
         if target.task == "regression" and not self.standardize_target:
@@ -349,10 +349,10 @@ class TableDataModule(ResumableDataModule):
         expect_whole(self.max_categories, 1, "max_categories", "The default is 32.")
         for argument in ("val_fraction", "test_fraction"):
             value = getattr(self, argument)
-            expect(0 <= value < 1, argument, "in [0, 1)", value, "It is a part of all rows.")
+            expect(0 <= value < 1, argument, "in [0, 1)", value, "It is a fraction of all rows.")
         held_out = self.val_fraction + self.test_fraction
         remedy = "Leave some rows for training."
         expect(held_out < 1, "val_fraction + test_fraction", "less than 1", held_out, remedy)
         needs_group = self.task == "ranking"
-        remedy = "Ranking compares the rows of one group: name the column with the query."
+        remedy = "Ranking compares rows within a group: set it to the query column."
         expect(self.group is not None or not needs_group, "group", "given", self.group, remedy)

@@ -1,4 +1,4 @@
-"""Read a table from a file, from memory, or from those that scikit-learn brings along."""
+"""Read a table from a file, from memory or from scikit-learn's bundled datasets."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def read_table(source: Any) -> Table:
             columns, an array of shape (n, d), or ``(X, y)``.
 
     Raises:
-        ValueError: If it is no table; the message names row and column.
+        ValueError: If the source is not a valid table. The message names the row and column.
         ImportError: If a library is missing.
     """
     if not isinstance(source, str):
@@ -49,10 +49,10 @@ def read_table(source: Any) -> Table:
         "path",
         f"a file whose name ends with one of {', '.join(READERS)}",
         source,
-        f"Rename it; or take a set of scikit-learn, such as {SKLEARN}iris.",
+        f"Rename it, or use a scikit-learn dataset such as {SKLEARN}iris.",
     )
     expect(
-        path.is_file(), "path", "a file", source, "There is none of this name; check the folder."
+        path.is_file(), "path", "a file", source, "No such file exists; check the path."
     )
     assert reader is not None
     return _check(reader(path))
@@ -64,9 +64,9 @@ def _check(table: Table) -> Table:
     expect(
         len(set(lengths.values())) == 1,
         "path",
-        "a table with columns of one length",
+        "a table with columns of equal length",
         lengths,
-        "Complete the short ones.",
+        "Pad the shorter columns.",
     )
     expect(len(table) > 0, "path", "a table with rows", Words("none"), "Is it the right file?")
     return table
@@ -85,7 +85,7 @@ def _read_csv(path: Path) -> Table:
             False, "path", "in UTF-8", Words(f"other bytes in line {row} of {path.name}"), remedy
         )
     remedy = "Save it as UTF-8; it may be in UTF-16, or damaged."
-    expect("\0" not in text, "path", "a text", Words(f"NUL bytes in {path.name}"), remedy)
+    expect("\0" not in text, "path", "a text file", Words(f"NUL bytes in {path.name}"), remedy)
     header = text.partition("\n")[0]
     delimiter = max(DELIMITERS, key=header.count)
     rows = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter)
@@ -105,7 +105,7 @@ def _read_csv(path: Path) -> Table:
 
 
 def _complete(rows: Iterable[list[str]], num_columns: int, origin: str) -> Iterable[list[str]]:
-    """Pass on the rows of a file; refuse one with too few or too many cells."""
+    """Yield the rows of a file, rejecting any with the wrong number of cells."""
     # Empty lines are counted, as a spreadsheet counts them, but only at the end are they no mistake.
     empty = None
     for number, row in enumerate(rows, start=2):
@@ -118,15 +118,15 @@ def _complete(rows: Iterable[list[str]], num_columns: int, origin: str) -> Itera
             "path",
             f"a table with {num_columns} cells in every row, as its header has",
             Words(f"{num_cells} in row {wrong} of {origin}"),
-            "A cell that holds the delimiter itself needs quotes.",
+            "Quote any cell that contains the delimiter.",
         )
         yield row
 
 
 def _expect_names(names: list[str], origin: str) -> None:
     twice = [name for name, count in Counter(names).items() if count > 1]
-    remedy = "Give each column a name of its own; in a file the first row has them."
-    expect(not twice, "path", "a table with different names of columns", twice, remedy)
+    remedy = "Give each column a unique name. In a file, the first row is the header."
+    expect(not twice, "path", "a table with unique column names", twice, remedy)
     expect(bool(names), "path", "a table with a header", Words(f"an empty {origin}"), remedy)
 
 
@@ -161,7 +161,7 @@ def _load(path: Path) -> Any:
         return np.load(path, allow_pickle=False)  # a pickle runs code
     except ValueError as error:
         remedy = "Save arrays of numbers or text, not of objects."
-        expect(False, "path", "a file of NumPy", Words(f"{path.name}: {error}"), remedy)
+        expect(False, "path", "a NumPy file", Words(f"{path.name}: {error}"), remedy)
 
 
 READERS: Mapping[str, Callable[[Path], Table]] = {
@@ -210,7 +210,7 @@ def _as_table(origin: str, given: Mapping[str, Any]) -> Table:
 
 
 def is_categorical(values: Any) -> bool:
-    """Tell whether a series of pandas or polars is declared to hold names."""
+    """Return whether a pandas or polars series has a categorical dtype."""
     return str(getattr(values, "dtype", "")).startswith(("category", "Categorical", "Enum"))
 
 
@@ -237,7 +237,7 @@ def _from_memory(source: Any) -> dict[str, Any]:
     is_table = array.ndim == 2
     got = Words(f"a {type(source).__name__} of shape {array.shape}")
     remedy = (
-        "Give a file, a DataFrame, a dictionary of columns, or an array with a row for each sample."
+        "Pass a file, a DataFrame, a dictionary of columns, or an array with one row per sample."
     )
     expect(is_table, "path", "a table", got, remedy)
     return _named("x", array)

@@ -12,7 +12,7 @@ from lightning_sgd._validation import Words, expect
 
 
 class Split(NamedTuple):
-    """Numbers of rows, in ascending order."""
+    """Row indices of each split, in ascending order."""
 
     train: NDArray[np.int64]
     val: NDArray[np.int64]
@@ -27,15 +27,15 @@ def split_rows(
     classes: NDArray[Any] | None = None,
     groups: NDArray[Any] | None = None,
 ) -> Split:
-    """Split rows at random; each part has its share of every class, and every group is in one part.
+    """Split rows at random, stratified by class or keeping groups together.
 
     Args:
         num_rows: Number of rows [n].
-        val_fraction: Part for validation.
-        test_fraction: Part for test.
-        seed: Of the random order.
-        classes: Number of the class of each row, shape (n,).
-        groups: Number of the group of each row, from 0 on, shape (n,); then classes are not looked at.
+        val_fraction: Fraction used for validation.
+        test_fraction: Fraction used for testing.
+        seed: Random seed.
+        classes: Class index of each row, shape (n,).
+        groups: Zero-based group index of each row, shape (n,). If given, ``classes`` is ignored.
 
     Example:
         >>> classes = np.arange(20) % 2
@@ -53,7 +53,7 @@ def split_rows(
     train, val = _every_nth(rest, val_fraction / (1 - test_fraction))
     got = Words(f"{num_items} {'rows' if groups is None else 'groups'}")
     remedy = (
-        "Some are needed for training, validation and test each; write a fraction of 0 for none."
+        "Nothing is left for training. Add data, or set a held-out fraction to 0."
     )
     expect(len(train) > 0, "path", "a larger table", got, remedy)
     if groups is not None:

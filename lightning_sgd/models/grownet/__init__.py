@@ -1,4 +1,4 @@
-"""GrowNet: gradient boosting with shallow networks that are trained together again and again."""
+"""GrowNet: gradient boosting with shallow networks and joint corrective training."""
 
 from lightning_sgd.models.grownet.grownet import GrowNet
 from lightning_sgd.models.grownet.learner import GrowNetLearner

@@ -1,4 +1,4 @@
-"""What a batch holds, in whichever form it comes."""
+"""Unpack the batch formats that GrowNet accepts."""
 
 from __future__ import annotations
 
@@ -43,11 +43,11 @@ def read_batch(batch: Batch) -> Rows:
         return Rows(batch)
     if isinstance(batch, Mapping):
         is_known = "features" in batch and set(batch) <= set(Rows._fields)
-        remedy = "Or give tuples `(x, y, weight, group)`, the last two only where there are any."
+        remedy = "A tuple `(x, y, weight, group)` also works; the last two are optional."
         keys = "a dictionary with the keys features, target, weight and group"
         expect(is_known, "batch", keys, list(batch), remedy)
         return Rows(**batch)
-    remedy = "Give `(x, y)`, `(x, y, weight)` or `(x, y, weight, group)`."
+    remedy = "Pass `(x, y)`, `(x, y, weight)` or `(x, y, weight, group)`."
     expect(1 <= len(batch) <= len(Rows._fields), "batch", "1 to 4 tensors", len(batch), remedy)
     return Rows(*batch)  # type: ignore[arg-type]  # the features are a tensor
 
@@ -59,7 +59,7 @@ def read_rows(batch: Batch) -> tuple[Tensor, Labels]:
         ValueError: If it has none.
     """
     x, target, weight, group = read_batch(batch)
-    remedy = "Give batches `(x, y)`; only predictions need no targets."
+    remedy = "Use `(x, y)` batches. Targets are optional only for prediction."
     expect(target is not None, "batch", "inputs and targets", Words("inputs alone"), remedy)
     assert target is not None
     return x, (target, weight, group)
@@ -69,7 +69,7 @@ def read_targets(loader: Any) -> tuple[Tensor, Tensor | None]:
     """Read the targets and weights of all training data, without touching the loader or a random state.
 
     Args:
-        loader: The loader of the training.
+        loader: The training dataloader.
     """
     # A loader of its own: every rank sees all rows, each once, and the order of the training stays as it is.
     states = random_states()

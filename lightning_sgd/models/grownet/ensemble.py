@@ -1,4 +1,4 @@
-"""The sum of all learners as a plain module of torch, which can grow."""
+"""The growing ensemble of learners, as a plain ``nn.Module``."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ class Ensemble(nn.Module):
     learners.
 
     Args:
-        build: Builds the learner of a number.
+        build: Builds the learner with a given index.
         boost_rate: Whether the learners share a learned rate [α], each has its own, or it is this constant.
-        boost_rate_init: Where learned rates begin.
-        seed: Together with the number of a learner decides on its initial weights.
+        boost_rate_init: Initial value of the learned boost rates.
+        seed: Random seed for weight initialization, combined with the learner's index.
     """
 
     initial_score: Tensor
@@ -50,7 +50,7 @@ class Ensemble(nn.Module):
         self.register_load_state_dict_pre_hook(_fit_size)  # type: ignore[no-untyped-call]  # of torch
 
     def resize(self, num_learners: int) -> None:
-        """Add new learners, or drop the last ones, until there are so many."""
+        """Add or drop learners at the end until there are ``num_learners``."""
         while len(self.learners) < num_learners:
             # In the mode of the others: a state may be loaded into a model that is in use.
             self.learners.append(self.build_seeded(len(self.learners)).train(self.training))
@@ -63,7 +63,7 @@ class Ensemble(nn.Module):
         self.rates = nn.ParameterList(rates)
 
     def build_seeded(self, number: int) -> nn.Module:
-        """Build a learner as it is before its training."""
+        """Build a learner with seeded initial weights."""
         # Seeded, so that a resumed run and every rank add the same learner; forked, so that it changes no other draw.
         with torch.random.fork_rng(devices=[]):
             # Not `torch.manual_seed`, which would seed the generators of all GPUs, too.
@@ -104,7 +104,7 @@ class Ensemble(nn.Module):
         """Compute features and output of one learner.
 
         Args:
-            number: Of the learner.
+            number: Index of the learner.
             x: Inputs, shape (b, d).
             previous: Features of the learner before it, shape (b, m).
         """

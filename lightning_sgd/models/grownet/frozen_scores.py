@@ -1,4 +1,4 @@
-"""What the learners that are not trained say about the training data, computed once for every stage."""
+"""A cache of the frozen learners' outputs on the training data, computed once per stage."""
 
 from __future__ import annotations
 
@@ -15,18 +15,17 @@ from lightning_sgd.models.grownet.ensemble import Ensemble
 from lightning_sgd.models.grownet.plan import StagePlan
 
 MAX_VALUES = 2**25
-"""Numbers in the inputs that are kept, 128 MiB in float32; larger data are computed batch by batch."""
+"""Maximum number of cached input values (128 MiB in float32). Larger datasets are computed per batch."""
 CHUNK = 4096
 LARGE_BATCH = 512
-"""From so many rows on, a batch costs hardly more per row than a chunk."""
+"""Batch size from which the cost per row is close to that of a chunk."""
 
 
 class FrozenScores:
-    """Scores and features of the first learners for all rows, which are found by their content.
+    """Cached scores and features of the frozen learners, looked up by row content.
 
-    A batch holds no row numbers, and needs none: equal rows have equal scores. A row that is not known, as of data that
-    change at random, is no error. All rows are computed in an order of their own, so that a run which resumes has
-    the same numbers to the last bit.
+    Batches carry no row indices, but equal rows have equal scores. An unknown row, for example after random
+    augmentation, is a cache miss. Rows are computed in a fixed order, so a resumed run is bitwise identical.
 
     Args:
         inputs: All rows, shape (n, d).
@@ -39,7 +38,7 @@ class FrozenScores:
         self.scores = self.features = torch.empty(0)
 
     def forget(self) -> None:
-        """Forget the scores, because learners have changed."""
+        """Invalidate the cache after the learners have changed."""
         self.num_learners = 0
 
     def look_up(
@@ -83,7 +82,7 @@ def read_inputs(loader: Any) -> Tensor | None:
     """Read the inputs of all training data, or return ``None`` if they are too large.
 
     Args:
-        loader: The loader of the training; it is not touched.
+        loader: The training dataloader, which is not advanced.
     """
     states, parts, num_values = random_states(), [], 0
     for batch in DataLoader(loader.dataset, batch_size=CHUNK, collate_fn=loader.collate_fn):

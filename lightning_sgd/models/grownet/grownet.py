@@ -33,7 +33,7 @@ from lightning_sgd.models.grownet.step_sizes import StepSizes
 
 @read_numbers
 class GrowNet(PhasedModule):
-    r"""Gradient boosting with shallow networks, which are trained together after each one that is added.
+    r"""Gradient boosting with shallow networks, which are fine-tuned jointly after each new one is added.
 
     The scores are :math:`F(x) = c_0 + \sum_k \alpha_k o_k(x)`. Stage k adds a learner that sees the inputs and the
     hidden features of the learner before it, in two parts:
@@ -47,41 +47,41 @@ class GrowNet(PhasedModule):
     the weights of the best stage. It logs ``train/loss`` at the Trainer's ``log_every_n_steps`` and at both ends of an
     epoch, ``val/loss``, and for classes ``val/accuracy``. ``predict_step`` returns scores.
 
-    The time of a training grows with the square of ``num_learners``; memory and the time of a prediction are linear in
-    it.
+    Training time is quadratic in ``num_learners``. Memory and prediction time are linear.
 
     Args:
-        in_features: Columns of the inputs [d].
+        in_features: Number of input features [d].
         loss: ``squared_error``, ``binary_logistic``, ``softmax_cross_entropy``, or for ranking ``pairwise_logistic`` or
             ``generalized_i_divergence``; or a ``BoostingLoss``.
-        out_features: Scores of a row [O]; the number of classes for ``softmax_cross_entropy``.
-        num_learners: Largest number of stages [K].
-        hidden_size: Width of a learner's layers [m]; ``auto`` for ``in_features`` within 16 and 128.
-        num_hidden_layers: Hidden layers of a learner.
-        num_learner_epochs: Epochs of part 1 [E]; take 2 below ten thousand rows.
-        num_corrective_epochs: Epochs of part 2 [T]; take 2 below ten thousand rows.
-        correct_every_n_learners: How many learners are added between two corrective steps; 0 for none at all.
+        out_features: Number of outputs [O]. For ``softmax_cross_entropy``, the number of classes.
+        num_learners: Maximum number of learners, one per stage [K].
+        hidden_size: Width of each learner's hidden layers [m]. ``auto`` uses ``in_features``, clamped to [16, 128].
+        num_hidden_layers: Number of hidden layers per learner.
+        num_learner_epochs: Epochs for each new learner [E]. Use 2 for fewer than 10,000 rows.
+        num_corrective_epochs: Epochs for each corrective step [T]. Use 2 for fewer than 10,000 rows.
+        correct_every_n_learners: Number of learners added between corrective steps. 0 disables them.
         corrective_start: First stage with a corrective step; stages count from 0.
-        lr: Step size of part 1 [η].
-        corrective_lr_scale: Step size of part 2, as a multiple of ``lr``.
-        decay_every_n_learners: After so many learners, ``lr`` and ``weight_decay`` are multiplied by ``lr_decay``.
-        lr_decay: That factor.
+        lr: Learning rate for each new learner [η].
+        corrective_lr_scale: Learning rate of the corrective step, as a multiple of ``lr``.
+        decay_every_n_learners: Number of learners between decays of ``lr`` and ``weight_decay``.
+        lr_decay: Multiplicative factor of each decay.
         weight_decay: L2 penalty of the weight matrices [μ].
         boost_rate: ``shared`` for one learned rate [α], ``per_learner`` for one each, or a constant.
-        boost_rate_init: Where learned rates begin.
+        boost_rate_init: Initial value of the learned boost rates.
         order: 2 for the formula above, 1 for h = 1. No difference for ``squared_error``.
-        hessian_floor: Smallest h. With 0, as in the paper, steps have no bound where the loss is nearly linear.
-        stack: Let learners see the features of the previous one.
+        hessian_floor: Lower bound on h. With 0, as in the paper, steps are unbounded where the loss is nearly
+            linear.
+        stack: Whether each learner also receives the hidden features of the previous one.
         norm: Normalisation in the learners; ``none`` is often better below a few thousand rows.
         penultimate: Activation of the features before a learner's output; the paper takes ``relu6`` for ranking.
-        patience: Stages without a better ``val/loss`` after which training stops; ``None`` for all stages.
-        weak_learner: Builds a learner of your own from the numbers of inputs, features and outputs. It returns features
-            and scores.
+        patience: Stop after this many stages without an improvement in ``val/loss``. ``None`` trains all stages.
+        weak_learner: Factory for a custom learner, called with the input, hidden and output sizes. The learner must
+            return features and scores.
         optimizer: Builds the optimizer of a phase from parameter groups; Adam by default.
-        cache_features: Compute scores and features of earlier learners once for each stage, not for each batch.
-            Done on one CPU process, for up to 2²⁵ numbers in the inputs, where it saves time; results differ by
-            rounding errors.
-        seed: Decides on the initial weights of all learners.
+        cache_features: Compute the frozen learners' scores and features once per stage instead of per batch.
+            Applies to a single CPU process and up to 2²⁵ input values, when it saves time. Results differ only by
+            rounding.
+        seed: Random seed for weight initialization.
 
     Raises:
         ValueError: If an argument is out of range, or the strategy cannot train a growing model.
@@ -145,11 +145,11 @@ class GrowNet(PhasedModule):
         self.save_hyperparameters(ignore=["weak_learner", "optimizer", *([] if loss else ["loss"])])
         check_settings(self.hparams)
         if isinstance(self.loss, SoftmaxCrossEntropy):
-            remedy = "For two classes there is `binary_logistic`, too."
+            remedy = "For two classes, `binary_logistic` also works."
             expect(out_features > 1, "out_features", "the number of classes", out_features, remedy)
             self.loss = SoftmaxCrossEntropy(out_features)
         if order == 1 and isinstance(self.loss, SquaredError):
-            warn_no_effect("`order` has no effect on squared errors: h is the same for all rows.")
+            warn_no_effect("`order` has no effect with `squared_error`: the Hessian is constant.")
         self.order, self.hessian_floor = order, hessian_floor if order == 2 else 0.0
         build = LearnerFactory(
             in_features,
@@ -171,7 +171,7 @@ class GrowNet(PhasedModule):
 
     @property
     def num_learners(self) -> int:
-        """The largest number of stages; set it higher to add learners to a model that is fitted."""
+        """The maximum number of learners. Increase it to add learners to a fitted model."""
         return self.plan.num_learners
 
     @num_learners.setter
@@ -181,17 +181,17 @@ class GrowNet(PhasedModule):
 
     @property
     def total_epochs(self) -> int:
-        """The number of epochs of a whole training, for ``max_epochs``."""
+        """The total number of epochs over all stages, for ``max_epochs``."""
         return self.plan.num_epochs()
 
     @property
     def phase(self) -> Part:
-        """The part of a stage that is trained, ``learner`` for the new one alone or ``corrective`` for all."""
+        """The current phase, ``learner`` while the new learner is trained or ``corrective`` while all are."""
         return self._phase.part
 
     @property
     def num_fitted(self) -> int:
-        """The number of learners in the model, with the one in training."""
+        """The number of learners in the model, including the one being trained."""
         return len(self.ensemble.learners)
 
     @property
@@ -206,25 +206,25 @@ class GrowNet(PhasedModule):
         return scores
 
     def staged_forward(self, x: Tensor) -> Iterator[Tensor]:
-        """Compute the scores of the first learners, one learner more each time.
+        """Yield the cumulative scores after each learner.
 
-        They are not those of the model at earlier stages: the corrective steps have changed all learners since.
+        These differ from the model's scores at earlier stages, because corrective steps update all learners.
         """
         return self.ensemble.staged(x)
 
     def fit_initial_score(self, targets: Tensor, weights: Tensor | None = None) -> None:
-        """Begin with the best constant score for these targets; training does this by itself.
+        """Set the initial score to the best constant for these targets. ``fit`` calls this automatically.
 
         Args:
-            targets: Those of all training data.
-            weights: Of the same rows.
+            targets: Targets of the full training set.
+            weights: Optional sample weights.
         """
         is_finite = bool(targets.isfinite().all())
         remedy = "Remove the rows without a target."
-        expect(is_finite, "targets", "finite numbers", Words("others among them"), remedy)
+        expect(is_finite, "targets", "finite numbers", Words("NaN or infinity"), remedy)
         score = self.loss.initial_score(targets, weights)
         num_outputs = self.hparams["out_features"]
-        remedy = "Every target of a row has an output."
+        remedy = "Each target column needs one output."
         expect(len(score) in (1, num_outputs), "out_features", str(len(score)), num_outputs, remedy)
         self.ensemble.initial_score.copy_(score.expand_as(self.ensemble.initial_score))
         self.ensemble.has_initial_score.fill_(True)
@@ -234,7 +234,7 @@ class GrowNet(PhasedModule):
         self.fit_initial_score(*read_targets(self.trainer.train_dataloader))
 
     def on_train_start(self) -> None:
-        """Read the inputs, if they can be kept."""
+        """Set up the feature cache, if applicable."""
         super().on_train_start()
         # Several ranks would each compute all rows; on a GPU, looking them up takes longer than computing them.
         is_alone = self.trainer.world_size == 1 and self.device.type == "cpu"
@@ -244,14 +244,14 @@ class GrowNet(PhasedModule):
             self._frozen_scores = None if inputs is None else FrozenScores(inputs)
 
     def on_train_end(self) -> None:
-        """Free what was kept."""
+        """Free the feature cache."""
         self._frozen_scores = None
         super().on_train_end()
 
     # Steps
 
     def training_step(self, batch: Batch, batch_idx: int) -> Tensor:
-        """Compute what the phase minimises, and log the loss."""
+        """Compute the objective of the current phase and log the loss."""
         x, labels = read_rows(batch)
         if len(x) == 1:  # too few to normalise over: the last batch of an epoch may be so short
             self.ensemble.eval()
@@ -302,11 +302,11 @@ class GrowNet(PhasedModule):
         return scores + steps.detach(), objective
 
     def validation_step(self, batch: Batch) -> None:
-        """Add up the loss."""
+        """Accumulate the validation loss."""
         self._evaluate(batch)
 
     def test_step(self, batch: Batch) -> None:
-        """Add up the loss."""
+        """Accumulate the test loss."""
         self._evaluate(batch)
 
     def predict_step(self, batch: Batch) -> Tensor:
@@ -329,13 +329,13 @@ class GrowNet(PhasedModule):
     # Losses of an evaluation, over all rows of all ranks
 
     def on_validation_epoch_start(self) -> None:
-        """Forget the last evaluation."""
+        """Reset the accumulated metrics."""
         # MPS has no float64.
         dtype = torch.float32 if self.device.type == "mps" else torch.float64
         self._evaluated = torch.zeros(4, dtype=dtype, device=self.device)
 
     def on_test_epoch_start(self) -> None:
-        """Forget the last evaluation."""
+        """Reset the accumulated metrics."""
         self.on_validation_epoch_start()
 
     def on_validation_epoch_end(self) -> None:

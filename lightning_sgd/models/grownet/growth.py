@@ -13,10 +13,10 @@ AVERAGES = {"StochasticWeightAveraging", "WeightAveraging", "TailAveraging"}
 
 
 def expect_growth_possible(trainer: Trainer, module: LightningModule) -> None:
-    """Refuse what keeps a list of the parameters, or changes them, behind the back of a growing model.
+    """Reject Trainer configurations that assume a fixed set of parameters.
 
     Raises:
-        ValueError: If strategy, callbacks or optimizer cannot follow.
+        ValueError: If the strategy, a callback or the optimizer does not support a growing model.
     """
     strategy = trainer.strategy
     # By the very class: subclasses shard parameters, keep them in a buffer, or exchange them in ways of their own.
@@ -25,7 +25,7 @@ def expect_growth_possible(trainer: Trainer, module: LightningModule) -> None:
         "strategy",
         "one device or `ddp`",
         Words(type(strategy).__name__),
-        "GrowNet adds parameters during training, which other strategies do not learn of.",
+        "GrowNet adds parameters during training, which other strategies do not support.",
     )
     expect(
         getattr(strategy, "_layer_sync", None) is None,
@@ -38,28 +38,28 @@ def expect_growth_possible(trainer: Trainer, module: LightningModule) -> None:
         expect(
             not AVERAGES & {kind.__name__ for kind in type(callback).__mro__},
             "callbacks",
-            "without averages of weights",
+            "without weight averaging",
             Words(type(callback).__name__),
-            "An average has the parameters of the first epoch, and the model gets more of them.",
+            "The average would not include parameters added after the first epoch.",
         )
     expect(
         getattr(module, "_compiler_ctx", None) is None,
         "model",
         "without `torch.compile`",
         Words("a compiled one"),
-        "Every learner that is added would be compiled anew, and all others with it.",
+        "Adding a learner would recompile the entire model.",
     )
     expect(
         "configure_optimizers" not in vars(module),
         "optimizer",
         "an argument of the model",
-        Words("one for the whole training"),
-        "Every phase has an optimizer of its own: set `model.init_args.optimizer`.",
+        Words("a top-level optimizer"),
+        "Each phase creates its own optimizer: set `model.init_args.optimizer`.",
     )
 
 
 def renew_optimizer(trainer: Trainer, module: LightningModule) -> None:
-    """Let strategy and optimizer take the parameters that have ``requires_grad`` now, on every rank.
+    """Rebuild the DDP wrapper and the optimizer for the currently trainable parameters, on every rank.
 
     ``DistributedDataParallel`` reduces the gradients of the parameters that it found when it was made. A later one
     would be trained on each rank alone, without an error.

@@ -20,10 +20,10 @@ class GrowNetLearner(nn.Module):
     its activation, and the output is linear in the activated features.
 
     Args:
-        in_features: Inputs, with the features of the previous learner where there are any.
-        hidden_size: Width of every hidden layer [m], and number of the features.
+        in_features: Number of inputs, including any features from the previous learner.
+        hidden_size: Width of each hidden layer, and number of features passed on [m].
         out_features: Number of scores [O].
-        num_hidden_layers: Hidden layers, the features' layer included.
+        num_hidden_layers: Number of hidden layers, including the feature layer.
         norm: Normalisation of inputs and hidden layers.
         penultimate: Activation between the features and the output.
         norm_inputs: Normalise the inputs, too; the paper does this where they hold features of another learner.
@@ -69,17 +69,17 @@ def _norm(norm: Norm, width: int) -> list[nn.Module]:
 
 @dataclass(frozen=True)
 class LearnerFactory:
-    """Builds the learner of a number: all but the first see the features of the one before.
+    """Builds the learner with a given index. All but the first receive the previous learner's features.
 
     Attributes:
-        in_features: Columns of the inputs [d].
+        in_features: Number of input features [d].
         hidden_size: Width [m].
         out_features: Number of scores [O].
         num_hidden_layers: Hidden layers of a learner.
         norm: Normalisation.
         penultimate: Activation before the output.
         stack: Whether learners see the features of the one before.
-        weak_learner: Builds a learner of the user's from its numbers of inputs, features and outputs.
+        weak_learner: Factory for a custom learner, called with the input, hidden and output sizes.
     """
 
     in_features: int

@@ -1,4 +1,4 @@
-"""The hooks that lead a training from phase to phase, and back to its place after an interruption."""
+"""The hooks that advance a run through its phases and restore the phase on resume."""
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ def count_learners(number: int) -> str:
 
 
 class PhasedModule(LightningModule):
-    """A module whose ensemble grows by a plan, in which every epoch has its place.
+    """A module whose ensemble grows according to an epoch schedule.
 
-    A subclass sets ``ensemble``, what grows.
+    Subclasses set ``ensemble``.
 
     Args:
         plan: The epochs of all stages.
-        step_sizes: Those of each phase.
+        step_sizes: Learning rates and weight decay of each phase.
         optimizer: Builds the optimizer of a phase.
-        patience: Stages without a smaller loss of validation until the end.
+        patience: Stop after this many stages without an improvement in validation loss.
     """
 
     ensemble: Ensemble
@@ -66,14 +66,14 @@ class PhasedModule(LightningModule):
         self._is_frozen = False
 
     def find_initial_score(self) -> None:
-        """Find the constant of the scores; called once, before the first step."""
+        """Fit the constant initial score. Called once, before the first step."""
         raise NotImplementedError
 
     def keep_if_best(self, loss: float, earlier_loss: float) -> None:
         """Keep a copy of the weights if a stage ends here, and none before had a smaller loss.
 
         Args:
-            loss: Of the validation that has ended.
+            loss: The latest validation loss.
             earlier_loss: That of ``_earlier_best`` on the same rows, if there is one.
         """
         is_fit = self.trainer.state.fn == "fit" and not self.trainer.sanity_checking
@@ -115,7 +115,7 @@ class PhasedModule(LightningModule):
             self._begin(phase)
 
     def on_train_start(self) -> None:
-        """Find the initial score, and say what will happen."""
+        """Fit the initial score and log the start message."""
         if not self.ensemble.has_initial_score:
             self.find_initial_score()
         if not self.trainer.enable_validation:
@@ -129,14 +129,14 @@ class PhasedModule(LightningModule):
         self.on_train_epoch_start()
         self._warn_of_half_a_stage()
         done, left = self._first_stage, self.plan.num_epochs(self._first_stage)
-        begin = f"goes on from {count_learners(done)}, and adds" if done else "adds"
-        sentence = f"{begin} up to {self.plan.num_learners - done} in {left} epochs."
+        begin = f"continues from {count_learners(done)} and adds" if done else "adds"
+        sentence = f"{begin} up to {count_learners(self.plan.num_learners - done)} in {left} epochs."
         if not left:
-            sentence = f"has all its {count_learners(done)}; set `num_learners` higher to add more."
+            sentence = f"already has {count_learners(done)}; increase `num_learners` to add more."
         announce(self.trainer, type(self).__name__, "start", sentence)
 
     def on_train_epoch_start(self) -> None:
-        """Begin another phase, if it is time."""
+        """Start the next phase if it is due."""
         self._judge_stage()
         phase = self._phase_of(self.trainer.current_epoch)
         if phase is None:
@@ -153,20 +153,20 @@ class PhasedModule(LightningModule):
         return -1 if self._phase_of(self.trainer.current_epoch) is None else None
 
     def on_train_epoch_end(self) -> None:
-        """Stop after the last stage, or where validation has not become better for long."""
+        """Stop after the last stage, or when ``patience`` runs out."""
         if self._phase_of(self.trainer.current_epoch + 1) is None:
             self.trainer.should_stop = True
 
     def on_train_end(self) -> None:
-        """Return to the best stage, if all are done."""
+        """Restore the best stage if training is complete."""
         self._judge_stage()
         self._unfreeze()
         self._earlier_best = None
         number = count_learners(len(self.ensemble.learners))
-        sentence = f"{number}; there was no validation of a whole stage."
+        sentence = f"{number}; no completed stage was validated."
         if not all(param.isfinite().all() for param in self.parameters()):
-            remedy = "lower `lr`, or look for such numbers in the data"
-            sentence = f"{number}, whose weights are no finite numbers: {remedy}."
+            remedy = "lower `lr`, or check the data for NaN and infinity"
+            sentence = f"{number} with non-finite weights: {remedy}."
         if self._best is not None:
             best = (
                 f"{count_learners(self._best['num_learners'])}, `val/loss` {self._best['loss']:.4g}"
@@ -177,7 +177,7 @@ class PhasedModule(LightningModule):
                 self._first_epoch = self.trainer.current_epoch
                 # A checkpoint that is written from now on has the optimizer of these weights.
                 renew_optimizer(self.trainer, self)
-                sentence = f"trained {number}, and returned to the best stage: {best}."
+                sentence = f"trained {number} and restored the best stage: {best}."
         announce(self.trainer, type(self).__name__, "end", sentence)
 
     def configure_optimizers(self) -> Optimizer:
@@ -192,7 +192,7 @@ class PhasedModule(LightningModule):
         return torch.optim.Adam(groups, fused=True if is_fused else None)
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
-        """Save the place in the plan, and the weights of the best stage."""
+        """Save the current phase and the weights of the best stage."""
         checkpoint["grownet"] = {
             "phase": list(self._phase),
             "first_stage": self._first_stage,
@@ -209,14 +209,14 @@ class PhasedModule(LightningModule):
         self._best, self._is_judged = state["best"], state["is_judged"]
 
     def train(self, mode: bool = True) -> PhasedModule:
-        """Set the mode, except for learners that are not trained: their normalisations stay as they are."""
+        """Set the training mode. Frozen learners stay in evaluation mode."""
         super().train(mode)
         if mode and self._is_frozen:
             self.ensemble.learners[:-1].eval()
         return self
 
     def _judge_stage(self) -> None:
-        """Validate the stage that has ended, if nobody did.
+        """Validate the finished stage if Lightning has not.
 
         Lightning validates less often with ``check_val_every_n_epoch``, and not at all where a run resumes from a
         checkpoint between the last step of an epoch and its validation.
@@ -241,7 +241,7 @@ class PhasedModule(LightningModule):
         return None if phase.stage - self._best["num_learners"] >= self.patience else phase
 
     def _begin(self, phase: Phase) -> None:
-        """Let those parameters have gradients that the phase trains."""
+        """Enable gradients for the parameters that the phase trains."""
         self._phase, self._is_judged = phase, False
         self.ensemble.resize(phase.stage + 1)
         self.zero_grad()
@@ -266,6 +266,6 @@ class PhasedModule(LightningModule):
             return
         num_epochs = self._first_epoch + self.plan.num_epochs(self._first_stage)
         warn_at_user_line(
-            f"`max_epochs={last}` ends the training in the middle of stage {phase.stage}. Set it to -1, or to "
-            f"{num_epochs} for all stages: the model stops by itself."
+            f"`max_epochs={last}` ends training in the middle of stage {phase.stage}. Set it to -1, or to "
+            f"{num_epochs} for all stages: the model stops training automatically."
         )

@@ -1,4 +1,4 @@
-"""Which epoch trains what: a function of the settings, so that a resumed run finds its place."""
+"""The epoch schedule. It depends only on the settings, so a resumed run can recompute its phase."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ class Phase(NamedTuple):
     """What one epoch trains.
 
     Attributes:
-        stage: Number of the learner that the stage adds, from 0 on.
+        stage: Zero-based index of the learner that the stage adds.
         part: The new learner alone, or all of them together.
         is_last: Whether the stage ends with this epoch.
     """
@@ -31,7 +31,7 @@ class StagePlan:
         num_learner_epochs: Epochs for each new learner.
         num_corrective_epochs: Epochs for all learners, after it.
         correct_every_n_learners: How many learners are added between two corrective steps; 0 for none at all.
-        corrective_start: First stage that may have one.
+        corrective_start: First stage that may have a corrective step.
 
     Example:
         >>> plan = StagePlan(num_learners=3)

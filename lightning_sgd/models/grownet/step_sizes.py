@@ -1,4 +1,4 @@
-"""The step sizes and penalties of each phase, as parameter groups for any optimizer."""
+"""The learning rate and weight decay of each phase, as parameter groups for any optimizer."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from lightning_sgd.models.grownet.plan import Phase
 
 @dataclass(frozen=True)
 class StepSizes:
-    """Step size and L2 penalty, which fall with the number of learners.
+    """Learning rate and weight decay, which decrease as learners are added.
 
     Attributes:
-        lr: Step size of a new learner.
-        corrective_lr_scale: That of all learners together, as a multiple of it.
-        decay_every_n_learners: After so many learners, both are multiplied by ``lr_decay``.
-        lr_decay: That factor.
+        lr: Learning rate for a new learner.
+        corrective_lr_scale: Learning rate of the corrective step, as a multiple of ``lr``.
+        decay_every_n_learners: Number of learners between decays of ``lr`` and ``weight_decay``.
+        lr_decay: Multiplicative factor of each decay.
         weight_decay: L2 penalty.
     """
 

@@ -1,4 +1,4 @@
-"""Blocks of parameters that share a Hessian. What needs sums over ranks is done for all blocks at once."""
+"""Blocks of parameters that share a Hessian approximation. Cross-rank sums are batched over all blocks."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ Group: TypeAlias = dict[str, Any]
 
 
 class PairRecord(TypedDict):
-    """What became of the curvature pairs of a block; part of a checkpoint.
+    """Statistics of a block's curvature pairs, saved in checkpoints.
 
     Curvatures are in units of ``scale``; 0.0 stands for none yet.
     """
 
     scale: float
-    """Largest curvature of late, for ``curvature_scale='auto'``."""
+    """Largest recent curvature, for ``curvature_scale='auto'``."""
     measured: float
     """Curvature of the last pair [μ]."""
     damped: float
@@ -44,16 +44,16 @@ class PairRecord(TypedDict):
 
 
 class CurvatureStats(NamedTuple):
-    """What is known of the curvature, over all blocks of an optimizer.
+    """Curvature statistics over all blocks of an optimizer.
 
     Attributes:
         measured: Mean curvature of the last pairs [μ], in units of ``curvature_scale``; NaN before the first.
-        damped: The same after damping, of those that entered the history.
-        num_pairs: Pairs that were measured.
-        num_negative: Those of them with negative curvature.
-        num_skipped: Those that did not enter the history.
-        norm_ratio: Length of the last direction, relative to the gradient.
-        cosine: Cosine of the angle between both.
+        damped: Mean curvature after damping, over the last pairs that entered the history.
+        num_pairs: Number of pairs measured.
+        num_negative: Number of pairs with negative curvature.
+        num_skipped: Number of pairs that did not enter the history.
+        norm_ratio: Norm of the last update direction divided by the gradient norm.
+        cosine: Cosine similarity between that direction and the gradient.
     """
 
     measured: float
@@ -78,7 +78,7 @@ class Block:
     Args:
         parts: The slices of memory that hold them.
         group: The parameter group, with the settings.
-        record: What became of its pairs.
+        record: Statistics of its curvature pairs.
     """
 
     def __init__(self, parts: list[Slice], group: Group, record: PairRecord) -> None:
@@ -100,12 +100,12 @@ class Block:
 
     @property
     def is_reference(self) -> bool:
-        """Whether to do what the authors' program does."""
+        """Whether to follow the authors' reference implementation."""
         return bool(self.group["variant"] == "reference")
 
     @property
     def scale(self) -> float:
-        """The curvature that counts as 1."""
+        """The unit of curvature."""
         scale = self.group["curvature_scale"]
         return self.record["scale"] if scale == "auto" else float(scale)
 
@@ -117,7 +117,7 @@ class Block:
                 part.add_decay(self.group["weight_decay"])
 
     def average(self, states: States) -> None:
-        """Move the averages of weights and gradient."""
+        """Update the moving averages of the weights and gradients."""
         beta = self.group["beta"]
         for part in self.parts:
             counts = [0 if p.grad is None else states[p]["step"] for p in part.params]
@@ -128,7 +128,7 @@ class Block:
                 part.average(beta, counts)
 
     def begin_pair(self) -> None:
-        """Let the next pair begin with the averages of now."""
+        """Start the next pair from the current averages."""
         for part in self.parts:
             part.averages[2:].copy_(part.averages[:2])
             if self.is_reference:
@@ -165,7 +165,7 @@ class Block:
 
 
 def learn(blocks: list[Block], states: States) -> None:
-    """Move the averages of each block, and make a pair of them where one is due."""
+    """Update each block's moving averages, and add a curvature pair if one is due."""
     squares = add_up([block.parts for block in blocks], squared_length)
     finite = []
     for block, square in zip(blocks, squares, strict=True):
@@ -187,7 +187,7 @@ def learn(blocks: list[Block], states: States) -> None:
 
 
 def add_pairs(blocks: list[Block]) -> None:
-    """Make a pair for each block of what its averages have moved since the last one."""
+    """Add a curvature pair to each block from the change in its averages since the last pair."""
     pairs = {part: _difference(block, part) for block in blocks for part in block.parts}
     sums = add_up(
         [block.parts for block in blocks], lambda part: multiply_rows(pairs[part], pairs[part])
@@ -267,7 +267,7 @@ def shorten(blocks: list[Block]) -> None:
 
 
 def rescale(blocks: list[Block]) -> None:
-    """Give the directions of a group together the length 1, or that of the gradient, if that is wanted."""
+    """Rescale a group's directions jointly to unit norm or to the gradient norm, if requested."""
     if not blocks:
         return
     group = blocks[0].group

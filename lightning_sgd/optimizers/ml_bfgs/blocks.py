@@ -18,13 +18,13 @@ NUM_AUTO_BLOCKS = 8
 
 
 def check_blocks(blocks: Blocks, names: Sequence[str] | None) -> None:
-    """Raise unless these are a rule, or lists of names of the parameters that are there.
+    """Raise unless ``blocks`` is a known rule or lists of existing parameter names.
 
     Args:
         blocks: The setting.
         names: Names of the parameters of the group, if it was given any.
     """
-    remedy = "'single' is one block, 'layer' one for each layer."
+    remedy = "Use 'single' for one block, or 'layer' for one block per layer."
     if isinstance(blocks, str):
         expect_one_of(blocks, BlockRule, "blocks", remedy)
         return
@@ -32,11 +32,11 @@ def check_blocks(blocks: Blocks, names: Sequence[str] | None) -> None:
         isinstance(block, (list, tuple)) and all(isinstance(name, str) for name in block)
         for block in blocks
     )
-    expect(fits, "blocks", "a rule or lists of names of parameters", blocks, remedy)
+    expect(fits, "blocks", "a rule or lists of parameter names", blocks, remedy)
     expect(
         names is not None,
         "params",
-        "named parameters beside `blocks` with names",
+        "named parameters when `blocks` lists names",
         Words("parameters without names"),
         "Pass `model.named_parameters()` instead of `model.parameters()`.",
     )
@@ -46,9 +46,9 @@ def check_blocks(blocks: Blocks, names: Sequence[str] | None) -> None:
     expect(
         len(set(listed)) == len(listed),
         "blocks",
-        "each name once",
+        "free of duplicate names",
         listed,
-        "Blocks do not overlap.",
+        "Blocks must not overlap.",
     )
 
 

@@ -32,13 +32,13 @@ States = dict[Tensor, dict[str, Any]]
 
 
 class Slice:
-    """The part of a block that lies on one device, and is cut over the ranks in one way.
+    """The parameters of a block that share a device and a sharding layout.
 
     Attributes:
         params: The parameters.
-        averages: Of shape (4, n).
-        pairs: Steps before changes of gradients, oldest first, of shape (2M, n).
-        vector: The gradient, and after it was turned the direction, of shape (n,).
+        averages: Moving averages, shape (4, n).
+        pairs: Weight differences followed by gradient differences, oldest first, shape (2M, n).
+        vector: The gradient, later overwritten by the update direction, shape (n,).
         views: The parts of ``vector``, in shape and strides of the local part of each parameter.
     """
 
@@ -100,7 +100,7 @@ class Slice:
             torch._foreach_add_([self.views[i] for i in there], weights, alpha=decay)
 
     def average(self, beta: float, counts: list[int]) -> None:
-        """Move the averages of weights and gradients towards what is there now.
+        """Update the moving averages of the weights and gradients.
 
         Args:
             beta: Decay rate of both [β].
@@ -187,7 +187,7 @@ def _expect_room(
     expect(
         free is None or needed <= free,
         "history_size",
-        f"at most what fits into the {(free or 0) / 1e9:.3g} GB that are free on {device}",
+        f"small enough for the {(free or 0) / 1e9:.3g} GB that are free on {device}",
         f"{num_pairs}, which needs {needed / 1e9:.3g} GB",
         "Use a smaller `history_size`, `history_dtype='bfloat16'`, or sharded parameters.",
     )

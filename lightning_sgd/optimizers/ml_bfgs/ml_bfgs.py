@@ -61,7 +61,7 @@ HistoryType: TypeAlias = Literal["bfloat16", "float16", "float32", "float64"]
 
 _SHARES = {
     "beta": "Try 0.9.",
-    "pair_momentum": "Use 0 for none.",
+    "pair_momentum": "Use 0 to disable it.",
     "damping": "Try 0.2.",
     "momentum": "Try 0.9.",
 }
@@ -79,14 +79,15 @@ class _Built(NamedTuple):
 
 
 class MLBFGS(GroupwiseOptimizer):
-    r"""Limited-memory BFGS for mini-batches, with curvature from averages of weights and gradients.
+    r"""L-BFGS for mini-batch training, with curvature estimated from moving averages of weights and gradients.
 
-    Every step moves the averages, with ``beta`` [β] and the gradient g at the weights w, decay included,
+    Each step updates the averages, with ``beta`` [β] and the gradient g at the weights w, including weight decay:
 
     .. math:: \bar w \leftarrow \beta\bar w + (1-\beta)\,w, \qquad \bar g \leftarrow \beta\bar g + (1-\beta)\,g .
 
-    Every ``curvature_every_n_steps`` [T] steps, their changes s and y since the last time make a pair. It is damped, so
-    that its curvature :math:`\mu = s^\top y / s^\top s` stays between ``sigma_low`` [σ_L] and ``sigma_high`` [σ_H],
+    Every ``curvature_every_n_steps`` [T] steps, the changes s and y of these averages form a curvature pair. The pair
+    is damped so that its curvature :math:`\mu = s^\top y / s^\top s` stays between ``sigma_low`` [σ_L] and
+    ``sigma_high`` [σ_H],
 
     .. math:: \hat y = \tau\,y + (1-\tau)\,s, \qquad \tau \le \tau_0 = 1 - \text{damping},
 
@@ -95,10 +96,10 @@ class MLBFGS(GroupwiseOptimizer):
 
     .. math:: b \leftarrow \mu_b\,b + H g, \qquad w \leftarrow w - \eta\,b .
 
-    Before the first pair, in step 2T, H is the identity and the training that of SGD with momentum.
+    Until the first pair is formed at step 2T, H is the identity and the method is SGD with momentum.
 
-    Curvatures are absolute: σ_L, σ_H and the identity have the unit of a second derivative of the loss. Where the loss
-    is curved far more than σ_H, the steps are those of SGD. ``curvature_scale='auto'`` measures the unit.
+    Curvatures are absolute: σ_L, σ_H and the identity are in units of the loss's second derivative. If the curvature is
+    far above σ_H, the updates reduce to SGD. ``curvature_scale='auto'`` estimates the scale.
 
     Shapes: parameters of any shape, real floating-point, dense gradients; whole, or sharded as by FSDP2, where every
     rank keeps the history of its part.
@@ -106,35 +107,36 @@ class MLBFGS(GroupwiseOptimizer):
     of the history per step, and, if parameters are sharded, three all-reduces of at most 2M numbers.
 
     Args:
-        params: Parameters or parameter groups; a group may set its own values of the arguments below, and has a
-            history of its own.
-        lr: Step size [η].
-        history_size: Largest number of pairs [M].
-        curvature_every_n_steps: Steps from pair to pair [T].
-        beta: Decay rate of the averages [β], in [0, 1); 0 takes weights and gradients as they are.
-        pair_momentum: Share of the last pair in a new one, in [0, 1).
-        damping: Least weight of the identity in a pair [1 − τ₀], in [0, 1).
+        params: Parameters or parameter groups. A group has its own history and may override any argument below.
+        lr: Learning rate [η].
+        history_size: Maximum number of curvature pairs [M].
+        curvature_every_n_steps: Number of steps between curvature pairs [T].
+        beta: Decay rate of the moving averages [β], in [0, 1). 0 disables averaging.
+        pair_momentum: Weight of the previous pair in a new one, in [0, 1).
+        damping: Minimum weight of the identity in a pair [1 − τ₀], in [0, 1).
         sigma_low: Smallest curvature of a damped pair [σ_L], below 1.
         sigma_high: Largest curvature of a damped pair [σ_H], above 1.
-        momentum: Decay rate of the momentum of directions [μ_b], in [0, 1).
+        momentum: Momentum factor for the update directions [μ_b], in [0, 1).
         weight_decay: L2 penalty, added to the gradient.
-        blocks: Which parameters of a group share a Hessian: ``single`` for all, ``layer`` for each layer, ``auto`` for
-            about eight blocks of neighbouring layers, or lists of names; what they leave out is trained by SGD.
-        direction_norm: ``graft`` gives the direction the length of the gradient, ``unit`` the length 1.
-        curvature_scale: The curvature that counts as 1, or ``auto`` for the largest one seen lately.
-        history_dtype: Type in which pairs are kept; by default float32, or float64 for such parameters.
-        min_curvature: Pairs whose damped curvature is not above it are left out.
-        max_norm_ratio: Directions of a block that are more times as long as its gradient are shortened; null for none,
-            as in the paper. Where the loss is convex none is longer than 1 / ``damping``, 5 times by default.
-        variant: ``paper``, or ``reference`` for what the authors' program does: sums instead of averages, that of
-            gradients begun anew after every pair, decay of gradients in the history, and directions of length 1.
-        maximize: Ascend instead of descend.
-        foreach: Use multi-tensor operations for the last line; by default only where the fused kernel is not available.
-        fused: Use torch's fused SGD kernel for the last line; by default wherever it is available.
+        blocks: Which parameters of a group share a Hessian: ``single`` for all, ``layer`` for each layer, ``auto``
+            for about eight blocks of adjacent layers, or lists of names. Unlisted parameters are trained with SGD.
+        direction_norm: Rescale the update direction to the gradient norm (``graft``) or to norm 1 (``unit``).
+        curvature_scale: The unit of curvature, or ``auto`` to use the largest recent curvature.
+        history_dtype: Storage dtype of the pairs. Defaults to float32, or float64 for float64 parameters.
+        min_curvature: Pairs whose damped curvature is at or below this value are skipped.
+        max_norm_ratio: Clip each block's direction to this multiple of its gradient norm. ``None`` disables
+            clipping, as in the paper. For a convex loss the ratio is at most 1 / ``damping``, which is 5 by default.
+        variant: ``paper``, or ``reference`` to match the authors' code, which uses sums instead of averages,
+            restarts the gradient sum after every pair, applies decay to the gradients in the history and normalizes
+            directions.
+        maximize: Maximize the objective instead of minimizing it.
+        foreach: Use the multi-tensor implementation for the momentum update. By default it is used when the fused
+            kernel is not available.
+        fused: Use torch's fused SGD kernel for the momentum update; by default wherever it is available.
 
     Raises:
-        ValueError: If an argument is out of range, the history does not fit into memory, or parameters are complex or
-            flattened by FSDP1 or gradients sparse.
+        ValueError: If an argument is out of range, the history does not fit in memory, a parameter is complex or
+            flattened by FSDP1, or a gradient is sparse.
         RuntimeError: If a step is captured in a CUDA graph.
 
     Example:
@@ -165,9 +167,9 @@ class MLBFGS(GroupwiseOptimizer):
     suggested_lr = "Try 0.1."
     # Of the class: torch pickles no attributes of an optimizer but its groups and states.
     _built: Mapping[int, _Built] = MappingProxyType({})
-    """By the place of the group."""
+    """Blocks by group index."""
     _directions: Mapping[Tensor, Tensor] = MappingProxyType({})
-    """Of this step, by parameter."""
+    """Update directions of the current step, by parameter."""
 
     def __init__(
         self,
@@ -220,7 +222,7 @@ class MLBFGS(GroupwiseOptimizer):
         super().__init__(params, defaults)
 
     def add_param_group(self, param_group: ParamGroup) -> None:
-        """Add a group, which may set any of the constructor's arguments for itself."""
+        """Add a parameter group, which may override any constructor argument."""
         super().add_param_group(param_group)
         group = self.param_groups[-1]
         # In the group, hence in checkpoints.
@@ -228,7 +230,7 @@ class MLBFGS(GroupwiseOptimizer):
         group.setdefault("records", {})
 
     def check_params(self, params: list[Tensor]) -> None:
-        """Raise where the update rule is not defined for a parameter, or a block names one that is not there."""
+        """Raise if a parameter is not supported, or if ``blocks`` names an unknown one."""
         super().check_params(params)
         refuse_flattened(params, "MLBFGS", USE_FSDP2)
         group = self.param_groups[-1]
@@ -237,7 +239,7 @@ class MLBFGS(GroupwiseOptimizer):
     # Whether a pair is used is decided by numbers, on the host: a graph could not go on.
     @torch.compiler.disable  # type: ignore[untyped-decorator]  # torch has no annotations here
     def measure_gradients(self) -> None:
-        """Turn the gradients of all groups into directions, by the same collectives for all."""
+        """Compute the update directions of all groups, sharing collectives between them."""
         refuse_capture("MLBFGS")
         with torch.no_grad():
             blocks_of = []
@@ -259,7 +261,7 @@ class MLBFGS(GroupwiseOptimizer):
                 rescale(own)
 
     def _find_blocks(self, index: int) -> list[Block]:
-        """Return the blocks of a group, built anew where its parameters or states are others than in the last step."""
+        """Return a group's blocks, rebuilding them if its parameters or state were replaced."""
         group = self.param_groups[index]
         params = [param for param in group["params"] if param.requires_grad]
         types = {(param.device, param.dtype) for param in params}
@@ -306,7 +308,7 @@ class MLBFGS(GroupwiseOptimizer):
         ]
 
     def step_group(self, group: ParamGroup) -> None:
-        """Make the step of one parameter group."""
+        """Update one parameter group."""
         for kind, (owners, lists) in tensors_by_type(self, group, "momentum_buffer").items():
             params, _, buffers = lists
             step = self.select_kernel(_KERNELS, group, kind)
@@ -321,7 +323,7 @@ class MLBFGS(GroupwiseOptimizer):
             )
 
     def finish_loading(self, loaded: StateDict) -> None:
-        """Bring the states that torch has just loaded into the form in which a step expects them."""
+        """Convert the loaded state to the form that ``step`` expects."""
         super().finish_loading(loaded)
         # torch has rounded the histories of half-precision parameters to their type.
         restore_wide_states(self, loaded, "averages", "pairs")
@@ -331,9 +333,9 @@ class MLBFGS(GroupwiseOptimizer):
         self._built = {}
 
     def curvature_stats(self) -> CurvatureStats | None:
-        """Return what is known of pairs and the last directions, over all blocks; ``None`` before the first step.
+        """Return curvature and direction statistics over all blocks, or ``None`` before the first step.
 
-        Where parameters are sharded all ranks must call it together.
+        With sharded parameters, all ranks must call this together.
         """
         blocks = [
             block for built in self._built.values() for block in built.blocks if block.has_history
@@ -341,9 +343,9 @@ class MLBFGS(GroupwiseOptimizer):
         return describe(blocks) if blocks else None
 
     def reset_history(self) -> None:
-        """Forget all pairs and averages.
+        """Clear all curvature pairs and moving averages.
 
-        Call it after weights were changed from outside: loaded, averaged, pruned or rescaled.
+        Call this after modifying the weights externally, for example by loading, averaging, pruning or rescaling.
         """
         for group in self.param_groups:
             group["num_steps"], group["records"] = 0, {}
@@ -354,7 +356,7 @@ class MLBFGS(GroupwiseOptimizer):
         self._built = {}
 
     def check_group(self, group: ParamGroup) -> None:
-        """Raise where a setting is out of range, warn where it does nothing."""
+        """Validate a group's settings, and warn about those that have no effect."""
         super().check_group(group)
         expect_whole(group["history_size"], 1, "history_size", "Try 10.")
         expect_whole(group["curvature_every_n_steps"], 1, "curvature_every_n_steps", "Try 50.")
@@ -366,19 +368,19 @@ class MLBFGS(GroupwiseOptimizer):
         expect(is_number(low) and low < 1, "sigma_low", "a number below 1", low, "Try 0.01.")
         expect(is_number(high) and high > 1, "sigma_high", "a number above 1", high, "Try 1.5.")
         fits = scale == "auto" or (is_finite_at_least(scale, 0) and scale > 0)
-        expect(fits, "curvature_scale", "a number above 0 or 'auto'", scale, "1.0 is the paper's.")
+        expect(fits, "curvature_scale", "a number above 0 or 'auto'", scale, "The paper uses 1.0.")
         least = group["min_curvature"]
         expect(is_finite_at_least(least, 0), "min_curvature", "a number ≥ 0", least, "Try 1e-10.")
         ratio = group["max_norm_ratio"]
         fits = ratio is None or (is_number(ratio) and ratio > 0)
         expect(fits, "max_norm_ratio", "a number above 0 or None", ratio, "Try 10.")
-        expect_one_of(group["variant"], Variant, "variant", "Leave it at 'paper'.")
+        expect_one_of(group["variant"], Variant, "variant", "The default is 'paper'.")
         for name, choices in (("direction_norm", DirectionNorm), ("history_dtype", HistoryType)):
             if group[name] is not None:
-                expect_one_of(group[name], choices, name, "Leave it out.")
+                expect_one_of(group[name], choices, name, "Omit it to use the default.")
         if group["variant"] == "reference" and group["direction_norm"] == "graft":
             warn_no_effect(
-                "`direction_norm` has no effect: in `reference` directions have length 1."
+                "`direction_norm` has no effect: `variant='reference'` always normalizes directions."
             )
 
 
