@@ -40,11 +40,11 @@ def announce(
     """Print one line on rank 0, and store it for ``lightning-sgd report``.
 
     Args:
-        trainer: Knows where the metrics go; without a CSV or TensorBoard logger nothing is stored.
+        trainer: The trainer. The message is stored only if it has a CSV or TensorBoard logger.
         plugin: Name of the class.
         moment: Whether training starts or ends.
         sentence: What it does, or what it found.
-        brief: What of this our own command prints, unless it is ``--verbose``; all by default.
+        brief: Shorter version that ``lightning-sgd`` prints without ``--verbose``. Defaults to ``sentence``.
     """
     said = {"moment": moment, "brief": f"{plugin}: {brief or sentence}"}
     rank_zero_info(f"{plugin}: {sentence}", extra=said)
@@ -57,18 +57,18 @@ def announce(
 def log_metrics(trainer: Trainer, values: Mapping[str, float], num_uncounted: int = 0) -> None:
     """Log values that all ranks agree on, now, to the loggers and to ``callback_metrics``.
 
-    The x axis is Lightning's own: values after the k-th step stand beside its loss of the k-th step, at k - 1; values
-    from before the first step stand at 0. Not by ``LightningModule.log``, which would reduce over ranks once more, and
-    which would drop what does not fall on ``log_every_n_steps``.
+    Steps follow Lightning's convention: values after the k-th step are logged at k - 1, like that step's loss, and
+    values before the first step at 0. ``LightningModule.log`` is bypassed because it would reduce across ranks again
+    and drop values that do not fall on ``log_every_n_steps``.
 
     Args:
-        trainer: Knows the loggers.
-        values: By key.
+        trainer: Provides the loggers.
+        values: Values by metric key.
         num_uncounted: 1 in the hooks of a batch that stepped, which Lightning counts only after them.
     """
     step = max(0, trainer.fit_loop.epoch_loop._batches_that_stepped + num_uncounted - 1)
     for logger in trainer.loggers:
-        with reporting(trainer, f"{type(logger).__name__} did not take metrics"):
+        with reporting(trainer, f"{type(logger).__name__} failed to log metrics"):
             logger.log_metrics(dict(values), step=step)
     keep_metrics(trainer, values)
 
@@ -94,11 +94,11 @@ def logger_names(trainer: Trainer) -> str:
 
 @contextmanager
 def reporting(trainer: Trainer, failure: str) -> Iterator[None]:
-    """Turn every error of the block into one warning per training: a report may never end a training.
+    """Turn errors in the block into one warning per run, so that a reporting failure never stops training.
 
     Args:
-        trainer: The training that goes on.
-        failure: What has not been done in this case, as the beginning of the warning.
+        trainer: The running trainer.
+        failure: Description of what failed. It starts the warning.
     """
     try:
         yield
@@ -107,17 +107,17 @@ def reporting(trainer: Trainer, failure: str) -> Iterator[None]:
         if failure not in warned:
             warned.add(failure)
             reason = " ".join(str(error).split())
-            warn_at_user_line(f"{failure}; training goes on. {type(error).__name__}: {reason}")
+            warn_at_user_line(f"{failure}; training continues. {type(error).__name__}: {reason}")
 
 
 def log_folder(trainer: Trainer) -> str:
-    """Return the folder or URL for files of this run; to be called on all ranks: a logger may ask the first one."""
+    """Return the log directory or URL of this run. This is a collective: call it on all ranks."""
     # Lightning broadcasts `log_dir` from rank 0, a collective: hence on all ranks.
     return str(trainer.log_dir or trainer.default_root_dir)
 
 
 def save_file(folder: str, name: str, content: bytes) -> str:
-    """Write a file as a whole or not at all, make its folder if needed, and return its path.
+    """Write a file atomically, creating its directory if needed, and return its path.
 
     Args:
         folder: Local, or the URL of a file system that fsspec knows.
@@ -134,7 +134,7 @@ def save_file(folder: str, name: str, content: bytes) -> str:
         return path
     local = Path(folder)
     local.mkdir(parents=True, exist_ok=True)
-    # Written beside and renamed: who reads while training goes on never sees half a file.
+    # Write and rename, so that a concurrent reader never sees a partial file.
     part = local / f"{name}.part"
     try:
         part.write_bytes(content)
@@ -154,7 +154,7 @@ def record_figure(trainer: Trainer, key: str, file: str) -> None:
     """Store where a figure is; to be called on rank 0.
 
     Args:
-        trainer: Knows where the metrics go.
+        trainer: Provides the log directory.
         key: Name of the figure in a logger, which begins like the metrics that it belongs to.
         file: Path or URL of the figure.
     """

@@ -86,7 +86,7 @@ def warnings_of(run):
         warnings.simplefilter("always")
         run()
     return [
-        str(warning.message) for warning in caught if "training goes on" in str(warning.message)
+        str(warning.message) for warning in caught if "training continues" in str(warning.message)
     ]
 
 
@@ -144,9 +144,12 @@ class RefusesMetrics(CSVLogger):
 @pytest.mark.parametrize(
     ("kind", "reason"),
     [
-        (OtherSignature, "did not take the figure rank/heat_map; training goes on. TypeError"),
-        (RefusesImages, "did not take the figure rank/heat_map; training goes on. ConnectionError"),
-        (RefusesMetrics, "did not take metrics; training goes on. ConnectionError: no network"),
+        (OtherSignature, "did not take the figure rank/heat_map; training continues. TypeError"),
+        (
+            RefusesImages,
+            "did not take the figure rank/heat_map; training continues. ConnectionError",
+        ),
+        (RefusesMetrics, "failed to log metrics; training continues. ConnectionError: no network"),
     ],
 )
 def test_a_logger_that_fails_ends_no_training(tmp_path, kind, reason):

@@ -163,9 +163,7 @@ class Aggregator(ABC):
         kept = usable_rows(squared_norms, self.num_byzantine)
         dropped = tuple(sorted(set(range(n)) - set(kept)))
         expected = f"finite except for at most {self.num_byzantine}"
-        remedy = (
-            f"Rows {list(dropped)} contain NaN or infinity; find the cause, or increase `num_byzantine`."
-        )
+        remedy = f"Rows {list(dropped)} contain NaN or infinity; find the cause, or increase `num_byzantine`."
         expect(
             len(dropped) <= self.num_byzantine,
             "rows",

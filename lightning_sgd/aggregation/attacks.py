@@ -69,7 +69,7 @@ class IPM(Attack):
 
 @read_numbers
 class ALIE(Attack):
-    r""""A Little Is Enough": send :math:`\mu - z \sigma`, which stays within the honest spread in every coordinate.
+    r"""A Little Is Enough: send :math:`\mu - z \sigma`, which stays within the honest spread in every coordinate.
 
     Args:
         z: Number of standard deviations. Defaults to the paper's formula, which puts a majority on the attacker's
@@ -162,7 +162,11 @@ class OptimalFactor(Attack):
     ) -> None:
         expect_one_of(direction, Direction, "direction")
         expect(
-            num_evaluations >= 2, "num_evaluations", "at least 2", num_evaluations, "The default is 16."
+            num_evaluations >= 2,
+            "num_evaluations",
+            "at least 2",
+            num_evaluations,
+            "The default is 16.",
         )
         self.rule, self.direction, self.num_evaluations = rule, direction, num_evaluations
 

@@ -56,7 +56,13 @@ class CenteredClipping(GramRule):
         self._weigh_workers(worker_weights)
         radius = plain_number(radius)
         fits = radius == "auto" or (is_finite_at_least(radius, 0.0) and radius > 0)
-        expect(fits, "radius", "a positive number or auto", radius, "The default, 'auto', adapts to the rows.")
+        expect(
+            fits,
+            "radius",
+            "a positive number or auto",
+            radius,
+            "The default, 'auto', adapts to the rows.",
+        )
         expect(
             num_iterations >= 1, "num_iterations", "at least 1", num_iterations, "The default is 3."
         )

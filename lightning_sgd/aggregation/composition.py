@@ -116,4 +116,6 @@ def _make(name: str, make: Callable[..., Made], settings: dict[str, Any]) -> Mad
         return make(**settings)
     except TypeError as error:
         # A wrong name of a setting: Python's message says which.
-        raise ValueError(f"Expected `aggregator` to give {name} valid arguments; {error}.") from None
+        raise ValueError(
+            f"Expected `aggregator` to give {name} valid arguments; {error}."
+        ) from None

@@ -128,7 +128,13 @@ class LabelFlip:
     scope: ClassVar[str] = "labels"
 
     def __init__(self, num_classes: int) -> None:
-        expect(num_classes >= 2, "num_classes", "at least 2", num_classes, "Use the dataset's class count.")
+        expect(
+            num_classes >= 2,
+            "num_classes",
+            "at least 2",
+            num_classes,
+            "Use the dataset's class count.",
+        )
         self.num_classes = num_classes
 
     def __call__(self, labels: Tensor) -> Tensor:

@@ -66,9 +66,7 @@ class GeometricMedian(GramRule):
             "The default is 500.",
         )
         fits = is_finite_at_least(tolerance, 0.0)
-        expect(
-            fits, "tolerance", "a non-negative number", tolerance, "The default is 1e-9."
-        )
+        expect(fits, "tolerance", "a non-negative number", tolerance, "The default is 1e-9.")
         expect_one_of(start, Start, "start", "The default is 'mean'.")
         self.smoothing, self.num_iterations = smoothing, num_iterations
         self.tolerance, self.start = tolerance, start

@@ -59,7 +59,11 @@ class MultiKrum(GramRule):
         super().__init__(num_byzantine)
         for name, count in (("num_selected", num_selected), ("num_neighbours", num_neighbours)):
             expect(
-                count is None or count >= 1, name, "at least 1", count, "Omit it to use the default."
+                count is None or count >= 1,
+                name,
+                "at least 1",
+                count,
+                "Omit it to use the default.",
             )
         self.num_selected, self.num_neighbours = num_selected, num_neighbours
 
@@ -67,9 +71,7 @@ class MultiKrum(GramRule):
         """Raise if there are fewer than 2f + 3 rows, or if ``num_selected`` or ``num_neighbours`` exceeds n − f."""
         super().check(num_rows)
         f = self.num_byzantine
-        remedy = (
-            f"With {num_rows} workers, at most {max(0, (num_rows - 3) // 2)} may be faulty for Krum."
-        )
+        remedy = f"With {num_rows} workers, at most {max(0, (num_rows - 3) // 2)} may be faulty for Krum."
         expect(
             num_rows >= 2 * f + 3 or f == 0,
             "num_byzantine",
@@ -149,9 +151,7 @@ class Bulyan(Aggregator):
         """Raise if there are fewer than 4f + 3 rows."""
         super().check(num_rows)
         f = self.num_byzantine
-        remedy = (
-            f"With {num_rows} workers, at most {max(0, (num_rows - 3) // 4)} may be faulty for Bulyan."
-        )
+        remedy = f"With {num_rows} workers, at most {max(0, (num_rows - 3) // 4)} may be faulty for Bulyan."
         expect(
             num_rows >= 4 * f + 3 or f == 0,
             "num_byzantine",

@@ -234,7 +234,7 @@ class ARC(PreAggregator):
     def matrix(self, gram: Tensor, num_byzantine: int) -> Tensor:
         """Return a diagonal matrix."""
         n = len(gram)
-        # ⌊2(f/n)(n − f)⌋ in whole numbers: a floating-point product could fall just below one.
+        # ⌊2(f/n)(n − f)⌋ in integer arithmetic: a floating-point product could fall just below one.
         num_clipped = 2 * num_byzantine * (n - num_byzantine) // n
         norms = gram.diagonal().sqrt().sort().values
         # The length of the longest row that is not clipped.

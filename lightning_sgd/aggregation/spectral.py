@@ -54,7 +54,7 @@ class SpectralFilter(GramRule):
         gamma: Factor by which λ may exceed σ₀² [γ], for ``"threshold"``.
         noise_factor: Factor by which λ may exceed the floor, for ``"noise_floor"``.
         mode: ``"soft"`` removes mass in proportion to τ; ``"hard"`` removes rows with τ > U·max τ completely, with U
-            drawn anew from [0, 1].
+            drawn each time from [0, 1].
         worker_weights: Mass of each worker at the start, such as its batch size; equal by default.
         seed: Random seed for U. Must be the same on all ranks.
 
@@ -86,7 +86,13 @@ class SpectralFilter(GramRule):
         _check_sigma0(stop, sigma0)
         for name, factor in (("gamma", gamma), ("noise_factor", noise_factor)):
             fits = is_finite_at_least(factor, 1.0)
-            expect(fits, name, "a number of at least 1", factor, "Values below 1 filter out honest rows.")
+            expect(
+                fits,
+                name,
+                "a number of at least 1",
+                factor,
+                "Values below 1 filter out honest rows.",
+            )
         self.stop, self.sigma0, self.gamma = stop, sigma0, gamma
         self.noise_factor, self.mode = noise_factor, mode
         self.draws = Draws(seed)

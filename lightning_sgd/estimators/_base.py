@@ -136,7 +136,9 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
         """Check inputs and targets for early stopping."""
         expect_parts(eval_set, "(X, y)")
         if not self.early_stopping:
-            warn_no_effect("`early_stopping=False` has no effect: `eval_set` is used to select the best stage.")
+            warn_no_effect(
+                "`early_stopping=False` has no effect: `eval_set` is used to select the best stage."
+            )
         check_consistent_length(*eval_set)
         y = _check_y(eval_set[1], y_numeric=not is_classifier(self), estimator=self)
         return self._read(eval_set[0], reset=False), y

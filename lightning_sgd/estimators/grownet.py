@@ -334,7 +334,13 @@ class GrowNetRanker(GrowNetEstimator):
         self._has_groups = group is not None
         has_pairs = len(set(zip(groups, y, strict=True))) > groups.max() + 1
         remedy = "At least one group must contain rows of different relevance."
-        expect(has_pairs or group is None, "group", "a grouping with a comparable pair", Words("none"), remedy)
+        expect(
+            has_pairs or group is None,
+            "group",
+            "a grouping with a comparable pair",
+            Words("none"),
+            remedy,
+        )
         if weights is not None:
             # The loss falls with the square of the weights: beside small ones, weight decay would win.
             weights = weights / min(weights.mean(), 1.0)

@@ -140,7 +140,7 @@ class PlannedLR(LRScheduler):
             self.begin()
             self._factors = [1.0] * len(self.base_lrs)
             if self.last_epoch > 0:
-                # Built with `last_epoch` to go on: the groups hold what was planned last, which is no factor.
+                # Resumed through `last_epoch`: the groups hold the last planned rate, not an external factor.
                 return self._shared_out(self.plan())
         # What stands in a group and not in our own record, somebody else has multiplied.
         # `_is_initial` and `_last_lr` are torch's own names for "in the constructor" and "what I set last".
@@ -178,5 +178,5 @@ class PlannedLR(LRScheduler):
 
 
 def _ratio(now: float, before: float) -> float:
-    # From a step size of zero no factor can be read.
+    # No factor can be inferred from a learning rate of zero.
     return now / before if before > 0 else 1.0

@@ -126,7 +126,13 @@ class BiasedSGDLR(PlannedLR):
         measures = monitor is None or hasattr(monitor, "error_model")
         remedy = "Pass the same object to the Trainer as a callback."
         expect(measures, "monitor", "a GradientErrorMonitor", monitor, remedy)
-        expect(math.isfinite(U0) and U0 > 0, "U0", "a positive number", U0, "Try slightly more than ‖x0‖².")
+        expect(
+            math.isfinite(U0) and U0 > 0,
+            "U0",
+            "a positive number",
+            U0,
+            "Try slightly more than ‖x0‖².",
+        )
         check_error(U0, delta, c)
         expect(is_finite_at_least(min_lr, 0), "min_lr", "a number ≥ 0", min_lr, "Try 0.")
         if max_lr is None:
@@ -172,7 +178,7 @@ class BiasedSGDLR(PlannedLR):
                 "use. Pass the same object to the Trainer as a callback."
             )
         if measured is not None and measured != (self.delta, self.c):
-            # A step size that was searched for another error is not the best one any more.
+            # The cached learning rate was optimal only for the previous error.
             (self.delta, self.c), self._searched = measured, []
         return self._choose()
 

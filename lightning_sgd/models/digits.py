@@ -61,7 +61,7 @@ class DigitsClassifier(LightningModule):
         _validate(architecture, hidden_sizes)
         build = {"mlp": _mlp, "cnn": _cnn}[architecture]
         self.net = build(hidden_sizes, batch_norm)
-        # The share of correct answers; torchmetrics' default would average over the classes.
+        # Per-sample accuracy; torchmetrics' default would average over the classes.
         self.val_accuracy = MulticlassAccuracy(NUM_CLASSES, average="micro")
         self.test_accuracy = MulticlassAccuracy(NUM_CLASSES, average="micro")
 

@@ -227,7 +227,7 @@ class GroupwiseOptimizer(Optimizer):
             self._complete_groups(own, remarks)
 
         # As hooks of torch, between those of the user: what theirs make of the state is checked, and theirs meet an
-        # optimizer that is ready to go on.
+        # optimizer that is ready to resume.
         hooks = [
             self.register_load_state_dict_pre_hook(prepare),
             self.register_load_state_dict_post_hook(finish, prepend=True),
@@ -250,7 +250,7 @@ class GroupwiseOptimizer(Optimizer):
                     # torch hands over the tensors themselves, and a step would change what the caller holds.
                     state[name] = value.clone(memory_format=torch.preserve_format)
                     if value.ndim and value.shape == param.shape:
-                        # It may come from a training in which the parameters were whole.
+                        # It may come from a run with unsharded parameters.
                         state[name] = placed_like(state[name], param)
 
     def _complete_groups(self, own: list[ParamGroup], remarks: list[str]) -> None:

@@ -74,7 +74,7 @@ class StagedOptimizer(GroupwiseOptimizer):
         super().add_param_group(param_group)
         group = self.param_groups[-1]
         if group["lambda_w"] is None:
-            # The authors' default, a tenth of the initial step size. Fixed here: it must not follow a schedule.
+            # The authors' default, a tenth of the initial learning rate. Fixed here: it must not follow a schedule.
             group["lambda_w"] = 0.1 * float(group["lr"])
         # In the group, hence in checkpoints. The authors count in their training loop, and a resumed run starts a new
         # stage.
@@ -111,8 +111,8 @@ class StagedOptimizer(GroupwiseOptimizer):
             counts = self.count(owners)
             for indices, (params, grads, anchors, *states) in portions(lists):
                 pulled = _directions(group, params, grads, anchors, lr)
-                # The pull takes the step size of the schedule and the step the smaller one: so the pull fades within a
-                # stage.
+                # The proximal term uses the scheduled learning rate and the update uses the decayed one, so the term
+                # fades within a stage.
                 inner_lr = inner_step_size(lr, group["position"], group["inner_lr_decay"])
                 steps = [counts[index] for index in indices]
                 self.update(group, kind, Portion((params, pulled, *states), inner_lr, steps))

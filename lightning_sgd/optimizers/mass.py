@@ -191,7 +191,7 @@ class MaSS(GroupwiseOptimizer):
     def complete_group(self, group: ParamGroup) -> ParamGroup:
         """Convert ``gamma`` and ``eta2`` to the equivalent ``alpha`` and ``kappa_tilde``."""
         if "gamma" in group or "eta2" in group:
-            # η2 is given in units of the parameters, so it has a meaning beside a step size only.
+            # η2 is given in units of the parameters, so it is only meaningful together with a learning rate.
             group.setdefault("lr", self.defaults["lr"])
             _replace_steps(group, group.pop("gamma", None), group.pop("eta2", None))
         return group

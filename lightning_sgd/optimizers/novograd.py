@@ -63,7 +63,7 @@ class NovoGrad(GroupwiseOptimizer):
     by default) for a constant gradient. Learning rates therefore do not transfer from Adam, and the effective decay per
     step is 20 ``lr * weight_decay``.
 
-    Shapes: parameters of any shape, real floating-point, dense gradients; whole, or sharded as by FSDP2.
+    Shapes: parameters of any shape, real floating-point, dense gradients; optionally sharded by FSDP2.
     Cost: one buffer of the size of the parameters and one number per tensor, half of what Adam keeps; one more pass
     over the gradients than SGD with momentum, and, if they are sharded, one all-reduce of one number per tensor.
     Numbers are kept in float32 for parameters of half precision.
@@ -174,7 +174,7 @@ class NovoGrad(GroupwiseOptimizer):
         decoupled = group["decoupled_weight_decay"] or group["variant"] == "apex"
         decay = group["weight_decay"]
         beta1, beta2 = group["betas"]
-        # Made anew in every step, because a schedule may change any setting of a group.
+        # Rebuilt at every step, because a schedule may change any setting of a group.
         settings = NovoGradSettings(
             beta1=beta1,
             beta2=beta2,

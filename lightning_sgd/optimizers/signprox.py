@@ -168,7 +168,7 @@ class SignProx(GroupwiseOptimizer):
         """Update one parameter group."""
         momentum, decay = group["momentum"], group["weight_decay"]
         decoupled = group["decoupled_weight_decay"]
-        # Made anew in every step, because a schedule may change any setting of a group.
+        # Rebuilt at every step, because a schedule may change any setting of a group.
         settings = SignProxSettings(
             Penalty(
                 group["regularizer"],
@@ -227,5 +227,9 @@ def _refuse_cut_rows(params: list[Tensor]) -> None:
             "Shard along the first dimension, as FSDP2 does, so that every rank has whole rows."
         )
         expect(
-            not cut, "params", "sharded by whole rows with `regularizer='group'`", Words(str(cut)), remedy
+            not cut,
+            "params",
+            "sharded by whole rows with `regularizer='group'`",
+            Words(str(cut)),
+            remedy,
         )

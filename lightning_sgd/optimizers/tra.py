@@ -42,8 +42,8 @@ class TRSGD(StagedOptimizer):
     with plain SGD at that rate before attributing a gain to the proximal term. ``inner_steps=1`` is SGD.
 
     Shapes: parameters of any shape, real floating-point, dense gradients.
-    Cost: two buffers of the size of the parameters, momentum and anchor; one more pass for the pull, except in the
-    first step of a stage.
+    Cost: two buffers of the size of the parameters, momentum and anchor; one more pass for the proximal term, except
+    in the first step of a stage.
 
     The proximal term is added after gradient clipping. Call ``reset_stage()`` after replacing the weights externally.
 
@@ -153,7 +153,7 @@ class TRAdam(StagedOptimizer):
 
     Shapes: parameters of any shape, real floating-point, dense gradients.
     Cost: three buffers of the size of the parameters, Adam's two and the anchor, one more with ``amsgrad``; one more
-    pass for the pull, except in the first step of a stage.
+    pass for the proximal term, except in the first step of a stage.
 
     The proximal term is added after gradient clipping. Call ``reset_stage()`` after replacing the weights externally.
 
@@ -244,7 +244,7 @@ class TRAdam(StagedOptimizer):
         """Apply the Adam update."""
         params, grads, averages, squares, *largest = portion.tensors
         beta1, beta2 = group["betas"]
-        # Made anew in every step, because a schedule may change any setting of a group.
+        # Rebuilt at every step, because a schedule may change any setting of a group.
         settings = AdamSettings(beta1, beta2, group["eps"], group["weight_decay"])
         step = self.select_kernel(_ADAM_KERNELS, group, kind)
         step(

@@ -37,14 +37,14 @@ def test_rows_that_are_not_finite_are_dropped_and_named():
     rule = Mean(num_byzantine=3)
     assert torch.equal(rule(rows), E5[:4].mean(dim=0))
     assert rule.report.dropped == (4, 5, 6)
-    with pytest.raises(ValueError, match=r"Rows \[4, 5\] hold NaN or infinity"):
+    with pytest.raises(ValueError, match=r"Rows \[4, 5\] contain NaN or infinity"):
         Mean(num_byzantine=1)(rows)
 
 
 @pytest.mark.parametrize("num_byzantine", [2, 3])
 def test_half_of_the_rows_cannot_be_faulty(num_byzantine):
     rule = CoordinateMedian(num_byzantine)
-    with pytest.raises(ValueError, match="Of 4 workers at most 1 may be faulty"):
+    with pytest.raises(ValueError, match="With 4 workers, at most 1 may be faulty"):
         rule(E5[:4])
     with pytest.raises(ValueError, match="at most 1 may be faulty"):
         PreAggregated([NNM()], rule).check(4)
@@ -144,7 +144,7 @@ def test_a_trusted_worker_keeps_its_number_when_others_are_dropped():
         (lambda: CoordinateMedian(-1), "num_byzantine"),
         (lambda: CoordinateMedian(0.5), "num_byzantine"),
         (lambda: Mean(worker_weights=[1.0, 0.0]), "worker_weights"),
-        (lambda: Mean(worker_weights=[1.0, 1.0]).check(3), "Give one per worker"),
+        (lambda: Mean(worker_weights=[1.0, 1.0]).check(3), "Pass one weight per worker"),
         (lambda: Krum(1).check(4), "at most 0 may be faulty for Krum"),
         (lambda: Krum(0).check(1), None),
         (lambda: MultiKrum(1, num_selected=5).check(5), "num_selected"),
@@ -173,7 +173,7 @@ def test_a_trusted_worker_keeps_its_number_when_others_are_dropped():
         (lambda: Bucketing(0), "bucket_size"),
         (lambda: Clip(-1.0), "radius"),
         (lambda: PreAggregated([], Mean()), "steps"),
-        (lambda: PreAggregated([Bucketing()], MoNNA(1)), "belong to workers"),
+        (lambda: PreAggregated([Bucketing()], MoNNA(1)), "keep one row per worker"),
         (lambda: PreAggregated([Bucketing()], Mean(1, worker_weights=[1, 2, 3])), "workers"),
         (lambda: PreAggregated([Bucketing()], CoordinateMedian(2)).check(8), "at most 1"),
         (lambda: NNM().load_state_dict({"draws": 1}), "state"),

@@ -122,7 +122,10 @@ def test_the_printed_config_is_the_config(file, command, capsys, tmp_path):
         ),
         (
             ["--param_groups=[{params: net.1, momentum: 0.5}]"],
-            "Expected `param_groups` to be settings of AdamW, got `momentum`. Valid settings: lr, betas, eps, ",
+            (
+                "Expected `param_groups` to be settings of AdamW, got `momentum`. "
+                "Valid settings: lr, betas, eps, weight_decay, "
+            ),
         ),
         (
             [

@@ -323,7 +323,10 @@ class Stream(IterableDataset):
             {"batch_sampler": BatchSampler(RandomSampler(range(3)), 2, drop_last=False)},
             "got 'RandomSampler'",
         ),
-        ({"dataset": Stream()}, "Expected `dataset` to be a map-style dataset, got 'Stream'. Implement"),
+        (
+            {"dataset": Stream()},
+            "Expected `dataset` to be a map-style dataset, got 'Stream'. Implement",
+        ),
     ],
 )
 def test_orders_that_cannot_be_repeated_are_refused(settings, message):

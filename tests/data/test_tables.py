@@ -310,7 +310,9 @@ def test_a_single_row_at_the_end_is_left_out():
 
 def test_columns_that_tell_nothing_are_left_out():
     columns = {"x": range(60), "same": [3.1] * 60, "text": [f"t{n}" for n in range(60)]}
-    with pytest.warns(UserWarning, match="`text` is dropped because it has 42 distinct values in 42 rows"):
+    with pytest.warns(
+        UserWarning, match="`text` is dropped because it has 42 distinct values in 42 rows"
+    ):
         data = ready({**columns, "target": range(60)})
     assert data.feature_names == ["x"]
     data = ready({**columns, "target": range(60)}, categorical=["text"], max_categories=5)
@@ -340,7 +342,7 @@ def test_columns_that_tell_nothing_are_left_out():
             "x",
             "x",
             {"weight": "w"},
-            r"`weight` to be a column of t\.csv, got 'w'. There are id, size, town",
+            r"`weight` to be a column of t\.csv, got 'w'. Available columns: id, size, town",
         ),
     ],
 )

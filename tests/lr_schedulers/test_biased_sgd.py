@@ -134,7 +134,7 @@ def test_no_certain_step_is_told_once_with_floor_and_budget(min_lr, rest):
     assert len(caught) == 1
     lrs = advance(schedule, 5)  # a second warning would be an error
     sentence = str(caught[0].message)
-    for part in ("U = 0.02 ", "the floor is 0.0303", "needs delta < 0.07036", rest):
+    for part in ("U = 0.02,", "the floor is 0.0303", "needs delta < 0.07036", rest):
         assert part in sentence, sentence
     assert lrs == [[min_lr]] * 6
     assert (schedule.U > 0.02) == (min_lr > 0)

@@ -558,9 +558,7 @@ def test_an_optimizer_for_the_whole_training_is_refused(tmp_path):
 
 
 def test_an_end_within_a_stage_is_warned_about(tmp_path):
-    with pytest.warns(
-        UserWarning, match="`max_epochs=2` ends training in the middle of stage 1"
-    ):
+    with pytest.warns(UserWarning, match="`max_epochs=2` ends training in the middle of stage 1"):
         fit(tmp_path, small(), max_epochs=2)
 
 

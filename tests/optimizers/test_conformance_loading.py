@@ -82,7 +82,10 @@ def test_a_refused_state_leaves_the_hooks_as_they_were(make):
 @pytest.mark.parametrize("state", [{}, {"state": {}}, {"optimizer_states": []}], ids=str)
 def test_what_is_no_state_is_refused(make, state):
     _, optimizer = trained(make)
-    with pytest.raises(ValueError, match=r"Expected `state_dict` to be what .*`optimizer_states`"):
+    with pytest.raises(
+        ValueError,
+        match=r"Expected `state_dict` to be an optimizer state dict .*`optimizer_states`",
+    ):
         optimizer.load_state_dict(state)
 
 

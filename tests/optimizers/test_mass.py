@@ -475,7 +475,7 @@ def test_settings_that_do_nothing_or_harm_are_named(settings, category):
 def test_fused_without_momentum_says_that_it_is_not_used():
     u = torch.nn.Parameter(torch.ones(1))
     u.grad = torch.ones(1)
-    with pytest.warns(NoEffectWarning, match="not made for γ = 0"):
+    with pytest.warns(NoEffectWarning, match="not available for γ = 0"):
         MaSS([u], gamma=0.0, eta2=0.0, fused=True).step()
 
 
@@ -486,5 +486,8 @@ def test_the_other_sequence_is_refused_where_a_rank_has_slices_of_the_states():
     weight.grad = torch.ones(4)
     optimizer.step()
     optimizer.state[weight]["momentum_buffer"] = torch.ones(1)
-    with pytest.raises(ValueError, match="to be unsharded tensors, got shards"), optimizer.swap_to_w():
+    with (
+        pytest.raises(ValueError, match="to be unsharded tensors, got shards"),
+        optimizer.swap_to_w(),
+    ):
         pass

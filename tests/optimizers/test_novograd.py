@@ -558,7 +558,7 @@ def test_half_precision_is_as_right_in_the_default_as_tensor_by_tensor(dtype, nu
 
 
 def test_fused_without_momentum_says_that_it_is_not_used():
-    with pytest.warns(NoEffectWarning, match="not made for β₁ = 0"):
+    with pytest.warns(NoEffectWarning, match="not available for β₁ = 0"):
         run(NovoGrad(params := parameters(), betas=(0.0, 0.98), fused=True), params, steps=1)
 
 

@@ -113,8 +113,8 @@ def test_it_says_what_it_does():
     ("settings", "message"),
     [
         ({"aggregator": "nonsense"}, "Rules are mean"),
-        ({"aggregator": Mean(2), "num_byzantine": 1}, "Give it once"),
-        ({"num_byzantine": -1}, "a whole number from 0"),
+        ({"aggregator": Mean(2), "num_byzantine": 1}, "Use the same value in both places"),
+        ({"num_byzantine": -1}, "a non-negative integer"),
         ({"worker_momentum": 1.0}, r"Expected `worker_momentum` to be in \[0, 1\), got 1.0"),
         ({"workers": "threads"}, "Expected `workers` to be one of rank, micro_batch, both"),
         ({"nonfinite": "keep"}, "Expected `nonfinite` to be one of drop, raise"),

@@ -62,9 +62,7 @@ class Table:
         """Return a column as finite numbers, with NaN where a value is missing."""
         column = self._column(name)
         values, wrong = parse(column) if column.dtype == object else (column, NOTHING)
-        remedy = (
-            "Correct the cell, leave it empty if the value is missing, or list the column in `categorical`."
-        )
+        remedy = "Correct the cell, leave it empty if the value is missing, or list the column in `categorical`."
         if len(wrong):
             self._refuse(name, "a number", column[wrong[0]], int(wrong[0]), remedy)
         infinite = np.flatnonzero(np.isinf(values))

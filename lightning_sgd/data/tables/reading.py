@@ -51,9 +51,7 @@ def read_table(source: Any) -> Table:
         source,
         f"Rename it, or use a scikit-learn dataset such as {SKLEARN}iris.",
     )
-    expect(
-        path.is_file(), "path", "a file", source, "No such file exists; check the path."
-    )
+    expect(path.is_file(), "path", "a file", source, "No such file exists; check the path.")
     assert reader is not None
     return _check(reader(path))
 

@@ -52,9 +52,7 @@ def split_rows(
     rest, test = _every_nth(order, test_fraction)
     train, val = _every_nth(rest, val_fraction / (1 - test_fraction))
     got = Words(f"{num_items} {'rows' if groups is None else 'groups'}")
-    remedy = (
-        "Nothing is left for training. Add data, or set a held-out fraction to 0."
-    )
+    remedy = "Nothing is left for training. Add data, or set a held-out fraction to 0."
     expect(len(train) > 0, "path", "a larger table", got, remedy)
     if groups is not None:
         return Split(*(np.flatnonzero(np.isin(groups, part)) for part in (train, val, test)))

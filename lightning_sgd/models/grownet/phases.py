@@ -130,7 +130,9 @@ class PhasedModule(LightningModule):
         self._warn_of_half_a_stage()
         done, left = self._first_stage, self.plan.num_epochs(self._first_stage)
         begin = f"continues from {count_learners(done)} and adds" if done else "adds"
-        sentence = f"{begin} up to {count_learners(self.plan.num_learners - done)} in {left} epochs."
+        sentence = (
+            f"{begin} up to {count_learners(self.plan.num_learners - done)} in {left} epochs."
+        )
         if not left:
             sentence = f"already has {count_learners(done)}; increase `num_learners` to add more."
         announce(self.trainer, type(self).__name__, "start", sentence)

@@ -101,7 +101,7 @@ class MLBFGS(GroupwiseOptimizer):
     Curvatures are absolute: σ_L, σ_H and the identity are in units of the loss's second derivative. If the curvature is
     far above σ_H, the updates reduce to SGD. ``curvature_scale='auto'`` estimates the scale.
 
-    Shapes: parameters of any shape, real floating-point, dense gradients; whole, or sharded as by FSDP2, where every
+    Shapes: parameters of any shape, real floating-point, dense gradients; optionally sharded by FSDP2, where every
     rank keeps the history of its part.
     Cost: 2M + 6 buffers of the size of the parameters, 26 for M = 10, where Adam has two; two passes over the 2M
     of the history per step, and, if parameters are sharded, three all-reduces of at most 2M numbers.
@@ -236,7 +236,7 @@ class MLBFGS(GroupwiseOptimizer):
         group = self.param_groups[-1]
         check_blocks(group["blocks"], group.get("param_names"))
 
-    # Whether a pair is used is decided by numbers, on the host: a graph could not go on.
+    # Accepting a pair is data-dependent control flow on the host, which would break the graph.
     @torch.compiler.disable  # type: ignore[untyped-decorator]  # torch has no annotations here
     def measure_gradients(self) -> None:
         """Compute the update directions of all groups, sharing collectives between them."""
