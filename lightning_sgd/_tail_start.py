@@ -58,5 +58,5 @@ def num_steps_before_tail(trainer: Trainer, start: int | float, argument: str) -
     num_steps = num_training_steps(trainer)
     known = math.isfinite(num_steps)
     remedy = f"Set `{argument}` to an integer, or set `Trainer(max_steps=...)`."
-    expect(known, argument, "a step when the length of training is unknown", start, remedy)
+    expect(known, argument, "a step where the length of training is unknown", start, remedy)
     return int(start * num_steps)

@@ -481,9 +481,11 @@ def test_a_step_takes_one_collective_if_norms_are_needed_and_none_else(found, pl
 def test_mass_refuses_what_would_not_reach_sharded_parameters(found):
     for of_rank in found:
         said = of_rank["refusals"]
-        assert said["differentiable"].endswith("autograd does not run through local parts.")
-        assert said["swap_to_w"].startswith("Expected `params` of `swap_to_w` to be whole tensors")
-        assert said["swap_to_w"].endswith("Evaluate at u, the parameters as they are.")
+        assert said["differentiable"].endswith("autograd does not run through local shards.")
+        assert said["swap_to_w"].startswith(
+            "Expected `params` of `swap_to_w` to be unsharded tensors"
+        )
+        assert said["swap_to_w"].endswith("Evaluate the current parameters (u) instead.")
 
 
 @pytest.mark.parametrize("plugin", [OPTIMIZERS[name] for name in ELEMENTWISE], ids=ELEMENTWISE)
@@ -514,7 +516,9 @@ def test_fsdp1_makes_the_steps_of_whole_parameters(found, plugin, form):
 def test_fsdp1_is_refused_where_norms_of_layers_are_needed(found, plugin, form):
     for of_rank in found:
         message = of_rank[plugin.name, "fsdp1", form]
-        assert message.startswith(f"Expected `params` of {plugin.name} to be layers, got parts of")
+        assert message.startswith(
+            f"Expected `params` of {plugin.name} to be per-layer tensors, got shards"
+        )
         assert "Use FSDP2, `ModelParallelStrategy` with `fully_shard`" in message
 
 

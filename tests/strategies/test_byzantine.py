@@ -112,7 +112,7 @@ def test_it_says_what_it_does():
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"aggregator": "nonsense"}, "Rules are mean"),
+        ({"aggregator": "nonsense"}, "Rules: mean"),
         ({"aggregator": Mean(2), "num_byzantine": 1}, "Use the same value in both places"),
         ({"num_byzantine": -1}, "a non-negative integer"),
         ({"worker_momentum": 1.0}, r"Expected `worker_momentum` to be in \[0, 1\), got 1.0"),
