@@ -18,7 +18,7 @@ from docutils.core import publish_doctree
 import lightning_sgd
 from lightning_sgd._claims import CLAIMS, WITHOUT_CLAIM
 from lightning_sgd._claims.tables import claims_table
-from lightning_sgd.catalogue import CATALOGUE, GROUPS, Method, find, plugins
+from lightning_sgd.catalogue import CATALOGUE, GROUPS, Group, Method, find, plugins
 
 DOCS = Path(__file__).resolve().parents[1]
 INCLUDE = re.compile(r"^(<!-- include: (\S+) -->\n).*?^(<!-- /include -->)", re.M | re.S)
@@ -34,6 +34,7 @@ HEADINGS = {
     "callback": "Callbacks",
     "strategy": "Strategies",
 }
+API_SECTIONS = (*CATALOGUE, *GROUPS, Group(title="Estimators", symbols=lightning_sgd.ESTIMATORS))
 SIGNS = {"works": "✓", "refused": "rejected", "": "–"}
 
 
@@ -216,7 +217,7 @@ def api() -> str:
     """Make a table of public names per method and group, each with its summary and source file."""
     return "\n".join(
         f"## {record.title}\n\n" + table(["Name", "Summary"], map(_api_row, record.symbols))
-        for record in (*CATALOGUE, *GROUPS)
+        for record in API_SECTIONS
     )
 
 
@@ -233,7 +234,7 @@ def reference() -> str:
     """Make the API page of the HTML manual, which has full docstrings in place of the tables of :func:`api`."""
     return "# API reference\n\n" + "\n".join(
         f"## {record.title}\n\n" + "\n".join(map(_autodoc, record.symbols))
-        for record in (*CATALOGUE, *GROUPS)
+        for record in API_SECTIONS
     )
 
 
