@@ -215,6 +215,11 @@ def is_flattened(tensor: Tensor) -> bool:
     return bool(getattr(tensor, "_fsdp_flattened", False)) or hasattr(tensor, "ds_id")
 
 
+def local_part(tensor: Tensor) -> Tensor:
+    """Return this rank's shard of a ``DTensor``, or a plain tensor unchanged."""
+    return tensor.to_local() if is_sharded(tensor) else tensor  # type: ignore[attr-defined]  # a DTensor
+
+
 def full_tensor(tensor: Tensor) -> Tensor:
     """Gather a ``DTensor``, a collective of its ranks; return any other tensor as it is."""
     whole: Tensor = tensor.full_tensor() if is_sharded(tensor) else tensor  # type: ignore[attr-defined]  # of DTensor

@@ -87,6 +87,13 @@ def examine_run(trainer: Trainer) -> Iterator[Finding]:
     """
     # The only collective, and the first thing that happens: all ranks come here, whatever they find below.
     yield _about_batches(trainer)
+    yield from examine_settings(trainer)
+    yield about_position(CombinedLoader(trainer.train_dataloader).flattened)
+    yield about_random_states(trainer)
+
+
+def examine_settings(trainer: Trainer) -> Iterator[Finding]:
+    """Compare schedules and intervals with the length of the run, in ``on_train_start``."""
     num_steps = steps_left(trainer)
     for config in trainer.lr_scheduler_configs:
         by_step = num_steps / len(trainer.optimizers)
@@ -97,9 +104,6 @@ def examine_run(trainer: Trainer) -> Iterator[Finding]:
         yield from _about_looks(trainer, num_steps)
         yield from _about_beginnings(trainer)
     yield from _about_batch_sizes(trainer)
-    loaders = CombinedLoader(trainer.train_dataloader).flattened
-    yield about_position(loaders)
-    yield about_random_states(trainer)
 
 
 def _about_batches(trainer: Trainer) -> Finding:

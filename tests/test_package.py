@@ -27,7 +27,6 @@ LINKS = {
     "callbacks": "../callbacks",
     "strategies": "../strategies",
     "cards": "../docs/methods",
-    "results": "../docs/results",
     "reproductions": "../examples/reproductions",
 }
 
@@ -134,7 +133,6 @@ def test_the_wheel_holds_real_files_and_nothing_generic(distributions):
         "lightning_sgd/callbacks/__init__.py",
         "lightning_sgd/strategies/__init__.py",
         "lightning_sgd/cards/mass.md",
-        "lightning_sgd/results/tangent_kernel_cpu.md",
         "lightning_sgd/optimizers/mass.py",
         "lightning_sgd/reproductions/_shared.py",
         "lightning_sgd/reproductions/mass_digits.py",

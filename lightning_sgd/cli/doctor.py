@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import platform
 import shutil
+import warnings
 from collections.abc import Iterator
 from importlib.metadata import version
 from pathlib import Path
@@ -32,17 +33,18 @@ SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - looked at, not written to
 ENOUGH_SHARED_MEMORY = 2**30
 
 
-def examine(config: str | None = None) -> None:
+def examine(config: str | None = None, dry_run: bool = True) -> None:
     """Print the findings.
 
     Args:
         config: A file for ``lightning-sgd fit --config``, examined too.
+        dry_run: Whether to train that config for two steps.
 
     Raises:
         SystemExit: With code 1 if there is a problem.
     """
     console, problems = terminal(), 0
-    for finding in [*examine_machine(), *(examine_config(config) if config else ())]:
+    for finding in [*examine_machine(), *(examine_config(config, dry_run) if config else ())]:
         style = STYLES[finding.level]
         console.print(f"[{style}]{finding.level:8}[/]", end=" ")
         console.print(
@@ -80,7 +82,7 @@ def about_lightning(installed: str) -> Finding:
     try:
         number = Version(installed)
     except InvalidVersion:
-        text = f"'{installed}' is no version number of lightning: reinstall it, the advisories cannot be looked up"
+        text = f"'{installed}' is not a valid version of lightning, so advisories cannot be checked; reinstall it"
         return Finding("warning", "advisories", text)
     # Also what somebody built again from the same source, such as 2.6.3.post1.
     if Version(number.base_version) in MALICIOUS:
@@ -121,21 +123,25 @@ def about_shared_memory(free: int | None) -> Finding:
     size = f"{free / 2**30:.1f} GiB free in {SHARED_MEMORY}"
     if free >= ENOUGH_SHARED_MEMORY:
         return Finding("ok", "shared memory", size)
-    text = f"{size}; workers of data loaders may crash: in Docker pass `--shm-size=8g`"
+    text = f"{size}; DataLoader workers may crash; in Docker pass `--shm-size=8g`"
     return Finding("warning", "shared memory", text)
 
 
-def examine_config(file: str) -> Iterator[Finding]:
-    """Build everything that a config names, without training, and examine it.
+def examine_config(file: str, dry_run: bool = True) -> Iterator[Finding]:
+    """Instantiate a config and check its data loader, strategy, plug-ins and memory.
 
     Args:
         file: The config.
+        dry_run: Whether to train for two steps, which the last two checks need.
     """
+    from lightning_sgd.cli.dry_run import about_warnings
     from lightning_sgd.cli.training import Preview
 
     try:
         check_config(file)
-        built = Preview("fit", "--config", file)
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            built = Preview("fit", "--config", file)
     except UsageError as error:
         yield Finding("problem", "config", str(error))
         return
@@ -143,13 +149,38 @@ def examine_config(file: str) -> Iterator[Finding]:
         yield Finding("problem", "config", f"{file} is not UTF-8 text: {error}")
         return
     yield Finding("ok", "config", f"{file} builds a {type(built.model).__name__}")
-    yield _about_loader(built)
-    yield about_random_states(built.trainer)
-    yield about_strategy(built.trainer)
+    findings = [
+        _about_loader(built),
+        about_random_states(built.trainer),
+        about_strategy(built.trainer),
+        *about_warnings(caught),
+    ]
+    if dry_run and all(each.level != "problem" for each in findings):
+        findings += _dry_run(file, built)
+    else:
+        findings.append(Finding("warning", "dry run", "skipped; plug-ins and memory are unchecked"))
+    yield from dict.fromkeys(findings)
+
+
+def _dry_run(file: str, built: CommandLine) -> list[Finding]:
+    """Make the dry run on the devices of this node."""
+    from lightning_sgd.cli.dry_run import dry_run, dry_run_on_ranks
+
+    trainer = built.trainer
+    if trainer.strategy.launcher is None:
+        return dry_run(built)
+    words, findings = ["--config", file, "--trainer.num_nodes=1"], []
+    if trainer.num_nodes > 1:
+        text = f"used 1 of {trainer.num_nodes} nodes"
+        if about_strategy(trainer, trainer.num_devices).level == "problem":
+            words.append("--trainer.strategy=auto")
+            text += ", and left out the strategy, which needs more ranks"
+        findings.append(Finding("warning", "dry run", text))
+    return [*findings, *dry_run_on_ranks(*words)]
 
 
 def check_config(file: str) -> None:
-    """Refuse what would keep the parser busy without end, such as a pipe, or would end it without a sentence."""
+    """Reject files that would hang or crash the parser, such as a pipe."""
     import yaml
 
     from lightning_sgd.report.config import MAX_BYTES, load
@@ -159,7 +190,7 @@ def check_config(file: str) -> None:
     try:
         load(read_binary(path, MAX_BYTES).decode(), path)
     except UnicodeDecodeError as error:
-        raise UsageError(f"'{file}' is not UTF-8 text: write it again in UTF-8") from error
+        raise UsageError(f"'{file}' is not UTF-8 text: save it as UTF-8") from error
     except ReportError as error:
         raise UsageError(str(error)) from error
     except (FileNotFoundError, yaml.YAMLError):
@@ -189,17 +220,18 @@ def _about_loader(built: CommandLine) -> Finding:
     return about_position(loaders)
 
 
-def about_strategy(trainer: Trainer) -> Finding:
+def about_strategy(trainer: Trainer, ranks: int | None = None) -> Finding:
     """Say whether the strategy of a trainer suits its number of ranks and its devices.
 
     Args:
-        trainer: As it would train.
+        trainer: The configured trainer.
+        ranks: Number of ranks. Default: the trainer's world size.
     """
     from lightning.pytorch.accelerators import CPUAccelerator
 
     from lightning_sgd.strategies import ByzantineStrategy, GossipPGAStrategy
 
-    strategy, ranks = trainer.strategy, trainer.world_size
+    strategy, ranks = trainer.strategy, ranks or trainer.world_size
     name, cores = type(strategy).__name__, os.cpu_count() or 1
     count = f"{ranks} rank{'s' if ranks > 1 else ''}"
     alone = ranks == 1
@@ -216,6 +248,6 @@ def about_strategy(trainer: Trainer) -> Finding:
         text = f"{name} on one rank has nothing to exchange with: raise `trainer.devices` or `num_nodes`"
         return Finding("warning", "strategy", text)
     if isinstance(trainer.accelerator, CPUAccelerator) and trainer.num_devices > cores:
-        text = f"{name} starts {trainer.num_devices} processes on {cores} CPU cores: they wait for each other"
+        text = f"{name} starts {trainer.num_devices} processes on {cores} CPU cores: they will compete for them"
         return Finding("warning", "strategy", text)
     return Finding("ok", "strategy", f"{name} on {count}")

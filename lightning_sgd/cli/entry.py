@@ -122,8 +122,12 @@ def _own_parser() -> argparse.ArgumentParser:
     made["plan"].add_argument("--json", action="store_true", dest="as_json", help=json_help)
     made["plan"].set_defaults(run=_plan)
     _add_reproduce(made["reproduce"])
-    config_help = "also instantiate this `fit` config and check its compatibility and resumability"
+    config_help = "also check this `fit` config, with a dry run of two steps"
     made["doctor"].add_argument("--config", metavar="FILE", help=config_help)
+    skip_help = "only instantiate the config; plug-ins and memory are not checked"
+    made["doctor"].add_argument(
+        "--no-dry-run", action="store_false", dest="dry_run", help=skip_help
+    )
     made["doctor"].set_defaults(run=_doctor)
     own = {name: made[name] for name in OWN_COMMANDS}
     made["complete"].set_defaults(run=partial(_completion, own))
@@ -205,7 +209,7 @@ def _completion(own: Mapping[str, argparse.ArgumentParser]) -> None:
     print_completion(own)
 
 
-def _doctor(config: str | None) -> None:
+def _doctor(config: str | None, dry_run: bool) -> None:
     from lightning_sgd.cli.doctor import examine
 
-    examine(config)
+    examine(config, dry_run)

@@ -1,4 +1,4 @@
-"""``lightning-sgd plan``: strategy, period, batch size, step size and topology from a few numbers, with the reasons."""
+"""``lightning-sgd plan``: strategy, period, batch size, learning rate and topology from a few numbers, with the reasons."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
+from rich.filesize import decimal
 from rich.table import Table
 from rich.text import Text
 
@@ -37,7 +38,9 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 NUM_BYTES = 4
-"""Of a parameter on its way."""
+"""Bytes per parameter (float32)."""
+TRAINING_COPIES = 4
+"""Weights, gradients and Adam's two moments."""
 LATENCY = 5e-5
 """Seconds per message between hosts of a data centre."""
 MEASURED_RANKS = 4
@@ -58,6 +61,7 @@ class Training:
     accumulated: int = 1
     noise_scale: float | None = None  # not known
     backend: str = "gloo"
+    frozen_parameters: float = 0
 
     @property
     def samples_per_step(self) -> int:
@@ -82,7 +86,7 @@ class Plan:
     Attributes:
         training: With the batch of the plan.
         num_steps: Steps that it takes [T].
-        known_batch: Samples of a step for which the step size is known [B₀].
+        known_batch: Samples of a step for which the learning rate is known [B₀].
         steps_ratio: The steps over those with that batch.
         longest: Longest period of Local SGD that theory covers.
         costs: Seconds of an exchange.
@@ -107,26 +111,34 @@ class Plan:
         """Seconds of the training."""
         return self.num_steps * self.step
 
+    @property
+    def memory(self) -> int:
+        """Bytes per rank in float32 with Adam, without activations."""
+        copies = TRAINING_COPIES + METHODS[self.choice.strategy].copies
+        values = self.training.frozen_parameters + copies * self.training.parameters
+        return round(NUM_BYTES * values)
+
 
 class Method(NamedTuple):
-    """A strategy in words: its class, its settings in YAML, how long ranks wait in a step, and its paper."""
+    """A strategy's class, YAML settings, waiting time per step, paper, and extra copies of the parameters."""
 
     name: str
     settings: str
     waiting: str
     paper: str
+    copies: int
 
 
 METHODS: Mapping[StrategyName, Method] = {
-    "ddp": Method("DDP", "", "last bucket + max(0, others − ⅔c)", "Li et al. 2020"),
-    "local_sgd": Method("LocalSGDStrategy", "period: {}", "R/H", "Stich 2019"),
+    "ddp": Method("DDP", "", "last bucket + max(0, others − ⅔c)", "Li et al. 2020", 1),
+    "local_sgd": Method("LocalSGDStrategy", "period: {}", "R/H", "Stich 2019", 2),
     "gossip_pga": Method(
         *("GossipPGAStrategy", "topology: one_peer_exponential, period: {}"),
-        *("S + (R − S)/H", "Chen et al. 2021"),
+        *("S + (R − S)/H", "Chen et al. 2021", 3),
     ),
     "overlap_local_sgd": Method(
         *("OverlapLocalSGDStrategy", "period: {}, lr_compensation: true"),
-        *("max(0, R/H − c)", "Wang et al. 2020"),
+        *("max(0, R/H − c)", "Wang et al. 2020", 4),
     ),
 }
 
@@ -157,8 +169,8 @@ def print_plan(run_folder: str | None, as_json: bool, **given: Any) -> None:
     needed = [field.name for field in fields(Training) if field.default is MISSING]
     missing = [f"--{name.replace('_', '-')}" for name in needed if name not in known]
     if missing:
-        remedy = "`lightning-sgd plan --help` says what they are, and which run tells them"
-        raise UsageError(f"not known: {', '.join(missing)}; {remedy}")
+        remedy = "pass them or a run folder, see `lightning-sgd plan --help`"
+        raise UsageError(f"missing options: {', '.join(missing)}; {remedy}")
     plans = list_plans(Training(**known), Training(**known | run).samples_per_step)
     today = plans[0]
     quickest: dict[StrategyName, Plan] = {}
@@ -268,29 +280,31 @@ def explain(plan: Plan, today: Plan) -> list[Decision]:
     """
     training, choice, scale = plan.training, plan.choice, plan.training.noise_scale
     method = METHODS[choice.strategy]
-    why = f"ranks wait {method.waiting} = {_time(choice.waiting)} in a step"
+    why = f"ranks wait {method.waiting} = {_time(choice.waiting)} per step"
     if choice.strategy == "ddp":
         why += ": no other strategy saves a tenth of the time"
         period = "exact gradients in every step"
     else:
         why += f", with DDP {_time(today.choice.waiting)}"
-        period = f"the shortest for which that is at most c/9 = {_time(training.compute / 9)}"
+        period = f"the shortest with a wait of at most c/9 = {_time(training.compute / 9)}"
     if choice.strategy in ("local_sgd", "overlap_local_sgd"):
         is_covered = choice.period <= plan.longest
         period += f", {'within' if is_covered else 'but beyond'} √(T/n) = {plan.longest}"
-    size = "as today: the noise scale is not known"
+    size = "unchanged: the noise scale is unknown"
     if scale is not None:
         between = f"from B₀ = {today.training.samples_per_step} towards N = {scale:.6g}"
         if plan.known_batch != today.training.samples_per_step:
             between = f"towards N = {scale:.6g}; the run had B₀ = {plan.known_batch}"
-        size = f"the quickest {between}, with steps ∝ 1 + N/B"
+        size = f"the fastest {between}, with steps ∝ 1 + N/B"
     batch = f"{training.ranks} × {training.accumulated} × {training.batch_size}"
     factor = 1 / plan.steps_ratio
     return [
         Decision("strategy", method.name, why, method.paper),
         Decision("period", f"H = {choice.period}", period, method.paper),
         Decision("batch size", f"B = {batch}", size, "McCandlish et al. 2018"),
-        Decision("step size", f"× {factor:.2g}", "(1 + N/B₀)/(1 + N/B)", "McCandlish et al. 2018"),
+        Decision(
+            "learning rate", f"× {factor:.2g}", "(1 + N/B₀)/(1 + N/B)", "McCandlish et al. 2018"
+        ),
         _topology(plan),
     ]
 
@@ -298,7 +312,7 @@ def explain(plan: Plan, today: Plan) -> list[Decision]:
 def _topology(plan: Plan) -> Decision:
     everybody, one = f"R = {_time(plan.costs.all_reduce)}", f"S = {_time(plan.costs.swap)}"
     if plan.choice.strategy == "gossip_pga":
-        formula = f"l + 8M/r = {one} in a step, {everybody} for an average"
+        formula = f"l + 8M/r = {one} per step, {everybody} for an average"
         return Decision("topology", "one peer in turn", formula, "Ying et al. 2021")
     if plan.training.backend == "nccl":
         formula = f"2⌈log₂ n⌉·l + 2(n−1)/n·8M/r = {everybody}"
@@ -311,9 +325,14 @@ def describe(plan: Plan, today: Plan) -> str:
     """Return how long the training takes, and what the letters of the formulas stand for."""
     training, confirmed = plan.training, f"confirmed with {MEASURED_RANKS} ranks"
     checked = confirmed if training.is_measured else "not measured"
-    before = f", with DDP and today's batch {_time(today.seconds)}" if plan is not today else ""
+    before = (
+        f", with DDP and the current batch size {_time(today.seconds)}" if plan is not today else ""
+    )
     return (
-        f"The training takes {_time(plan.seconds)}{before}, by a model, {checked}.\n"
+        f"Training time: {_time(plan.seconds)}{before} (cost model, {checked}).\n"
+        f"Memory per rank: {decimal(plan.memory)}, with DDP {decimal(today.memory)}, for "
+        f"{training.parameters:,.0f} trainable and {training.frozen_parameters:,.0f} frozen parameters "
+        "(float32, Adam, without activations).\n"
         f"n = {training.ranks} ranks, T = {plan.num_steps:.0f} steps of {_time(plan.step)}, "
         f"c = {_time(training.compute)} of computation in each, r = {training.bandwidth / 1e6:.6g} Mbit/s, "
         f"l = {_time(training.latency)}, M = {NUM_BYTES * training.parameters / 1e6:.4g} MB."
@@ -352,8 +371,16 @@ def _record(plan: Plan, today: Plan) -> dict[str, object]:
         "lr_factor": 1 / plan.steps_ratio,
         "seconds": plan.seconds,
         "seconds_today": today.seconds,
+        "memory_bytes_per_rank": plan.memory,
         "is_measured": plan.training.is_measured,
         "given": asdict(today.training),
-        "decisions": [decision._asdict() for decision in explain(plan, today)],
+        "decisions": [
+            # Programs look this decision up by its released name.
+            {
+                **decision._asdict(),
+                "setting": decision.setting.replace("learning rate", "step size"),
+            }
+            for decision in explain(plan, today)
+        ],
         "yaml": to_yaml(plan, today),
     }

@@ -12,29 +12,30 @@ COUNT = {"": 1.0, "k": 1e3, "m": 1e6, "b": 1e9, "t": 1e12}
 SECONDS = {"": 1.0, "s": 1.0, "ms": 1e-3, "us": 1e-6}
 BITS = {"": 1.0, "kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
 OPTIONS = (
-    ("samples", COUNT, 1, "50M", "samples to train on in all, repetitions included"),
-    ("parameters", COUNT, 1, "25.6M", "parameters of the model"),
-    ("ranks", COUNT, 2, "64", "number of ranks, each on a link of its own"),
+    ("samples", COUNT, 1, "50M", "total training samples over all epochs"),
+    ("parameters", COUNT, 1, "25.6M", "trainable parameters"),
+    ("frozen-parameters", COUNT, 1, "7B", "frozen parameters, which take memory but are not sent"),
+    ("ranks", COUNT, 2, "64", "number of ranks, each with its own link"),
     ("bandwidth", BITS, 0, "10gbit", "bits per second that a rank can send"),
     ("latency", SECONDS, 0, "50us", "time per message; 50us by default"),
-    ("step-time", SECONDS, 0, "100ms", "time that a rank computes for a batch"),
-    ("batch-size", COUNT, 1, "32", "samples of that batch"),
-    ("noise-scale", COUNT, 0, "2k", "what CriticalBatchSizeMonitor found, in samples"),
+    ("step-time", SECONDS, 0, "100ms", "compute time of one batch on one rank"),
+    ("batch-size", COUNT, 1, "32", "batch size per rank"),
+    ("noise-scale", COUNT, 0, "2k", "gradient noise scale from CriticalBatchSizeMonitor"),
 )
-"""Name, units, smallest whole number (0 for any positive number), example, and meaning."""
+"""Name, units, smallest integer (0 for any positive number), example, and meaning."""
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     """Add the options of the command to its parser."""
     run_help = (
         "folder of a run with LocalSGDStrategy, CommunicationMonitor and CriticalBatchSizeMonitor, "
-        "which tells all but the samples"
+        "which provides all required options except --samples"
     )
     parser.add_argument("run_folder", metavar="RUN", nargs="?", help=run_help)
     for name, units, least, example, text in OPTIONS:
         read = partial(read_quantity, units=units, least=least)
         parser.add_argument(f"--{name}", type=read, metavar=example, help=text)
-    backend_help = "what sums over the ranks: gloo on CPUs, the default, or nccl on GPUs"
+    backend_help = "process group backend: gloo (default) or nccl"
     parser.add_argument("--backend", choices=["gloo", "nccl"], help=backend_help)
 
 
@@ -44,7 +45,7 @@ def read_quantity(text: str, units: Mapping[str, float], least: int) -> float:
     Args:
         text: What the user typed.
         units: What each unit stands for, in small letters.
-        least: Smallest whole number that is allowed; 0 for any positive number.
+        least: Smallest integer that is allowed; 0 for any positive number.
 
     Raises:
         argparse.ArgumentTypeError: If it is no such number.
@@ -57,7 +58,7 @@ def read_quantity(text: str, units: Mapping[str, float], least: int) -> float:
     value = float(match[1]) * units.get(match[2], math.nan) if match else math.nan
     is_whole = not least or value % 1 == 0
     if not (0 < value < math.inf and value >= least and is_whole):
-        what = f"a whole number of at least {least}" if least else "a positive number"
+        what = f"an integer of at least {least}" if least else "a positive number"
         known = ", ".join(filter(None, units))
         raise argparse.ArgumentTypeError(f"expected {what}, alone or with {known}, got '{text}'")
     return int(value) if least else value

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_sgd._distributed import AddsUp, is_sharded, slice_of
+from lightning_sgd._distributed import AddsUp, is_sharded, local_part, slice_of
 from lightning_sgd.functional.optim.kernels import squared_norms
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ def local_parts(tensors: list[Tensor]) -> list[Tensor]:
     # By type, in one go: this runs in every step for thousands of tensors, nearly always plain ones.
     if _PLAIN.issuperset(map(type, tensors)):
         return tensors
-    return [_local(tensor) for tensor in tensors]
+    return [local_part(tensor) for tensor in tensors]
 
 
 def local_gradients(params: list[Tensor]) -> list[Tensor]:
@@ -55,7 +55,7 @@ def local_gradients(params: list[Tensor]) -> list[Tensor]:
         return grads
     # Tensor parallelism may leave sums that are not added up yet, where the parameter is whole on every rank.
     pairs = zip(params, grads, strict=True)
-    return [_local(_placed_like(grad, param)) for param, grad in pairs]
+    return [local_part(_placed_like(grad, param)) for param, grad in pairs]
 
 
 def local_rows(rows: Tensor, param: Tensor) -> Tensor:
@@ -72,7 +72,7 @@ def local_rows(rows: Tensor, param: Tensor) -> Tensor:
         rows = distribute_tensor(
             rows, sharded.device_mesh, _placements_of_rows(param), src_data_rank=None
         )
-    return _local(rows)
+    return local_part(rows)
 
 
 def declare_rows(rows: Tensor, param: Tensor) -> Tensor:
@@ -186,11 +186,6 @@ def bucket_of(param: Tensor) -> AddsUp | None:
     # With a second dimension of copies, as in hybrid sharding, a sum over all ranks would count them all.
     dims = tuple(dim for dim, placement in placements if not placement.is_replicate())
     return MeshDims(sharded.device_mesh, dims) if dims else None
-
-
-def _local(tensor: Any) -> Tensor:
-    part: Tensor = tensor.to_local() if is_sharded(tensor) else tensor
-    return part
 
 
 def _placed_like(grad: Any, param: Any) -> Tensor:

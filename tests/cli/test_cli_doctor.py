@@ -79,8 +79,8 @@ def test_every_line_says_what_was_examined_and_the_versions_are_those_installed(
         ("2.6.6.dev1", "warning", "upgrade to 2.6.6"),
         ("2.6.6+local", "ok", ""),
         ("2.6.3.post1", "problem", "GHSA-w37p-236h-pfx3"),
-        ("abc", "warning", "'abc' is no version number"),
-        ("", "warning", "'' is no version number"),
+        ("abc", "warning", "'abc' is not a valid version"),
+        ("", "warning", "'' is not a valid version"),
         ("2.10.0", "ok", ""),
     ],
 )
@@ -104,12 +104,78 @@ def test_little_shared_memory_is_a_warning(free, level):
     assert about_shared_memory(free).level == level
 
 
-def test_a_config_is_built_but_not_trained(doctor, config):
+def test_a_sound_config_is_ok(doctor, config):
     found, code = doctor("--config", config())
     assert found["config"] == ("ok", f"{config()} builds a DigitsClassifier")
     assert found["data"] == ("ok", "the training loader resumes in the middle of an epoch")
     assert found["strategy"] == ("ok", "SingleDeviceStrategy on 1 rank")
     assert code == 0
+
+
+def test_the_dry_run_counts_memory_and_leaves_no_files(doctor, config, tmp_path):
+    (tmp_path / "half_frozen.py").write_text(HALF_FROZEN)
+    file = config(model="half_frozen.Model", optimizer="AdamW", trainer={"logger": True})
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(tmp_path)
+        found, code = doctor("--config", file)
+    # 64 × 100 frozen and 100 × 10 trainable floats; Adam keeps two of the latter and a step count.
+    sizes = "25.6 kB frozen weights, 4.0 kB trainable weights, 8.0 kB optimizer state"
+    assert found["memory per rank"][1].endswith(f"process peak, including {sizes}")
+    assert code == 0
+    assert {x.name for x in tmp_path.iterdir()} <= {"config.yaml", "half_frozen.py", "__pycache__"}
+
+
+HALF_FROZEN = """
+import pathlib, torch
+from lightning.pytorch import LightningModule
+
+class Model(LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.base = torch.nn.Linear(64, 100, bias=False).requires_grad_(False)
+        self.head = torch.nn.Linear(100, 10, bias=False)
+
+    def training_step(self, batch):
+        return self.head(self.base(batch[0].flatten(1))).square().mean()
+
+    def on_train_end(self):
+        pathlib.Path("exported").touch()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "settings", "said"),
+    [
+        ("WeightRescaling", {}, "normalis"),
+        ("CurvatureMonitor", {}, "MLBFGS"),
+        ("ByzantineMonitor", {}, "ByzantineStrategy"),
+        ("CommunicationMonitor", {}, "rank"),
+        ("RankMonitor", {"include": "no_such_layer"}, "include"),
+        ("PrioritySampling", {}, "warmup_epochs"),
+        ("TailAveraging", {"start": 5000}, "`start`"),
+        ("TailAveraging", {"decay": 0.5}, "`decay` has no effect"),
+    ],
+)
+def test_a_plugin_that_is_rejected_or_has_no_effect_is_not_ok(doctor, config, name, settings, said):
+    callbacks = [{"class_path": name, "init_args": settings}]
+    found, _ = doctor("--config", config(trainer={"callbacks": callbacks, "max_epochs": 1}))
+    assert any(said in text for level, text in found.values() if level != "ok"), found
+
+
+@pytest.mark.ranks
+def test_the_dry_run_finds_what_only_several_ranks_reject(doctor, config):
+    trainer = {"devices": 2, "strategy": "sharded_step_fork", "callbacks": ["GradientErrorMonitor"]}
+    found, code = doctor("--config", config(trainer=trainer))
+    assert found["dry run"][0] == "problem"
+    assert "full gradients for GradientErrorMonitor" in found["dry run"][1]
+    assert code == 1
+
+
+def test_a_skipped_dry_run_is_reported(doctor, config):
+    found, _ = doctor("--config", config(), "--no-dry-run")
+    assert found["dry run"] == ("warning", "skipped; plug-ins and memory are unchecked")
+    assert "memory per rank" not in found
 
 
 def test_a_loader_that_forgets_its_position_is_a_warning(doctor, config):
@@ -241,7 +307,7 @@ def test_a_config_that_is_no_text_is_a_problem(doctor, tmp_path, content):
     file.write_bytes(content)
     found, code = doctor("--config", file)
     assert found["config"][0] == "problem"
-    assert found["config"][1] == f"'{file}' is not UTF-8 text: write it again in UTF-8"
+    assert found["config"][1] == f"'{file}' is not UTF-8 text: save it as UTF-8"
     assert code == 1
 
 

@@ -46,6 +46,15 @@ def test_a_slow_link_by_hand(planned):
     }
 
 
+def test_frozen_parameters_take_memory_but_no_time(planned):
+    plain = planned(*SLOW, "--samples", "4M")
+    adapted = planned(*SLOW, "--samples", "4M", "--frozen-parameters", "1B")
+    # A megabyte each: weights, gradients, two moments, the send buffer, the copy during validation.
+    assert plain["memory_bytes_per_rank"] == 6e6
+    assert adapted["memory_bytes_per_rank"] == 6e6 + 4e9
+    assert adapted["seconds"] == plain["seconds"]
+
+
 def test_a_short_training_averages_more_often(planned):
     # 1,000 steps on 4 ranks allow 15; a late average needs 1.506 s / H of at most 0.1 s and a ninth more.
     found = planned(*SLOW, "--samples", "40k")
@@ -68,7 +77,7 @@ def test_what_was_not_measured_is_marked(command, planned, capsys, num_ranks, is
     words = (*SLOW, "--samples", "4M", "--ranks", num_ranks)
     assert planned(*words)["is_measured"] == is_measured
     command("plan", *words)
-    assert ("by a model, not measured" in " ".join(capsys.readouterr().out.split())) != is_measured
+    assert ("cost model, not measured" in " ".join(capsys.readouterr().out.split())) != is_measured
 
 
 def test_a_run_tells_all_but_the_samples(planned, tmp_path):
@@ -100,7 +109,7 @@ def test_a_run_tells_all_but_the_samples(planned, tmp_path):
     measured = {name: given.pop(name) for name in ("step_time", "bandwidth", "parameters")}
     assert measured == pytest.approx({"step_time": 0.1, "bandwidth": 8e6, "parameters": 250_000})
     known = {"ranks": 4, "accumulated": 2, "batch_size": 10, "noise_scale": 640, "backend": "gloo"}
-    assert given == {"samples": 4_000_000, "latency": 0.001, **known}
+    assert given == {"samples": 4_000_000, "latency": 0.001, "frozen_parameters": 0, **known}
     assert planned(run, "--samples", "4M", "--ranks", "64")["given"]["ranks"] == 64
 
 
@@ -136,9 +145,9 @@ def test_the_table_fits_into_a_narrow_terminal(command, capsys, monkeypatch):
     [
         (
             "--ranks 4 --samples 1k",
-            "not known: --parameters, --bandwidth, --step-time, --batch-size",
+            "missing options: --parameters, --bandwidth, --step-time, --batch-size",
         ),
-        ("--ranks 1", "--ranks: expected a whole number of at least 2, alone or with k, m, b, t"),
+        ("--ranks 1", "--ranks: expected an integer of at least 2, alone or with k, m, b, t"),
         (
             "--bandwidth 10ms",
             "expected a positive number, alone or with kbit, mbit, gbit, got '10ms'",

@@ -1,0 +1,151 @@
+"""The dry run of ``lightning-sgd doctor``: two training steps, in which the plug-ins make their own checks."""
+
+from __future__ import annotations
+
+import json
+import logging
+import subprocess
+import sys
+import tempfile
+import warnings
+from collections.abc import Iterable, Iterator
+from contextlib import redirect_stdout, suppress
+from dataclasses import astuple
+from pathlib import Path
+from typing import Any
+
+import torch
+from lightning.pytorch import Callback, Trainer
+from lightning.pytorch.callbacks import Checkpoint, EarlyStopping, ModelSummary, ProgressBar
+from lightning.pytorch.cli import SaveConfigCallback
+from lightning.pytorch.loggers import CSVLogger
+from lightning.pytorch.strategies import DDPStrategy
+from rich.filesize import decimal
+from torch.utils._pytree import tree_leaves
+
+from lightning_sgd._distributed import local_part
+from lightning_sgd._preflight import Finding, examine_settings
+from lightning_sgd.cli.training import CommandLine, Preview
+
+NUM_STEPS = 2
+"""The second step is the first that holds activations and optimizer state together."""
+MAX_SECONDS = 900
+LEFT_OUT = (Checkpoint, EarlyStopping, ModelSummary, ProgressBar, SaveConfigCallback)
+LIBRARIES = {"lightning", "torch", "torchmetrics"}
+
+
+class _Finished(BaseException):
+    """Leaves ``fit`` without the end-of-training hooks, in which a module may overwrite its exported weights."""
+
+
+class _Probe(Callback):
+    """Collects findings, and ends the run."""
+
+    def __init__(self) -> None:
+        self.findings: list[Finding] = []
+
+    def on_train_start(self, trainer: Trainer, *_: Any) -> None:
+        self.findings += [each for each in examine_settings(trainer) if each.level != "ok"]
+
+    def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
+        if trainer.global_step >= min(NUM_STEPS, trainer.estimated_stepping_batches):
+            self.findings.append(_about_memory(trainer))
+            trainer.strategy.barrier()
+            raise _Finished
+
+
+def dry_run(built: CommandLine) -> list[Finding]:
+    """Train briefly in this process, without a sanity check, checkpoints or the config's loggers."""
+    trainer: Any = built.trainer
+    probe = _Probe()
+    trainer.callbacks = [*(c for c in trainer.callbacks if not isinstance(c, LEFT_OUT)), probe]
+    trainer.num_sanity_val_steps = 0
+    with tempfile.TemporaryDirectory() as folder, warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        trainer.loggers = [CSVLogger(folder)]
+        logging.disable(logging.INFO)
+        try:
+            with suppress(_Finished), redirect_stdout(sys.stderr):
+                trainer.fit(built.model, datamodule=built.datamodule)
+        except (Exception, SystemExit) as error:  # whatever the user's code raises is the finding
+            text = f"{type(error).__name__}: {_one_line(error)}"
+            probe.findings.append(Finding("problem", "dry run", text))
+        finally:
+            logging.disable(logging.NOTSET)
+    return [*about_warnings(caught), *probe.findings]
+
+
+def dry_run_on_ranks(*words: str) -> list[Finding]:
+    """Make the dry run in a new process, which Lightning may start again for each further rank.
+
+    Args:
+        *words: Options of ``lightning-sgd fit``.
+    """
+    with tempfile.TemporaryDirectory() as folder:
+        log = Path(folder, "log")
+        with log.open("wb") as output:
+            command = [sys.executable, "-m", __name__, folder, *words]
+            try:
+                subprocess.run(  # noqa: S603  # this module
+                    command, stdout=output, stderr=output, timeout=MAX_SECONDS, check=False
+                )
+            except subprocess.TimeoutExpired:
+                return [Finding("problem", "dry run", f"no result after {MAX_SECONDS} s")]
+        if reports := sorted(Path(folder).glob("*.json")):
+            return [Finding(*row) for row in json.loads(reports[0].read_bytes())]
+        last = _one_line(log.read_text(errors="replace"))[-300:]
+    return [Finding("problem", "dry run", f"the process died, possibly out of memory: {last}")]
+
+
+def about_warnings(caught: Iterable[warnings.WarningMessage]) -> Iterator[Finding]:
+    """Turn the warnings of plug-ins and of the user's code into findings, each once."""
+    texts = (
+        _one_line(each.message)
+        for each in caught
+        if each.category.__module__.startswith("lightning_sgd")
+        or (each.category is UserWarning and not LIBRARIES & set(Path(each.filename).parts))
+    )
+    return (Finding("warning", "plug-ins", text) for text in dict.fromkeys(texts))
+
+
+def _one_line(message: object) -> str:
+    return " ".join(str(message).split())
+
+
+def _about_memory(trainer: Trainer) -> Finding:
+    parameters = list(trainer.lightning_module.parameters())
+    parts = {
+        "frozen weights": [p for p in parameters if not p.requires_grad],
+        "trainable weights": [p for p in parameters if p.requires_grad],
+        "optimizer state": tree_leaves([list(each.state.values()) for each in trainer.optimizers]),
+    }
+    text = ", ".join(
+        f"{decimal(sum(local_part(t).nbytes for t in tensors if torch.is_tensor(t)))} {name}"
+        for name, tensors in parts.items()
+        if tensors
+    )
+    device = trainer.strategy.root_device
+    if device.type == "cuda":
+        text = f"{decimal(torch.cuda.max_memory_allocated(device))} GPU peak, including {text}"
+    elif device.type == "cpu" and sys.platform != "win32":
+        import resource
+
+        unit = 1 if sys.platform == "darwin" else 1024
+        peak = unit * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        text = f"{decimal(peak)} process peak, including {text}"
+    return Finding("ok", "memory per rank", text)
+
+
+def _run_rank(folder: str, *words: str) -> None:
+    built = Preview("fit", *words)
+    strategy = built.trainer.strategy
+    if isinstance(strategy, DDPStrategy):
+        # Forked or spawned ranks would not return here with their findings.
+        strategy._start_method = "popen"
+        strategy._configure_launcher()
+    rows = [astuple(finding) for finding in dry_run(built)]
+    Path(folder, f"{built.trainer.global_rank}.json").write_text(json.dumps(rows))
+
+
+if __name__ == "__main__":
+    _run_rank(*sys.argv[1:])
