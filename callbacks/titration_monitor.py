@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import asdict
-from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias
 
 import torch
 from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
-from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, IterableDataset
 
+from lightning_sgd._batches import ModelCall, find_continuous_inputs, value_at
 from lightning_sgd._distributed import reduce_sum, refuse_sharded_model
 from lightning_sgd._validation import Words, expect, expect_one_of, expect_whole, read_numbers
 from lightning_sgd.callbacks._monitoring.extra_batches import (
@@ -24,7 +24,9 @@ from lightning_sgd.callbacks._monitoring.extra_batches import (
     to_device,
 )
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
+from lightning_sgd.callbacks._monitoring.forward_cost import seconds_per_sample
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
+from lightning_sgd.callbacks._monitoring.look_schedule import Sizes
 from lightning_sgd.callbacks._monitoring.module_state import random_states_kept
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.functional.evaluation_mode import evaluating
@@ -41,6 +43,8 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 ProbeSource: TypeAlias = Literal["validation", "noise"]
+
+_FEWEST_PROBES, _FEWEST_FINAL_PROBES = 8, 32
 
 
 @read_numbers
@@ -137,6 +141,9 @@ class TitrationMonitor(Monitor):
         expect_one_of(probes, ProbeSource, "probes")
         self.num_probes, self.probes = num_probes, probes
         self.logits_fn, self.save_figure = logits_fn, save_figure
+        self.schedule.sizes = Sizes(
+            num_probes, min(num_probes, _FEWEST_PROBES), min(num_probes, _FEWEST_FINAL_PROBES)
+        )
         self.reset()
 
     def reset(self) -> None:
@@ -167,10 +174,19 @@ class TitrationMonitor(Monitor):
             evaluating(pl_module),
             trainer.precision_plugin.val_step_context(),
         ):
-            model = partial(self.logits_fn, pl_module) if self.logits_fn else pl_module
-            probes = self._probes(trainer, loader)
+            model, probes = self._probes(trainer, pl_module, loader)
             scale, ranks = input_scale(probes), (trainer.global_rank, trainer.world_size)
-            found = noisy_predictions(model, probes, scale, self.settings, *ranks)
+            if self.schedule.begin is None:
+                self._announce_cost(trainer, model, probes)
+            num = math.ceil(len(probes) * self.size / self.num_probes)
+            found = noisy_predictions(
+                model.for_rows(torch.arange(num), len(probes)),
+                probes[:num],
+                scale,
+                self.settings,
+                *ranks,
+                progress=lambda passes: self.progress(passes, len(passes)),
+            )
         # Rows of other ranks are zero.
         for part in (found.classes, found.confidences):
             reduce_sum(part, trainer.world_size)
@@ -186,17 +202,28 @@ class TitrationMonitor(Monitor):
         values |= {f"joint/{sigma:g}": share for sigma, share in levels}
         return {f"titration/{name}": value for name, value in values.items()}
 
-    def _probes(self, trainer: Trainer, loader: DataLoader[Any]) -> Tensor:
-        """Load the same samples on every rank and at every look, which is why random transforms are seeded, too."""
+    def _announce_cost(self, trainer: Trainer, model: ModelCall, probes: Tensor) -> None:
+        num_noisy = len(self.settings.sigmas) * self.settings.repeats
+        rows = torch.arange(min(len(probes), self.settings.batch_size, _FEWEST_FINAL_PROBES))
+        seconds = seconds_per_sample(model.for_rows(rows, len(probes)), probes[rows])
+        self.expect_cost(trainer, seconds * len(probes) * (1 + num_noisy / trainer.world_size), 0)
+
+    def _probes(
+        self, trainer: Trainer, module: LightningModule, loader: DataLoader[Any]
+    ) -> tuple[ModelCall, Tensor]:
+        """Load the same samples on every rank and at every measurement, and bind the model to them."""
         seed = self.settings.seed
         seed_transforms(seed)
         generator = torch.Generator().manual_seed(seed)
         num_rows = len(loader.dataset)  # type: ignore[arg-type]  # map-style
         rows = torch.randperm(num_rows, generator=generator)[: self.num_probes].tolist()
-        inputs = inputs_in(to_device(load_samples(loader, rows), trainer))
+        with _validating(trainer):  # batch-transfer hooks may augment in training only
+            batch = to_device(load_samples(loader, rows), trainer)
+        model, inputs = classifier_for(module, batch, self.logits_fn)
         if self.probes == "noise":
-            return noise_probes(self.num_probes, tuple(inputs.shape[1:]), generator).to(inputs)
-        return inputs
+            model = model.for_rows(torch.arange(self.num_probes) % len(inputs), len(inputs))
+            inputs = noise_probes(self.num_probes, tuple(inputs.shape[1:]), generator).to(inputs)
+        return model, inputs
 
     def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return what gets how much noise, or the reason why nothing can be measured."""
@@ -218,18 +245,19 @@ class TitrationMonitor(Monitor):
             return f"no response to noise was measured{because}"
         curve, few = self.curve, self.too_few(trainer, len(self.history.times))
         begin = f"at step {self.history.times[-1]}"
-        sensitive = f"Over all levels, the mean score {curve.area:.3f} is the share that changed with confidence.{few}"
+        sensitive = f"Noise sensitivity: mean score {curve.area:.3f}, the fraction of confidently changed predictions."
         if math.isnan(curve.area):
             return f"{begin} the predictions of the model were not finite.{few}"
         if math.isnan(curve.low):
             return (
                 f"{begin}, {curve.num_confident} predictions under strong noise are confident, too few to name a "
-                f"class. {sensitive}"
+                f"class. {sensitive}{few}"
             )
         return (
             f"{begin} under strong noise {curve.concentration:.0%} of the confident predictions are class "
-            f"{curve.top_class} (95 % interval {curve.low:.0%} to {curve.high:.0%}), {curve.lift:.2f} times its share "
-            f"of all predictions. {sensitive}"
+            f"{curve.top_class} (95 % interval {curve.low:.0%} to {curve.high:.0%}), {curve.lift:.2f} times its "
+            f"frequency among all predictions. {sensitive} Clean models also favor a class: to screen for a backdoor, "
+            f"compare with `lightning-sgd scan --reference`.{few}"
         )
 
     def publish(self, trainer: Trainer) -> str:
@@ -263,20 +291,23 @@ class TitrationMonitor(Monitor):
         self.history = TimeSeries.from_state(state_dict["history"])
 
 
-def inputs_in(batch: Any) -> Tensor:
-    """Return the first tensor of a batch to which noise can be added.
+def classifier_for(
+    module: LightningModule,
+    batch: Any,
+    logits_fn: Callable[[LightningModule, Tensor], Tensor] | None,
+) -> tuple[ModelCall, Tensor]:
+    """Return the model as a function of the inputs that noise is added to, and those inputs.
 
     Raises:
-        ValueError: If there is none.
+        ValueError: If the batch has no floating-point inputs, or the model cannot be called on them.
     """
-    tensors = (leaf for leaf in tree_leaves(batch) if isinstance(leaf, Tensor))
-    inputs = next((each for each in tensors if each.is_floating_point() and each.ndim > 1), None)
-    if inputs is None:
-        remedy = "Noise cannot be added to tokens or bytes; use `titration_curve` on what follows from them."
-        got = Words("batches without any")
-        expect(False, "val_dataloaders", "batches with floating-point inputs", got, remedy)
-    assert inputs is not None
-    return inputs
+    place = find_continuous_inputs(batch)
+    remedy = "Noise cannot be added to token ids or bytes: put `inputs_embeds` or scaled images in the batch."
+    got = Words("batches without any")
+    expect(place is not None, "val_dataloaders", "batches with floating-point inputs", got, remedy)
+    assert place is not None
+    model = ModelCall.of(module, batch, place, forward_fn=logits_fn, argument="logits_fn")
+    return model, value_at(batch, place)
 
 
 def draw_titration(curve: TitrationCurve) -> Figure:
@@ -310,15 +341,22 @@ def draw_titration(curve: TitrationCurve) -> Figure:
     return figure
 
 
+@contextmanager
+def _validating(trainer: Trainer) -> Iterator[None]:
+    stage, trainer.validating = trainer.state.stage, True
+    try:
+        yield
+    finally:
+        trainer.state.stage = stage
+
+
 def _validation_loader(trainer: Trainer) -> DataLoader[Any] | None:
     """Return the first validation loader, if there is one."""
     if trainer.val_dataloaders is None and trainer.enable_validation:
         # Lightning makes it for the next validation, which may be epochs away, above all after a resume; or before the
         # first step, where it restores the random states, too.
-        with random_states_kept():
-            trainer.validating = True
+        with random_states_kept(), _validating(trainer):
             trainer.fit_loop.epoch_loop.val_loop.setup_data()
-            trainer.training = True
     loaders = trainer.val_dataloaders
     if isinstance(loaders, Mapping):
         loaders = list(loaders.values())

@@ -179,6 +179,8 @@ def packed_lengths(batch: Any) -> Tensor | None:
     positions, mask = fields.get("position_ids"), fields.get("attention_mask")
     if positions is None or positions.shape[:-1] != (1,) or (mask is not None and not mask.all()):
         return None
+    if any(len(fields[name]) != 1 for name in _MAIN_INPUTS if name in fields):
+        return None  # one row of positions that all samples share
     starts = positions[0] == positions[0, 0]
     return starts.cumsum(0).bincount()[1:]
 
@@ -293,6 +295,7 @@ def find_places(
     if target_key is not None:
         labels = [choose("target_key", target_key)]
     others = [place for place in tensors if place not in labels]
+    others = [place for place in others if tensors[place].ndim > 1] or others
     floating = [place for place in others if tensors[place].is_floating_point()]
     inputs = choose(
         "input_key",

@@ -7,9 +7,8 @@ other callbacks do within a step, they do it on the perturbed batch.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any, Literal, TypeAlias
 
 import torch
@@ -20,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lightning_sgd._batches import (
     BatchPlaces,
+    ModelCall,
     find_places,
     value_at,
     with_value_at,
@@ -46,13 +46,20 @@ class AttackedBatch:
         content: The batch as the data loader made it.
         places: Where its inputs and targets are.
         rows: The samples.
-        seed: Of random starts.
+        seed: Random seed of the starting points.
+        model: Maps inputs for the whole batch to logits.
     """
 
     content: Any
     places: BatchPlaces
     rows: Tensor
     seed: int
+    model: ModelCall
+
+    @property
+    def model_of_rows(self) -> ModelCall:
+        """The model for inputs of the perturbed samples only."""
+        return self.model.for_rows(self.rows, len(value_at(self.content, self.places.inputs)))
 
     @property
     def inputs(self) -> Tensor:
@@ -101,13 +108,27 @@ class AdversarialStep:
     ) -> None:
         self.module, self.attack, self.objective = module, attack, objective
         self.ratio, self.beta, self.keys = ratio, beta, keys
-        self.model: Callable[[Tensor], Tensor] = (
-            module if forward_fn is None else partial(forward_fn, module)
-        )
+        self.forward_fn = forward_fn
+        self._is_checked = False
 
-    def places(self, batch: Any) -> BatchPlaces:
-        """Find inputs and targets of a batch."""
-        return find_places(batch, *self.keys)
+    def read(self, batch: Any) -> tuple[BatchPlaces, ModelCall]:
+        """Locate the inputs and targets of a batch, and bind the model to its other fields.
+
+        Raises:
+            ValueError: If the inputs cannot be found or perturbed, or the model cannot be called.
+        """
+        places = find_places(batch, *self.keys)
+        inputs = value_at(batch, places.inputs)
+        expect(
+            inputs.is_floating_point(),
+            "input_key",
+            "the key of floating-point inputs for AdversarialTraining",
+            Words(f"`{'.'.join(places.inputs)}` of type {inputs.dtype}"),
+            "Token ids cannot be perturbed: put `inputs_embeds` in the batch instead, or remove the callback.",
+        )
+        return places, ModelCall.of(
+            self.module, batch, places.inputs, places.targets, self.forward_fn
+        )
 
     def run(
         self, original: Callable[..., Any], args: tuple[Any, ...], eps: float, seed: int
@@ -120,17 +141,22 @@ class AdversarialStep:
             eps: Radius, as a share of that of the attack.
             seed: Of this batch and rank.
         """
+        *others, given = args
+        name = next(iter(given))
+        if not self._is_checked and self.ratio * self.attack.eps:
+            # Fail before the first step, also where the schedule starts with a radius of zero.
+            places, _ = self.read(given[name])
+            perturbation_set(self.attack, value_at(given[name], places.inputs).float())
+            self._is_checked = True
         if not self.ratio * eps * self.attack.eps:
             return original(*args)
         _share_buffers(self.module.trainer.strategy.model)
-        *others, given = args
-        name = next(iter(given))
 
         def train_on(batch: Any) -> Any:
             return original(*others, OrderedDict(given, **{name: batch}))
 
         batch = given[name]
-        places = self.places(batch)
+        places, model = self.read(batch)
         inputs = value_at(batch, places.inputs)
         rows = self._chosen(len(inputs), torch.Generator().manual_seed(seed)).to(inputs.device)
         objective = {
@@ -140,7 +166,7 @@ class AdversarialStep:
             "trades": self._trades,
         }[self.objective]
         return objective(
-            train_on, AttackedBatch(batch, places, rows, seed), self.attack.scaled(eps)
+            train_on, AttackedBatch(batch, places, rows, seed, model), self.attack.scaled(eps)
         )
 
     def _chosen(self, num_samples: int, generator: torch.Generator) -> Tensor:
@@ -155,7 +181,11 @@ class AdversarialStep:
     def _madry(self, train_on: TrainOn, batch: AttackedBatch, attack: LpAttack) -> Any:
         """Minimise the loss on the worst inputs."""
         points = attack(
-            self.model, batch.inputs, batch.targets, generator=batch.generator, keep_best=False
+            batch.model_of_rows,
+            batch.inputs,
+            batch.targets,
+            generator=batch.generator,
+            keep_best=False,
         )
         return train_on(batch.at(points))
 
@@ -181,12 +211,13 @@ class AdversarialStep:
 
     def _trades(self, train_on: TrainOn, batch: AttackedBatch, attack: LpAttack) -> Any:
         """Minimise the loss on the inputs as they are, and how far worst-case ones change the outputs."""
+        model = batch.model_of_rows
         with frozen(self.module, attack.mode):
             with torch.no_grad():
-                expected = self._log_probabilities(batch.inputs)
+                expected = self._log_probabilities(model(batch.inputs))
 
             def changes(points: Tensor) -> Tensor:
-                found = self._log_probabilities(points)
+                found = self._log_probabilities(model(points))
                 divergences = kl_div(found, expected, reduction="none", log_target=True)
                 return divergences.flatten(1).sum(1)
 
@@ -203,12 +234,12 @@ class AdversarialStep:
             expect(is_whole, "batch", "whole for `trades`", len(inputs), remedy)
             # By a function that PrioritySampling knows, so that it weights both terms of a sample.
             term = self.beta * kl_div(
-                self._log_probabilities(perturbed),
-                self._log_probabilities(inputs),
+                self._log_probabilities(batch.model(perturbed)),
+                self._log_probabilities(batch.model(inputs)),
                 reduction="batchmean",
                 log_target=True,
             )
-            if isinstance(output, dict):
+            if isinstance(output, Mapping):
                 return {**output, "loss": output["loss"] + term}
             return None if output is None else output + term
 
@@ -220,8 +251,8 @@ class AdversarialStep:
         finally:
             patches.restore()
 
-    def _log_probabilities(self, inputs: Tensor) -> Tensor:
-        outputs = self.model(inputs)
+    @staticmethod
+    def _log_probabilities(outputs: Tensor) -> Tensor:
         got = Words(f"outputs of shape {tuple(outputs.shape)}")
         fits = outputs.ndim > 1 and outputs.shape[1] > 1
         expect(fits, "model", "a classifier for `trades`", got, "Use another objective.")

@@ -354,15 +354,18 @@ class AdversarialTraining(Callback):
         )
 
     def _conclusion(self) -> str:
-        trained = f"{self.num_batches} batches"
         if not self.validations:
-            return f"{trained}; no validation was attacked."
+            return (
+                f"robustness was not measured: no validation batch was attacked after {self.num_batches} training "
+                "batches. It needs a validation loader and `num_eval_batches` above 0."
+            )
         step, loss, *accuracy = self.validations[-1]
         said = f"robust accuracy {accuracy[0]:.1%} and loss" if accuracy else "robust loss"
-        best = min(self.validations, key=lambda each: each[1])
-        lowest = ""
-        if best[1] < loss:
-            lowest = f", the lowest {best[1]:.3g} after step {best[0]:.0f}"
-        return (
-            f"{trained}; {said} {loss:.3g} in the last validation, after step {step:.0f}{lowest}."
-        )
+        finding = f"{said} {loss:.3g} in the last validation (step {step:.0f}; {self.num_batches} training batches)."
+        best_step, best_loss, *_ = min(self.validations, key=lambda each: each[1])
+        if best_loss < loss:
+            return (
+                f"{finding} The robust loss was lowest at step {best_step:.0f} ({best_loss:.3g}); to keep that model, "
+                "monitor `robust/val_loss` with ModelCheckpoint."
+            )
+        return finding

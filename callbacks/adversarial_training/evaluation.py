@@ -9,7 +9,7 @@ import torch
 from lightning.pytorch import Trainer
 from torch import Tensor
 
-from lightning_sgd._batches import value_at
+from lightning_sgd._batches import ModelCall, value_at
 from lightning_sgd._distributed import reduce_sum
 from lightning_sgd.callbacks.adversarial_training.adversarial_step import AdversarialStep
 from lightning_sgd.functional.adversarial.lp_attack import LpAttack
@@ -39,15 +39,15 @@ class RobustEvaluation:
     def __init__(self, step: AdversarialStep, attack: LpAttack, device: torch.device) -> None:
         self.step, self.attack = step, attack
         self.sums = torch.zeros(NUM_SUMS, device=device)
-        self.first: tuple[Tensor, Tensor] | None = None
+        self.first: tuple[ModelCall, Tensor, Tensor] | None = None
 
     def add(self, batch: Any) -> None:
         """Attack a batch, and keep the first one for the curve."""
-        places = self.step.places(batch)
+        places, model = self.step.read(batch)
         inputs, targets = value_at(batch, places.inputs), value_at(batch, places.targets)
-        self.sums = self.sums + robust_sums(self.attack, self.step.model, inputs, targets)
+        self.sums = self.sums + robust_sums(self.attack, model, inputs, targets)
         if self.first is None:
-            self.first = inputs, targets
+            self.first = model, inputs, targets
 
     def result(self, trainer: Trainer) -> dict[str, float]:
         """Return loss and, if targets are classes, accuracy over all ranks; a collective."""
@@ -61,7 +61,7 @@ class RobustEvaluation:
         """Attack the first batch of every rank at several radii; a collective."""
         sums = torch.zeros(NUM_CURVE_SUMS, device=self.sums.device)
         if self.first is not None:
-            sums = curve_sums(self.attack, self.step.model, *self.first)
+            sums = curve_sums(self.attack, *self.first)
         total = reduce_sum(sums, trainer.world_size)
         return RobustCurve.from_sums(self.attack, total) if float(total[0]) else None
 

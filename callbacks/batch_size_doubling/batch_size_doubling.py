@@ -310,9 +310,14 @@ class BatchSizeDoubling(Callback):
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Restore the settings of the trainer, and announce how many steps were saved."""
         self._release(trainer)
-        steps = f"{self._num_steps} steps instead of {self._num_plain} one after the other"
-        last = f"the last one had {self.batch_size} samples"
-        announce(trainer, "BatchSizeDoubling", "end", f"{steps}; {last}.")
+        steps = f"{self._num_steps} steps instead of {self._num_plain} at the initial batch size"
+        last = f"the final batch had {self.batch_size} samples"
+        advice = ""
+        if self._factor == 1 and self.when == "planned" and self.plan is None:
+            advice = (
+                f" The batch size never grew: check `every_n_{self.unit}s` and `max_batch_size`."
+            )
+        announce(trainer, "BatchSizeDoubling", "end", f"{steps}; {last}.{advice}")
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException

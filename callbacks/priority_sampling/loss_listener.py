@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from lightning_sgd._batches import map_leaves
+from lightning_sgd.functional.layers import is_linear
 from lightning_sgd.sampling.loss_recorder import (
     LossInterceptor,
     LossRecorder,
@@ -114,7 +115,7 @@ class LossListener:
         if recorder is None or not isinstance(output, Tensor):
             return None
         marked = output.as_subclass(TrackedTensor)
-        if recorder.score == "last_layer" and isinstance(part, nn.Linear):
+        if recorder.score == "last_layer" and is_linear(part):
             recorder.note_linear(inputs[0], marked, part.bias is not None)
         return marked
 
@@ -130,8 +131,8 @@ class LossListener:
         self._is_settled = True
         recorder.was_missed = True
         rank_zero_warn(
-            "PrioritySampling did not find the loss of a batch, because `training_step` took another code path than in the "
-            "first batch; that batch had no weights. It now intercepts every torch call, which is slower."
+            "PrioritySampling did not find the loss of a batch, because `training_step` took another code path than "
+            "in the first batch; that batch had no weights. It now intercepts every torch call, which is slower."
         )
 
 

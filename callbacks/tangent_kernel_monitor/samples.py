@@ -1,15 +1,17 @@
-"""The training samples at which the kernel is looked at."""
+"""The training samples at which the kernel is measured."""
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from dataclasses import dataclass, replace
+from typing import Any
 
 import torch
 from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
+from torch.nn.functional import pad
 from torch.utils.data import DataLoader, IterableDataset
 
-from lightning_sgd._batches import find_places, value_at
+from lightning_sgd._batches import IGNORE_INDEX, ModelCall, find_places, map_leaves, value_at
 from lightning_sgd.callbacks._monitoring.extra_batches import (
     draws_from_all_rows,
     load_samples,
@@ -21,6 +23,8 @@ from lightning_sgd.functional.tangent_kernel.operator import ForwardFunction, Ta
 
 MAX_OUTPUTS = 2**22
 """Numbers in the outputs of all samples together: 20 vectors of this length take 0.7 GB."""
+MAX_PASS_BYTES = 2**30
+"""Activations of one pass; `batch_size` is lowered to stay below."""
 
 
 def obstacle_to_samples(trainer: Trainer) -> str | None:
@@ -33,71 +37,98 @@ def obstacle_to_samples(trainer: Trainer) -> str | None:
     return None
 
 
-def load_pairs(
-    trainer: Trainer, num_samples: int, keys: tuple[str | int | None, str | int | None], seed: int
-) -> tuple[Tensor, Tensor]:
-    """Load inputs and targets of the same samples at every look, on every rank.
-
-    Args:
-        trainer: Without an obstacle.
-        num_samples: How many, at most.
-        keys: Where inputs and targets are in a batch, if they cannot be found.
-        seed: Decides on the samples, and on random transforms of them.
-
-    Raises:
-        ValueError: If inputs or targets are not found.
-    """
+def load_batch(trainer: Trainer, num_samples: int, seed: int) -> Any:
+    """Load the same samples, with the same random transforms, at every measurement and on every rank."""
     loader: DataLoader[Any] = trainer.train_dataloader  # type: ignore[assignment]  # else there is an obstacle
     seed_transforms(seed)
     num_rows = len(loader.dataset)  # type: ignore[arg-type]  # map-style
     generator = torch.Generator().manual_seed(seed)
     rows = torch.randperm(num_rows, generator=generator)[:num_samples].tolist()
-    batch = to_device(load_samples(loader, rows), trainer)
-    places = find_places(batch, *keys)
-    return value_at(batch, places.inputs), value_at(batch, places.targets)
+    return to_device(load_samples(loader, rows), trainer)
 
 
-class Problem(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Problem:
     """What a network has to learn.
 
+    The kernel's inputs are row numbers, so that each pass gets the attention masks of its own samples.
+
     Attributes:
-        inputs: Those of the samples.
-        targets: The same.
-        forward_fn: Function of module and inputs that returns the outputs; ``None`` for the module itself.
+        model: Maps inputs to outputs.
+        inputs: Those of all loaded samples.
+        targets: Those of the samples that are used, which are the first ones.
+        is_binary: Whether the single output is the logit of two classes.
+        max_batch_size: Most samples whose activations fit in one pass.
     """
 
+    model: ModelCall
     inputs: Tensor
     targets: Tensor
-    forward_fn: ForwardFunction | None
+    is_binary: bool = False
+    max_batch_size: int = 1
+
+    @property
+    def rows(self) -> Tensor:
+        """The numbers of the samples that are used."""
+        return torch.arange(len(self.targets))
+
+    def first(self, num_samples: int | None) -> Problem:
+        """Return the problem of at most this many samples."""
+        return replace(self, targets=self.targets[:num_samples])
+
+    def outputs(self, rows: Tensor) -> Tensor:
+        """Return the network's outputs for some samples."""
+        outputs = self.model.for_rows(rows, len(self.inputs))(self.inputs[rows])
+        # A softmax over (0, z) gives the probabilities of a sigmoid of z.
+        return pad(outputs.reshape(-1, 1), (1, 0)) if self.is_binary else outputs
+
+    def kernel(
+        self, batch_size: int, scales: dict[str, float] | None = None
+    ) -> TangentKernelOperator:
+        """Return the tangent kernel of the samples, with respect to the trainable parameters."""
+        size = min(batch_size, self.max_batch_size)
+        # The operator computes half-precision models in float32.
+        inputs, context = map_leaves(_at_least_float32, (self.inputs, self.model.context))
+        wide = replace(self, inputs=inputs, model=replace(self.model, context=context))
+        return TangentKernelOperator(
+            self.model.module, self.rows, lambda _, rows: wide.outputs(rows), size, scales
+        )
 
 
 def pose_problem(
     module: LightningModule,
-    inputs: Tensor,
-    targets: Tensor,
+    batch: Any,
+    keys: tuple[str | int | None, str | int | None],
     forward_fn: ForwardFunction | None,
     loss: LossName | None,
 ) -> Problem:
-    """Leave out samples that would take too much memory, all if need be; give two classes an output each.
+    """Read a batch, and drop the samples that would take too much memory, all of them if necessary.
 
-    Args:
-        module: The network.
-        inputs: Those of all samples.
-        targets: The same.
-        forward_fn: As the user gave it.
-        loss: As the user gave it.
+    Raises:
+        ValueError: If inputs or targets are not found, or the model cannot be called.
     """
-    num_outputs = TangentKernelOperator(module, inputs[:1], forward_fn).outputs.numel()
-    num_samples = MAX_OUTPUTS // num_outputs
-    inputs, targets = inputs[:num_samples], targets[:num_samples]
-    has_two_classes = bool(((targets == 0) | (targets == 1)).all())
-    if num_outputs > 1 or loss == "mse" or not has_two_classes:
-        return Problem(inputs, targets, forward_fn)
+    places = find_places(batch, *keys)
+    inputs, targets = value_at(batch, places.inputs), value_at(batch, places.targets)
+    if places.inputs[-1] == "input_ids" and _are_unshifted(targets, inputs):
+        targets = pad(targets[:, 1:], (0, 1), value=IGNORE_INDEX)
+    model = ModelCall.of(module, batch, places.inputs, places.targets, forward_fn)
+    single = Problem(model, inputs, targets[:1]).kernel(1)
+    num_outputs = single.outputs.numel()
+    targets = targets[: MAX_OUTPUTS // num_outputs]
+    is_binary = num_outputs == 1 and loss != "mse" and bool(((targets == 0) | (targets == 1)).all())
+    max_batch_size = max(1, MAX_PASS_BYTES // max(1, single.activation_bytes))
+    return Problem(
+        model, inputs, targets.flatten().long() if is_binary else targets, is_binary, max_batch_size
+    )
 
-    def two_scores(module: LightningModule, inputs: Tensor) -> Tensor:
-        """Return what a softmax turns into the probabilities that a sigmoid has."""
-        score = module(inputs) if forward_fn is None else forward_fn(module, inputs)
-        score = score.reshape(-1, 1)
-        return torch.cat([torch.zeros_like(score), score], dim=1)
 
-    return Problem(inputs, targets.flatten().long(), two_scores)
+def _are_unshifted(labels: Tensor, tokens: Tensor) -> bool:
+    """Return whether labels repeat the tokens, which a Hugging Face causal language model shifts in its loss."""
+    return labels.shape == tokens.shape and bool(
+        ((labels == tokens) | (labels == IGNORE_INDEX)).all()
+    )
+
+
+def _at_least_float32(leaf: Any) -> Any:
+    is_half = isinstance(leaf, Tensor) and leaf.dtype in (torch.float16, torch.bfloat16)
+    return leaf.float() if is_half else leaf

@@ -12,7 +12,7 @@ import torch
 from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 
-from lightning_sgd._distributed import gather_numbers, refuse_sharded_model
+from lightning_sgd._distributed import gather_numbers, reduce_max, refuse_sharded_model
 from lightning_sgd._preflight import steps_left
 from lightning_sgd._validation import (
     expect,
@@ -25,6 +25,11 @@ from lightning_sgd._validation import (
 from lightning_sgd.callbacks._monitoring.extra_batches import side_effect_free
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
+from lightning_sgd.callbacks.tangent_kernel_monitor.cost import (
+    WithProgress,
+    affordable_samples,
+    product_seconds,
+)
 from lightning_sgd.callbacks.tangent_kernel_monitor.figure import draw_outlooks
 from lightning_sgd.callbacks.tangent_kernel_monitor.optimizer_step import descent_step
 from lightning_sgd.callbacks.tangent_kernel_monitor.outlook import (
@@ -34,7 +39,8 @@ from lightning_sgd.callbacks.tangent_kernel_monitor.outlook import (
 )
 from lightning_sgd.callbacks.tangent_kernel_monitor.samples import (
     MAX_OUTPUTS,
-    load_pairs,
+    Problem,
+    load_batch,
     obstacle_to_samples,
     pose_problem,
 )
@@ -47,6 +53,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 KEY = "tangent_kernel"
+_SKETCH_PRODUCTS = 80  # roughly what `log_change` adds
 
 
 @read_numbers
@@ -185,7 +192,7 @@ class TangentKernelMonitor(Monitor):
         """Optimizer step, share that was left, and between which shares the look before had expected it."""
         self.kernel: KernelSketch | None = None
         """The kernel of the first look."""
-        self._num_looks, self._num_bytes = 0, 0
+        self._num_looks = 0
         self._num_used: int | None = None
         """Samples of a look; ``None`` before the first one."""
 
@@ -204,22 +211,26 @@ class TangentKernelMonitor(Monitor):
 
     def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Measure the residual, and how it will shrink; on every rank, and the first one's numbers count."""
-        if obstacle_to_samples(trainer) is not None:
+        if self._obstacle(trainer) is not None:
             return {}
         step, scales = descent_step(trainer, pl_module, self.lr)
         with (
             side_effect_free(pl_module, train_mode=False, loader=trainer.train_dataloader),
             torch.compiler.set_stance("force_eager"),  # compiled parts have no second derivative
         ):
-            pairs = load_pairs(trainer, self.num_samples, self.keys, self.seed)
-            inputs, targets, function = pose_problem(pl_module, *pairs, self.forward_fn, self.loss)
-            self._num_used = len(inputs)
+            batch = load_batch(trainer, self.num_samples, self.seed)
+            problem = pose_problem(pl_module, batch, self.keys, self.forward_fn, self.loss)
+            seconds = self._choose_samples(trainer, problem) if self._num_used is None else 0.0
             if not self._num_used:
                 return {}
-            kernel = TangentKernelOperator(pl_module, inputs, function, self.batch_size, scales)
-            self._num_bytes = kernel.num_bytes + 8 * self.num_products * kernel.shape[0]
-            matrix, residual = residual_of(kernel, targets, self.loss)
-            curve = ErrorCurve.measure(matrix, residual, self.num_products)
+            problem = problem.first(self._num_used)
+            kernel = problem.kernel(self.batch_size, scales)
+            self.expect_cost(
+                trainer, seconds, kernel.num_bytes + 8 * self.num_products * kernel.shape[0]
+            )
+            matrix, residual = residual_of(kernel, problem.targets, self.loss)
+            ticks = self.progress(range(self.num_products), self.num_products, "kernel products")
+            curve = ErrorCurve.measure(WithProgress(matrix, ticks), residual, self.num_products)
             change = self._compare_kernel(kernel) if self.log_change else {}
         left = math.nan
         if self.last is not None:
@@ -242,6 +253,18 @@ class TangentKernelMonitor(Monitor):
         self.last = now
         self._num_looks += 1
         return {f"{KEY}/{name}": value for name, value in values.items()}
+
+    def _choose_samples(self, trainer: Trainer, problem: Problem) -> float:
+        """Fix the number of samples for the whole run, and return the expected seconds of a measurement."""
+        self._num_used = len(problem.targets)
+        if not self._num_used:
+            return 0.0
+        with trainer.precision_plugin.val_step_context():
+            (seconds,) = reduce_max(trainer, [product_seconds(problem, self.batch_size)])
+        seconds *= self.num_products + (_SKETCH_PRODUCTS if self.log_change else 0)
+        if self.schedule.max_overhead is not None and self.last is None:
+            self._num_used = min(self._num_used, affordable_samples(seconds))
+        return seconds * self._num_used
 
     def _compare_kernel(self, kernel: TangentKernelOperator) -> dict[str, float]:
         """Return how the kernel has changed since the first look."""
@@ -279,16 +302,15 @@ class TangentKernelMonitor(Monitor):
         obstacle = self._obstacle(trainer)
         if obstacle is not None:
             return f"nothing can be measured, because {obstacle}."
-        memory = f", with about {self._num_bytes / 1e6:.3g} MB" if self._num_bytes else ""
         step, _ = descent_step(trainer, pl_module, self.lr)
-        only = "" if step else f", without an outlook, because {self._no_step(trainer)}"
+        only = "" if step else f", without a forecast, because {self._no_step(trainer)}"
         samples = f"{self._num_used or f'up to {self.num_samples}'} training samples"
         loss = "error"
         if self.last is not None:
             loss = "mean squared error" if self.last.probabilities is None else "cross-entropy"
         return (
             f"how fast the tangent kernel reduces the {loss} of {samples}, by {self.num_products} products with it"
-            f"{memory}{only}"
+            f"{only}"
         )
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
@@ -304,7 +326,7 @@ class TangentKernelMonitor(Monitor):
         if not now.residual:
             return f"at step {now.time} nothing is left to learn.{few}"
         if now.step is None:
-            return f"{begin}; there is no outlook, because {self._no_step(trainer)}.{few}"
+            return f"{begin}; there is no forecast, because {self._no_step(trainer)}.{few}"
         low, high = (f"{share:.1%}" for share in now.learned(now.num_steps))
         share = low if low == high else f"{low} to {high}"
         stability = now.step.lr * now.curve.largest_eigenvalue
@@ -315,24 +337,23 @@ class TangentKernelMonitor(Monitor):
         alone = f", if there were only these {num_used} of {num_rows} samples"
         alone = alone if num_used < num_rows else ""
         more = f"{now.num_steps} more step{'' if now.num_steps == 1 else 's'}"
+        advice = " Lower the learning rate." if stability > now.step.limit else ""
         grows = "grows" if stability > now.step.limit else "would grow"
         return (
-            f"{begin}; {more} would learn {share} of it{order}{alone}. Step size times "
-            f"largest curvature is {stability:.3g}; above {now.step.limit:.3g} the error {grows}.{few}"
+            f"{begin}; {more} would learn {share} of it{order}{alone}. Learning rate times "
+            f"largest curvature is {stability:.3g}; above {now.step.limit:.3g} the error {grows}.{advice}{few}"
         )
 
     def _obstacle(self, trainer: Trainer) -> str | None:
         """Return the reason why nothing can be measured; ``None`` if there is none."""
         if self._num_used == 0:
-            return f"a single sample has more than {MAX_OUTPUTS} outputs"
+            return f"a single sample has more than {MAX_OUTPUTS} outputs; use shorter sequences"
         return obstacle_to_samples(trainer)
 
     @staticmethod
     def _no_step(trainer: Trainer) -> str:
         names = {type(optimizer).__name__ for optimizer in trainer.optimizers}
-        return (
-            f"the step of {' and '.join(sorted(names))} is not along the gradient; `lr` gives one"
-        )
+        return f"the step of {' and '.join(sorted(names))} is not along the gradient; set `lr` for an SGD forecast"
 
     def publish(self, trainer: Trainer) -> str:
         """Publish the figure, if there is an outlook."""

@@ -4,24 +4,25 @@ from __future__ import annotations
 
 import math
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 from lightning.fabric.utilities.cloud_io import get_filesystem
 from lightning.fabric.utilities.exceptions import MisconfigurationException
 from lightning.pytorch import LightningModule
 from lightning.pytorch.utilities.combined_loader import CombinedLoader
+from lightning.pytorch.utilities.model_helpers import is_overridden
 from rich.table import Table
 from torch import Tensor
 
+from lightning_sgd._batches import ModelCall
 from lightning_sgd._run_log import is_remote
 from lightning_sgd._terminal import console, printable, spell
 from lightning_sgd.callbacks import TitrationMonitor
-from lightning_sgd.callbacks.titration_monitor import inputs_in
+from lightning_sgd.callbacks.titration_monitor import classifier_for
 from lightning_sgd.cli.doctor import check_config
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.messages import told_by_constructor
@@ -48,8 +49,6 @@ from lightning_sgd.report.scan import MAX_BARS, Scan, save_scan
 
 if TYPE_CHECKING:
     from lightning_sgd.cli.training import CommandLine
-
-Classifier = Callable[[Tensor], Tensor]
 
 NUM_IMAGES = 256
 ON_CPU = {"accelerator": "cpu", "devices": "1", "num_nodes": "1", "strategy": "auto"}
@@ -78,9 +77,9 @@ def scan(config: str, ckpt_path: str, reference: Sequence[str] = ()) -> None:
         trainer = [f"--trainer.{name}={value}" for name, value in TRAINER.items()]
         built = Preview("fit", "--config", config, "--seed_everything=false", *trainer)
         try:
-            images = _noise_like(_samples(built))
+            classifier, images = _classifier_and_noise(built)
             with out.status(f"Scanning {1 + len(clean)} models"):
-                found = _scan(built, images, file, clean)
+                found = _scan(built.model, classifier, images, file, clean)
             where = save_scan(found, Path(file.name) if is_remote(ckpt_path) else file)
         except ReportError as error:
             raise UsageError(str(error)) from error
@@ -124,13 +123,25 @@ def _local(path: str) -> Iterator[Path]:
         yield file
 
 
-def _samples(built: CommandLine) -> Tensor:
-    """Take the inputs of the first validation batch, for their shape and their range."""
+def _first_batch(built: CommandLine) -> Any:
+    """Return the first validation batch, as `validation_step` would receive it."""
     if built.datamodule is not None:
         built.datamodule.prepare_data()
         built.datamodule.setup("validate")
     loaders = CombinedLoader((built.datamodule or built.model).val_dataloader()).flattened
-    return inputs_in(next(iter(loaders[0])))
+    trainer, batch = built.trainer, next(iter(loaders[0]))
+    trainer.validating = True
+    hooks = {
+        "on_before_batch_transfer": (),
+        "transfer_batch_to_device": (built.model.device,),
+        "on_after_batch_transfer": (),
+    }
+    for name, arguments in hooks.items():
+        # As in Lightning, the data module's hook takes precedence.
+        owner = built.datamodule if is_overridden(name, built.datamodule) else built.model
+        owner.trainer = trainer
+        batch = getattr(owner, name)(batch, *arguments, 0)
+    return batch
 
 
 def _noise_like(samples: Tensor) -> Tensor:
@@ -142,9 +153,13 @@ def _noise_like(samples: Tensor) -> Tensor:
     return low + noise * (high - low)
 
 
-def _scan(built: CommandLine, images: Tensor, file: Path, clean: Sequence[Path]) -> Scan:
-    module = built.model
-    classifier = _classifier(built)
+def _scan(
+    module: LightningModule,
+    classifier: ModelCall,
+    images: Tensor,
+    file: Path,
+    clean: Sequence[Path],
+) -> Scan:
     settings = TitrationSettings(SIGMAS)
     curves = []
     # By itself: the classifier may be a function around the module.
@@ -175,12 +190,15 @@ def _scan(built: CommandLine, images: Tensor, file: Path, clean: Sequence[Path])
     )
 
 
-def _classifier(built: CommandLine) -> Classifier:
-    """Return the model, or what a TitrationMonitor of the config makes of its outputs."""
+def _classifier_and_noise(built: CommandLine) -> tuple[ModelCall, Tensor]:
+    """Return the model, called as a TitrationMonitor in the config would call it, and noise images for it."""
     callbacks = built.trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
     monitors = [each for each in callbacks if isinstance(each, TitrationMonitor)]
     logits_fn = next((each.logits_fn for each in monitors if each.logits_fn), None)
-    return partial(logits_fn, built.model) if logits_fn else built.model
+    with evaluating(built.model), torch.no_grad():
+        model, samples = classifier_for(built.model, _first_batch(built), logits_fn)
+    rows = torch.arange(NUM_IMAGES) % len(samples)
+    return model.for_rows(rows, len(samples)), _noise_like(samples)
 
 
 def _load(module: LightningModule, file: Path) -> None:

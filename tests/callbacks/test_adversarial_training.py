@@ -424,7 +424,7 @@ def three(pair):
 
 
 def test_inputs_that_cannot_be_found_are_asked_for(tmp_path):
-    with pytest.raises(ValueError, match=r"`input_key` to be one of 0, 1, 2, got None\. Name it"):
+    with pytest.raises(ValueError, match=r"`input_key` to be one of 0, 1, 2, got None\. Set it"):
         fit(tmp_path, adversarial(), loader=data(three))
     with pytest.raises(ValueError, match=r"`target_key` to be one of 0, 1, 2, got 'label'"):
         fit(tmp_path, adversarial(input_key=0, target_key="label"), loader=data(three))

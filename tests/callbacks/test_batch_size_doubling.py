@@ -305,7 +305,9 @@ def test_the_end_says_how_many_steps_were_saved(tmp_path, caplog):
     assert (
         "4 samples a step, then 16 from step 2, by accumulating batches; learning rate as" in start
     )
-    assert end.endswith(": 8 steps instead of 18 one after the other; the last one had 16 samples.")
+    assert end.endswith(
+        ": 8 steps instead of 18 at the initial batch size; the final batch had 16 samples."
+    )
 
 
 def test_short_last_batches_of_reloaded_data_save_no_steps(tmp_path):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 from torch.nn import functional
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from lightning_sgd.sampling.loss_recorder import LossInterceptor, LossRecorder
 
@@ -90,3 +91,28 @@ def test_rows_in_another_order_are_not_taken_for_positions(batch, other):
     recorder, _ = record(lambda: functional.cross_entropy(rows, targets))
     assert recorder.scores is None
     assert recorder.other_rows == {len(rows)}
+
+
+@pytest.mark.parametrize("weights", [None, WEIGHTS], ids=["warm-up", "weighted"])
+def test_large_logits_are_scored_in_chunks_and_never_copied(weights):
+    torch.manual_seed(0)
+    logits, targets = torch.randn(B, 16, 50_000, requires_grad=True), torch.randint(9, (B * 16,))
+    targets[10:16] = -100
+
+    def step():
+        return functional.cross_entropy(logits.flatten(0, 1), targets, reduction="sum")
+
+    large = {}
+
+    class KeepLarge(TorchDispatchMode):
+        def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+            result = func(*args, **(kwargs or {}))
+            if isinstance(result, torch.Tensor) and result.numel() >= logits.numel():
+                large[result.data_ptr()] = result
+            return result
+
+    with KeepLarge():
+        recorder, _ = record(step, weights, "grad_norm_bound")
+    assert len(large) == 2  # the logits and their log-softmax, as without the recorder
+    (gradient,) = torch.autograd.grad(step(), logits)
+    torch.testing.assert_close(recorder.scores, gradient.double().flatten(1).norm(dim=1).float(), rtol=1e-4, atol=0)

@@ -10,6 +10,8 @@ from typing import Any, Literal, TypeAlias
 import torch
 from torch import Tensor, nn
 
+from lightning_sgd._batches import ModelCall
+
 Mode: TypeAlias = Literal["eval", "train"]
 
 
@@ -21,6 +23,8 @@ def module_of(model: Callable[..., Any]) -> nn.Module | None:
         >>> module_of(layer.forward) is layer, module_of(partial(print, layer)) is layer, module_of(print)
         (True, True, None)
     """
+    if isinstance(model, ModelCall):
+        return model.module
     bound = model.args if isinstance(model, partial) else ()
     candidates = (model, getattr(model, "__self__", None), *bound)
     return next((each for each in candidates if isinstance(each, nn.Module)), None)

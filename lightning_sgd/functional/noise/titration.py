@@ -18,7 +18,7 @@ see the same noise, which leaves less noise in the shape of the curve.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, TypeAlias
 
@@ -27,6 +27,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._arguments import check_arguments
+from lightning_sgd._batches import ModelCall, logits_of
 from lightning_sgd._validation import expect, expect_whole, is_finite_at_least
 from lightning_sgd.functional.evaluation_mode import evaluating
 
@@ -264,13 +265,16 @@ def noisy_predictions(
     settings: TitrationSettings,
     part: int = 0,
     num_parts: int = 1,
+    progress: Callable[[range], Iterable[int]] = iter,
 ) -> NoisyPredictions:
     """Predict the classes of probes with noise, or one of several parts of that work.
 
     Which inputs share a forward pass does not depend on the number of parts: their sum has the same bits.
     """
     # Without noise all probes, in every part: all know the number of classes, and refuse a wrong model together.
-    clean = torch.cat([_logits(model, x) for x in probes.split(settings.batch_size)])
+    numbers = torch.arange(len(probes))
+    passes = numbers.split(settings.batch_size)
+    clean = torch.cat([_logits(model, probes[each], each, len(probes)) for each in passes])
     num_noisy = len(settings.sigmas) * settings.repeats
     classes = torch.zeros(len(probes), 1 + num_noisy, dtype=torch.int64, device=clean.device)
     confidences = torch.zeros(len(probes), num_noisy, device=clean.device)
@@ -279,11 +283,12 @@ def noisy_predictions(
     sigmas = torch.tensor(settings.sigmas, dtype=wide.dtype, device=wide.device)
     sigmas = sigmas.reshape(-1, *[1] * probes.ndim)
     per_pass = max(1, settings.batch_size // num_noisy)
-    for begin in range(part * per_pass, len(probes), num_parts * per_pass):
+    for begin in progress(range(part * per_pass, len(probes), num_parts * per_pass)):
         rows = slice(begin, min(begin + per_pass, len(probes)))
         noise = input_noise(rows, settings, probes.shape[1:]).to(wide) * scale
         noisy = wide[rows, None, None] + sigmas * noise[:, None]
-        logits = _logits(model, noisy.flatten(0, 2).to(probes.dtype))
+        origins = numbers[rows].repeat_interleave(num_noisy)
+        logits = _logits(model, noisy.flatten(0, 2).to(probes.dtype), origins, len(probes))
         confidence, predicted = (logits.float() / settings.temperature).softmax(dim=-1).max(dim=-1)
         classes[rows, 0] = clean[rows].argmax(dim=-1)
         classes[rows, 1:] = predicted.reshape(-1, num_noisy)
@@ -365,12 +370,16 @@ def expect_probes(probes: Tensor) -> None:
     expect(fits, "probes", "of shape (n, …)", tuple(probes.shape), "Give a batch.")
 
 
-def _logits(model: Model, inputs: Tensor) -> Tensor:
-    logits = model(inputs)
+def _logits(model: Model, inputs: Tensor, origins: Tensor, num_probes: int) -> Tensor:
+    """Call the model on inputs made from the probes ``origins``, with the attention masks of those probes."""
+    if isinstance(model, ModelCall):
+        model = model.for_rows(origins, num_probes)
+    logits = logits_of(model(inputs))
     got = tuple(logits.shape) if isinstance(logits, Tensor) else type(logits).__name__
     fits = isinstance(logits, Tensor) and logits.ndim == 2 and logits.shape[1] > 1
     remedy = "Wrap it in a function that returns the logits of two classes or more."
     expect(fits, "model", "a function that returns logits of shape (n, K)", got, remedy)
+    assert isinstance(logits, Tensor)
     return logits
 
 

@@ -15,7 +15,7 @@ which grows like b until R²ρ and (b − 1)·‖H‖ are the same, at b = 1 + �
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -23,6 +23,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._arguments import check_arguments
+from lightning_sgd._batches import leaves
 from lightning_sgd._validation import Words, expect
 
 _NOTHING = "There is nothing to learn from zeros: check the data set."
@@ -340,10 +341,7 @@ def _gather(
 
 
 def _first_tensor(batch: Any) -> Tensor:
-    if isinstance(batch, Mapping):
-        batch = next(iter(batch.values()))
-    elif isinstance(batch, Sequence):
-        batch = batch[0]
+    _, batch = next(leaves(batch))
     if not isinstance(batch, Tensor):
         raise TypeError(
             f"Expected a batch to be or to begin with a tensor, got {type(batch).__name__}. "

@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from torch.func import functional_call
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from lightning_sgd._batches import logits_of
 from lightning_sgd._validation import Words, expect, expect_whole, read_numbers
 from lightning_sgd.functional.evaluation_mode import evaluating
 from lightning_sgd.functional.precision import full_precision
@@ -71,6 +72,7 @@ class TangentKernelOperator:
     Attributes:
         outputs: What the network returns, shape (N, …).
         shape: Shape of the kernel, (N·C, N·C).
+        activation_bytes: Memory that a pass keeps for each input.
         num_bytes: About the memory of a product beside the module: activations of one batch, two gradients, outputs.
             Known before the first product.
 
@@ -119,12 +121,18 @@ class TangentKernelOperator:
         if len(self._batches) > 1:
             self._ways.reverse()
         self._kept: _ForwardMode | _DoubleBackward | None = None
-        activations = self._examine()
+        self.activation_bytes = self._examine()
         with self._passes(), torch.no_grad():
             self.outputs = torch.cat([self._call(self._params, x) for x in self._batches])
         self.shape = torch.Size([self.outputs.numel()] * 2)
-        self.num_bytes = len(self._batches[0]) * activations + 3 * _num_bytes(self.outputs)
+        self.num_bytes = len(self._batches[0]) * self.activation_bytes + 3 * _num_bytes(
+            self.outputs
+        )
         self.num_bytes += 2 * sum(map(_num_bytes, self._params.values()))
+        wide = {**self._fixed, **self._params}
+        self.num_bytes += sum(
+            _num_bytes(wide[n]) for n in wide if wide[n].dtype != tensors[n].dtype
+        )
 
     @property
     def device(self) -> torch.device:
@@ -227,8 +235,7 @@ class _Network(nn.Module):
     def forward(self, inputs: Tensor) -> Any:
         if self.forward_fn is not None:
             return self.forward_fn(self.module, inputs)
-        outputs = self.module(inputs)
-        return outputs.get("logits", outputs) if isinstance(outputs, Mapping) else outputs
+        return logits_of(self.module(inputs))
 
 
 class _ForwardMode:

@@ -1,0 +1,126 @@
+"""Every kind of batch is read alike, and a model is called as its signature asks."""
+
+from __future__ import annotations
+
+from collections import UserDict, deque, namedtuple
+from collections.abc import Mapping
+from dataclasses import dataclass
+from types import MappingProxyType, SimpleNamespace
+
+import pytest
+import torch
+from lightning.pytorch import LightningModule
+from torch.nn.utils.rnn import pack_sequence, unpack_sequence
+
+from lightning_sgd import _batches as batches
+
+X, Y = torch.arange(12.0).view(4, 3), torch.arange(4)
+TOKENS = X.long()
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    x: torch.Tensor
+    y: torch.Tensor
+
+
+class Wrapped(Mapping):
+    """A shallow copy of it would share its storage."""
+
+    def __init__(self, content):
+        self.content = content
+
+    def __getitem__(self, key):
+        return self.content[key]
+
+    def __iter__(self):
+        return iter(self.content)
+
+    def __len__(self):
+        return len(self.content)
+
+
+CONTAINERS = [
+    *(kind([X, Y]) for kind in (tuple, list, deque)),
+    *(kind({"x": X, "y": Y}) for kind in (dict, UserDict, MappingProxyType, Wrapped)),
+    *(kind(x=X, y=Y) for kind in (Record, SimpleNamespace, namedtuple("Pair", "x y"))),
+    [UserDict({1: Record(X, Y)})],
+]
+
+
+@pytest.mark.parametrize("batch", CONTAINERS, ids=lambda batch: type(batch).__name__)
+def test_containers_are_read_and_rebuilt_without_changing_the_original(batch):
+    places = batches.find_places(batch)
+    assert batches.batch_size_of(batch) == 4
+    taken = batches.take_rows(batch, torch.tensor([3, 1]), 4)
+    replaced = batches.with_value_at(batch, places.inputs, -X)
+    cloned = batches.clone_batch(batch)
+    assert type(taken) is type(replaced) is type(cloned) is type(batch)
+    assert batches.value_at(taken, places.targets).tolist() == [3, 1]
+    assert torch.equal(batches.value_at(replaced, places.inputs), -X)
+    assert batches.value_at(cloned, places.inputs).data_ptr() != X.data_ptr()
+    assert batches.value_at(batch, places.inputs) is X
+    assert batches.value_at(batch, places.targets) is Y
+
+
+@pytest.mark.parametrize(
+    ("batch", "size"),
+    [
+        ({"text": ["a", "b", "c"]}, 3),
+        ([X.numpy(), Y.numpy()], 4),
+        ({"class_weights": torch.ones(9), "x": X, "y": Y}, 4),
+        (pack_sequence([X, X[:2], X[:1]]), 3),
+        ({"position_ids": torch.tensor([[0, 1, 2, 0, 0, 1]])}, 3),
+        ({"input_ids": TOKENS.view(1, -1), "cu_seq_lens_q": torch.tensor([0, 5, 12])}, 2),
+        ({"input_ids": TOKENS, "labels": TOKENS, "position_ids": Y[None, :3]}, 4),
+    ],
+)
+def test_batch_size(batch, size):
+    assert batches.batch_size_of(batch, fallback=99) == size
+
+
+@pytest.mark.parametrize("batch", [object(), (X.T, Y)], ids=["opaque", "time first"])
+def test_an_unknown_batch_size_is_an_error(batch):
+    assert batches.batch_size_of(batch, fallback=4) == 4
+    with pytest.raises(ValueError, match="Set `batch_size`"):
+        batches.batch_size_of(batch)
+
+
+def test_rows_of_packed_sequences_and_strings():
+    batch = pack_sequence([Y[:1], Y, Y[:2]], enforce_sorted=False), ("a", "b", "c")
+    packed, names = batches.take_rows(batch, torch.tensor([2, 0]), 3)
+    assert [each.tolist() for each in unpack_sequence(packed)] == [[0, 1], [0]]
+    assert names == ("c", "a")
+
+
+@pytest.mark.parametrize("batch", [(TOKENS, Y / 2), {"labels": Y / 2, "attention_mask": X, "input_ids": TOKENS}])
+def test_regression_targets_and_masks_are_not_taken_for_inputs(batch):
+    places = batches.find_places(batch)
+    assert batches.value_at(batch, places.inputs) is TOKENS
+    assert torch.equal(batches.value_at(batch, places.targets), Y / 2)
+
+
+def call(forward):
+    module = type("Module", (LightningModule,), {"forward": forward} if forward else {})()
+    return batches.ModelCall.of(module, {"x": X, "mask": X > 4, "labels": Y}, ("x",))
+
+
+@pytest.mark.parametrize(
+    "forward",
+    [
+        lambda self, images: images * (images > 4),
+        lambda self, mask, x, labels=0: {"logits": x * mask + labels},
+        lambda self, x, mask, labels: x * mask,
+        lambda self, **inputs: SimpleNamespace(logits=torch.mul(*inputs.values())),
+    ],
+    ids=["positional", "named", "required labels", "keywords"],
+)
+def test_the_model_gets_the_fields_that_it_takes(forward):
+    rows = torch.tensor([1, 0])
+    assert call(forward).for_rows(rows, 4)(X[rows]).tolist() == [[0, 0, 5], [0, 0, 0]]
+
+
+@pytest.mark.parametrize("forward", [None, lambda self, x, state: x, lambda self, x: (x, x)])
+def test_a_model_that_cannot_be_called_names_the_remedy(forward):
+    with pytest.raises(ValueError, match="Set `forward_fn`"):
+        call(forward)(X)
