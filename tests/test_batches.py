@@ -93,7 +93,9 @@ def test_rows_of_packed_sequences_and_strings():
     assert names == ("c", "a")
 
 
-@pytest.mark.parametrize("batch", [(TOKENS, Y / 2), {"labels": Y / 2, "attention_mask": X, "input_ids": TOKENS}])
+@pytest.mark.parametrize(
+    "batch", [(TOKENS, Y / 2), {"labels": Y / 2, "attention_mask": X, "input_ids": TOKENS}]
+)
 def test_regression_targets_and_masks_are_not_taken_for_inputs(batch):
     places = batches.find_places(batch)
     assert batches.value_at(batch, places.inputs) is TOKENS

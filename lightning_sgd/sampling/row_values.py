@@ -145,9 +145,9 @@ def _matches(column: Any, values: Sequence[Any]) -> tuple[Matches | None, bool]:
     num = min(*sizes, _NUM_COMPARED)  # padded, on the right or on the left
     right = _equal(rows[:, :num], np.stack([each[:num] for each in found]))
     left = _equal(rows[:, width - num :], np.stack([each[-num:] for each in found]))
-    if len(rows) < len(found) and _has_concatenation(rows, found, right):
-        return None, is_single
-    return (right if right.any(1).all() else left), is_single
+    matches, aligned = (right, rows) if right.any(1).all() else (left, rows[:, ::-1])
+    is_packed = len(rows) < len(found) and _has_concatenation(aligned, found, matches)
+    return (None if is_packed else matches), is_single
 
 
 def _has_concatenation(rows: NDArray[Any], values: Sequence[NDArray[Any]], starts: Matches) -> bool:

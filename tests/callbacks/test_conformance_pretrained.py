@@ -23,8 +23,6 @@ MODELS = {
 }
 NEEDS_IMAGES = {"AdversarialTraining", "TitrationMonitor", "WeightRescaling"}
 """They need continuous inputs, or layers that are followed by a normalization."""
-IDLE = {"ByzantineMonitor", "CurvatureMonitor", "TeacherAlignmentMonitor", "TailAveraging", "TrajectoryRegularization"}
-"""They log nothing in this run."""
 CHEAPER = {"TangentKernelMonitor": {"log_change": False}}
 
 assert_identical = partial(torch.testing.assert_close, rtol=0, atol=0, equal_nan=True)
@@ -68,7 +66,9 @@ def test_frozen_base_and_batch_encoding(make, plugin):
 
     state = [each.flatten() for each in tree_leaves(callback.state_dict()) if torch.is_tensor(each)]
     saved = torch.cat([torch.zeros(0), *(each.float() for each in state)])
-    for (name, param), before in zip(module.named_parameters(), initial(model).parameters(), strict=True):
+    for (name, param), before in zip(
+        module.named_parameters(), initial(model).parameters(), strict=True
+    ):
         assert param.requires_grad == before.requires_grad, name
         if not param.requires_grad:
             assert torch.equal(param, before), name
@@ -80,7 +80,7 @@ def test_frozen_base_and_batch_encoding(make, plugin):
 
     on_dicts, values_on_dicts = fit(model, make(), convert=dict)
     assert_identical(module.state_dict(), on_dicts.state_dict())
-    assert bool(values) == (plugin.name not in IDLE)
+    assert bool(values) == bool(plugin.metric_keys)
     if plugin.name != "CommunicationMonitor":  # which logs times
         assert_identical(values, values_on_dicts)
 

@@ -9,10 +9,15 @@ from support.pretrained import CausalLM, collate_tokens, token_sequences
 from support.pretrained_classifiers import NUM_SAMPLES, Classifier
 from support.training import trainer
 
-from lightning_sgd import AdversarialTraining, LpAttack, TailIndexMonitor, TangentKernelMonitor, TitrationMonitor
+from lightning_sgd import (
+    AdversarialTraining,
+    LpAttack,
+    TailIndexMonitor,
+    TangentKernelMonitor,
+    TitrationMonitor,
+)
 from lightning_sgd.callbacks.tangent_kernel_monitor import cost, samples
 from lightning_sgd.cli.scan import scan
-from lightning_sgd.functional.noise.titration import input_noise
 
 pytestmark = pytest.mark.slow
 
@@ -38,22 +43,41 @@ class WithoutForward(Classifier):
 @pytest.mark.parametrize("batch_size", [6, 256])
 def test_kernel_of_bert_is_that_of_the_trainable_head_under_the_masks(tmp_path, batch_size):
     module = Classifier("bert")
-    values = fit(tmp_path, module, TangentKernelMonitor(num_products=8, batch_size=batch_size, every_n_steps=2, **FULL))
+    values = fit(
+        tmp_path,
+        module,
+        TangentKernelMonitor(num_products=8, batch_size=batch_size, every_n_steps=2, **FULL),
+    )
     labels = module.fields.pop("labels")
-    features = torch.nn.functional.pad(module.model.bert(**module.fields).pooler_output, (0, 1), value=1)
+    features = torch.nn.functional.pad(
+        module.model.bert(**module.fields).pooler_output, (0, 1), value=1
+    )
     head = torch.column_stack(list(module.model.classifier.parameters()))
     # For a linear head the Hessian is the Gauss-Newton matrix.
-    hessian = torch.autograd.functional.hessian(lambda w: torch.nn.functional.cross_entropy(features @ w.view_as(head).T, labels), head.flatten())
-    assert values["tangent_kernel/lambda_max"] == pytest.approx(torch.linalg.eigvalsh(hessian)[-1].item(), rel=1e-3)
+    hessian = torch.autograd.functional.hessian(
+        lambda w: torch.nn.functional.cross_entropy(features @ w.view_as(head).T, labels),
+        head.flatten(),
+    )
+    assert values["tangent_kernel/lambda_max"] == pytest.approx(
+        torch.linalg.eigvalsh(hessian)[-1].item(), rel=1e-3
+    )
 
 
 def test_residual_of_a_causal_model_is_that_of_the_next_token(tmp_path):
     module = CausalLM()
-    values = fit(tmp_path, module, TangentKernelMonitor(num_products=2, batch_size=16, every_n_steps=2, **FULL))
+    values = fit(
+        tmp_path,
+        module,
+        TangentKernelMonitor(num_products=2, batch_size=16, every_n_steps=2, **FULL),
+    )
     batch = collate_tokens(token_sequences())
     following = batch["labels"][:, 1:]
-    losses = torch.nn.functional.cross_entropy(module(**batch).logits[:, :-1].mT, following, reduction="none")
-    assert values["tangent_kernel/residual"] == pytest.approx(losses[following >= 0].expm1().mean().item(), rel=1e-4)
+    losses = torch.nn.functional.cross_entropy(
+        module(**batch).logits[:, :-1].mT, following, reduction="none"
+    )
+    assert values["tangent_kernel/residual"] == pytest.approx(
+        losses[following >= 0].expm1().mean().item(), rel=1e-4
+    )
 
 
 def test_an_expensive_kernel_uses_fewer_samples_in_smaller_passes(tmp_path, monkeypatch):
@@ -73,7 +97,11 @@ def test_attack_on_bert_embeddings_matches_fgsm_by_hand(tmp_path, objective):
     module = Classifier("bert")
     fgsm = LpAttack("linf", 0.002, steps=1, bounds=None, random_start=False)
     attack = LpAttack("linf", 0.002, steps=1)
-    values = fit(tmp_path, module, AdversarialTraining(attack, objective, ratio=0.5, eval_attack=fgsm, save_figure=False))
+    values = fit(
+        tmp_path,
+        module,
+        AdversarialTraining(attack, objective, ratio=0.5, eval_attack=fgsm, save_figure=False),
+    )
     inputs = module.fields.pop("inputs_embeds").requires_grad_()
     (gradient,) = torch.autograd.grad(module(inputs_embeds=inputs, **module.fields).loss, inputs)
     expected = module(inputs_embeds=inputs + 0.002 * gradient.sign(), **module.fields).loss
@@ -90,10 +118,15 @@ def test_each_noisy_copy_keeps_the_mask_of_its_sample(tmp_path):
     assert monitor.curve.changed == (0.0,)
 
 
-@pytest.mark.parametrize("make", [TitrationMonitor, lambda: AdversarialTraining(LpAttack("linf", 0.1))])
+@pytest.mark.parametrize(
+    "make", [TitrationMonitor, lambda: AdversarialTraining(LpAttack("linf", 0.1))]
+)
 def test_token_ids_are_rejected_before_the_first_step(tmp_path, make):
     class Validated(CausalLM):
-        validation_step, val_dataloader = CausalLM.training_step, CausalLM.train_dataloader
+        validation_step = CausalLM.training_step
+
+        def val_dataloader(self):
+            return torch.utils.data.DataLoader(token_sequences(), 4, collate_fn=collate_tokens)
 
     running = trainer(tmp_path, max_steps=20, num_sanity_val_steps=0, callbacks=[make()])
     with pytest.raises(ValueError, match="`inputs_embeds`"):
@@ -116,7 +149,10 @@ class Hooked(Classifier):
         return self.model(pixel_values, labels=labels)
 
 
-@pytest.mark.parametrize("make", [lambda: TailIndexMonitor(num_batches=8, **FULL), lambda: TitrationMonitor(repeats=1, **FULL)])
+@pytest.mark.parametrize(
+    "make",
+    [lambda: TailIndexMonitor(num_batches=8, **FULL), lambda: TitrationMonitor(repeats=1, **FULL)],
+)
 def test_extra_batches_pass_both_transfer_hooks(tmp_path, make):
     assert fit(tmp_path, Hooked(), make())
 

@@ -115,4 +115,6 @@ def test_large_logits_are_scored_in_chunks_and_never_copied(weights):
         recorder, _ = record(step, weights, "grad_norm_bound")
     assert len(large) == 2  # the logits and their log-softmax, as without the recorder
     (gradient,) = torch.autograd.grad(step(), logits)
-    torch.testing.assert_close(recorder.scores, gradient.double().flatten(1).norm(dim=1).float(), rtol=1e-4, atol=0)
+    torch.testing.assert_close(
+        recorder.scores, gradient.double().flatten(1).norm(dim=1).float(), rtol=1e-4, atol=0
+    )

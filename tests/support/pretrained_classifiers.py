@@ -14,7 +14,13 @@ def tiny_resnet():
     """Only the last stage and the head are trainable."""
     import transformers
 
-    config = transformers.ResNetConfig(embedding_size=6, hidden_sizes=[6, 8], depths=[1, 1], layer_type="basic", num_labels=NUM_CLASSES)
+    config = transformers.ResNetConfig(
+        embedding_size=6,
+        hidden_sizes=[6, 8],
+        depths=[1, 1],
+        layer_type="basic",
+        num_labels=NUM_CLASSES,
+    )
     model = transformers.ResNetForImageClassification(config)
     model.resnet.requires_grad_(False).encoder.stages[-1].requires_grad_()
     return model, {"pixel_values": torch.rand(NUM_SAMPLES, 3, 16, 16)}
@@ -24,11 +30,22 @@ def tiny_bert():
     """Only the head is trainable."""
     import transformers
 
-    config = transformers.BertConfig(vocab_size=VOCABULARY, hidden_size=WIDTH, num_hidden_layers=1, num_attention_heads=2, intermediate_size=WIDTH, num_labels=NUM_CLASSES, initializer_range=0.5)
+    config = transformers.BertConfig(
+        vocab_size=VOCABULARY,
+        hidden_size=WIDTH,
+        num_hidden_layers=1,
+        num_attention_heads=2,
+        intermediate_size=WIDTH,
+        num_labels=NUM_CLASSES,
+        initializer_range=0.5,
+    )
     model = transformers.BertForSequenceClassification(config)
     model.bert.requires_grad_(False)
     mask = torch.arange(MAX_LENGTH) < torch.randint(2, MAX_LENGTH, (NUM_SAMPLES, 1))
-    return model, {"attention_mask": mask.long(), "inputs_embeds": torch.rand(NUM_SAMPLES, MAX_LENGTH, WIDTH)}
+    return model, {
+        "attention_mask": mask.long(),
+        "inputs_embeds": torch.rand(NUM_SAMPLES, MAX_LENGTH, WIDTH),
+    }
 
 
 class Classifier(CausalLM):
@@ -47,8 +64,12 @@ class Classifier(CausalLM):
     def train_dataloader(self):
         from transformers import BatchEncoding
 
-        rows = [{key: value[row] for key, value in self.fields.items()} for row in range(NUM_SAMPLES)]
-        return DataLoader(rows, self.batch_size, collate_fn=lambda items: BatchEncoding(default_collate(items)))
+        rows = [
+            {key: value[row] for key, value in self.fields.items()} for row in range(NUM_SAMPLES)
+        ]
+        return DataLoader(
+            rows, self.batch_size, collate_fn=lambda items: BatchEncoding(default_collate(items))
+        )
 
     def val_dataloader(self):
         return self.train_dataloader()
