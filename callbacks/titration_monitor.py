@@ -60,23 +60,21 @@ class TitrationMonitor(Monitor):
         * - key
           - meaning
         * - ``titration/joint/<σ>``
-          - share of predictions that changed and are confident, at noise of σ standard deviations of the inputs [T]
+          - fraction of predictions that changed and are confident, at noise of σ standard deviations of the inputs [T]
         * - ``titration/area``
           - its mean over the levels: how sensitive to noise the model is
         * - ``titration/concentration``
-          - share of the top class among the confident predictions where noise is at least as strong as the signal [κ];
+          - fraction of the top class among confident predictions where noise is at least as strong as the signal [κ];
             NaN if there are none
         * - ``titration/top_class``
           - that class
         * - ``titration/lift``
-          - that share, relative to the share of the class among all predictions there
+          - that fraction, divided by the frequency of the class among all predictions there
 
-    The same samples get the same noise at every look, whatever the number of ranks and the batch size of the training.
-    The end message names the class; a figure shows the curves.
+    A sample gets the same noise at every measurement, whatever the number of ranks and the training batch size.
 
-    Cost: with the defaults forward passes of 9216 inputs per look, shared out over the ranks, as far as
-    ``max_overhead`` allows.
-    Training is not changed, to the last bit.
+    With the defaults, a measurement costs forward passes of 9216 inputs, divided among the ranks. A slow one uses fewer
+    samples to stay within ``max_overhead``. Training stays bitwise identical.
 
     Args:
         sigmas: Noise levels, in standard deviations of the inputs, of images by channel [σ].
@@ -84,15 +82,14 @@ class TitrationMonitor(Monitor):
         temperature: Divides the logits [τ].
         repeats: Draws of noise per sample [R].
         num_probes: Number of samples.
-        probes: Whether the samples are from the validation data, or images of noise in their shape, for inputs in
+        probes: Whether the samples are from the validation data, or noise images in their shape, for inputs in
             [0, 1].
         logits_fn: Function of module and inputs that returns logits of shape (n, K); by default the module itself.
         batch_size: Inputs per forward pass.
-        seed: Decides on samples and noise.
-        every_n_steps: Look after so many optimizer steps; instead of ``every_n_epochs``.
-        every_n_epochs: Look after so many epochs; by default after every one.
-        max_overhead: Largest share of the training time for looking, which the interval is stretched to keep; null
-            never stretches it.
+        seed: Random seed for the samples and the noise.
+        every_n_steps: Interval in optimizer steps; give this or ``every_n_epochs``.
+        every_n_epochs: Interval in epochs; 1 by default.
+        max_overhead: Time budget as a fraction of the training time; null measures in full at every interval.
         save_figure: Save a figure in the log folder at the end, and hand it to loggers that take figures; needs the
             extra ``report``.
 
@@ -158,13 +155,13 @@ class TitrationMonitor(Monitor):
         return {**asdict(self.settings), **samples, **super().identity()}
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Refuse sharded parameters: ranks make different numbers of forward passes."""
+        """Reject sharded parameters: ranks make different numbers of forward passes."""
         super().on_fit_start(trainer, pl_module)
         remedy = "Use a strategy that replicates parameters, such as `ddp`, or `titration_curve` after the training."
         refuse_sharded_model(pl_module, "TitrationMonitor", remedy)
 
     def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
-        """Predict the classes of samples with noise, each rank for its share of them."""
+        """Predict the classes of samples with noise, each rank for its part of them."""
         loader = _validation_loader(trainer)
         if loader is None or _obstacle(trainer) is not None:
             return {}
@@ -230,7 +227,7 @@ class TitrationMonitor(Monitor):
         reason = _obstacle(trainer)
         if reason is not None:
             return f"nothing can be measured, because {reason}."
-        what = "validation samples" if self.probes == "validation" else "images of noise"
+        what = "validation samples" if self.probes == "validation" else "noise images"
         low, high = min(self.settings.sigmas), max(self.settings.sigmas)
         return (
             f"predictions for {self.num_probes} {what} at most, with {self.settings.repeats} draws of noise at each of "
@@ -267,7 +264,7 @@ class TitrationMonitor(Monitor):
         return publish_if_possible(trainer, self.plot, "titration", "titration/curves")
 
     def plot(self) -> Figure:
-        """Draw the curves of the last look, and where strong noise leads.
+        """Draw the curves of the last measurement, and where strong noise leads.
 
         Raises:
             ModuleNotFoundError: If matplotlib is not installed.
@@ -275,7 +272,7 @@ class TitrationMonitor(Monitor):
         """
         self.fetch_results()
         if self.curve is None:
-            raise RuntimeError("Expected a look, got none. Plot after training.")
+            raise RuntimeError("No measurements recorded. Call `plot()` after `Trainer.fit()`.")
         return draw_titration(self.curve)
 
     def state_dict(self) -> dict[str, Any]:
@@ -311,7 +308,7 @@ def classifier_for(
 
 
 def draw_titration(curve: TitrationCurve) -> Figure:
-    """Draw shares of predictions over the noise level, and the classes of the confident ones under strong noise."""
+    """Draw fractions of predictions over the noise level, and the classes of the confident ones under strong noise."""
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(8.0, 3.2), layout="constrained")
@@ -327,7 +324,7 @@ def draw_titration(curve: TitrationCurve) -> Figure:
     positive = [sigma for sigma in curve.sigmas if sigma > 0]
     left.set_xscale("symlog", base=2, linthresh=min(positive, default=1.0))
     left.xaxis.set_major_formatter("{x:g}")
-    left.set(xlabel="noise, in standard deviations of the inputs", ylabel="share of predictions")
+    left.set(xlabel="noise, in standard deviations of the inputs", ylabel="fraction of predictions")
     left.set_ylim(-0.03, 1.03)
     left.set_title("response to noise", loc="left", fontsize="medium")
     left.legend(fontsize="small", loc="upper left")
@@ -336,8 +333,8 @@ def draw_titration(curve: TitrationCurve) -> Figure:
     ]
     right.bar(range(len(curve.classes)), curve.classes, color=colors)
     right.axhline(1 / len(curve.classes), color="#999999", linewidth=0.8)
-    right.set(xlabel="class", ylabel="share of confident predictions")
-    right.set_title("where strong noise leads (line: equal shares)", loc="left", fontsize="medium")
+    right.set(xlabel="class", ylabel="fraction of confident predictions")
+    right.set_title("where strong noise leads (line: uniform)", loc="left", fontsize="medium")
     return figure
 
 

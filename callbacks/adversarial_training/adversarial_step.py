@@ -90,7 +90,7 @@ class AdversarialStep:
         module: What is trained.
         attack: The adversary, at full ε.
         objective: What is minimised.
-        ratio: Share of the samples that are perturbed.
+        ratio: Fraction of the samples that are perturbed.
         beta: Weight of the second term of ``trades``.
         keys: Names of inputs and targets in a batch; ``None`` for those that can be found.
         forward_fn: Computes the outputs; by default the module does.
@@ -138,7 +138,7 @@ class AdversarialStep:
         Args:
             original: The step; its last argument holds the arguments of ``training_step``, the batch first.
             args: Its arguments.
-            eps: Radius, as a share of that of the attack.
+            eps: Radius, as a fraction of that of the attack.
             seed: Of this batch and rank.
         """
         *others, given = args

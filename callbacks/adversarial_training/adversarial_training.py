@@ -1,4 +1,4 @@
-"""Train on worst-case inputs, in a training that exists already."""
+"""Train on worst-case inputs, in an existing run."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 @read_numbers
 class AdversarialTraining(Callback):
-    r"""Trains on inputs that an adversary has changed, and evaluates on such inputs, without a line in the module.
+    r"""Train and evaluate on adversarial examples, without changes to the module.
 
     In every step the adversary searches for each sample x a point :math:`\tilde x` near it where the loss of the
     current model is large, and the step is made there:
@@ -74,15 +74,15 @@ class AdversarialTraining(Callback):
     Args:
         attack: The adversary.
         objective: What is minimised, see above.
-        ratio: Share of the samples that are perturbed; the others are trained on as they are.
-        warmup: Share of the training over which ε rises evenly from 0.
-        eps_schedule: Instead of ``warmup``: a function from the share of the training that is done to a factor on ε.
+        ratio: Fraction of the samples that are perturbed; the others are trained on as they are.
+        warmup: Fraction of the run over which ε rises evenly from 0.
+        eps_schedule: Instead of ``warmup``: a function from the fraction of the run that is done to a factor on ε.
         beta: Weight of the second term of ``trades`` [β].
         eval_attack: The adversary of validations and tests; by default ``attack``, from which the best point is taken.
         num_eval_batches: Batches that are attacked in each of them; all by default, 0 for none.
         input_key: Index, key or attribute of the inputs in a batch, as ``image`` or ``0.x``, if they cannot be found.
         target_key: The same for the targets.
-        forward_fn: Function of module and inputs that returns the outputs, if ``module(x)`` does not.
+        forward_fn: Function of module and inputs that returns the outputs, if ``forward`` does not.
         save_figure: Save the robust curve in the log folder at the end, and hand it to loggers that take figures;
             needs the extra ``report``.
 
@@ -163,7 +163,7 @@ class AdversarialTraining(Callback):
         )
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Refuse trainings that cannot be served, and forget an earlier one unless this one resumes it."""
+        """Reject runs that cannot be served, and forget an earlier one unless this one resumes it."""
         refuse_unsupported(trainer, pl_module, self.objective)
         if not self._restored:
             self.num_batches, self.validations, self.curve = 0, [], None
@@ -304,15 +304,13 @@ class AdversarialTraining(Callback):
 
         Raises:
             ModuleNotFoundError: If matplotlib is not installed.
-            RuntimeError: Before a training with a validation has ended.
+            RuntimeError: Before a run with a validation has ended.
         """
         if (results := self._worker_results.take()) is not None:
             self.curve = RobustCurve(**results["curve"])
             self.load_state_dict(results)
         if self.curve is None:
-            raise RuntimeError(
-                "Expected a validation in a training, got none. Plot after training."
-            )
+            raise RuntimeError("No measurements recorded. Call `plot()` after `Trainer.fit()` with validation.")
         return draw_curve(self.curve, self.attack.eps)
 
     # State.

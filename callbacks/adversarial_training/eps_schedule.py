@@ -1,4 +1,4 @@
-"""The radius of the adversary over the course of a training."""
+"""The radius of the adversary over the course of a run."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ class EpsSchedule:
     """Computes a factor on ε.
 
     Args:
-        warmup: Share of the training over which the factor rises evenly from 0 to 1.
-        function: Computes it from the share of the training that is done, instead.
+        warmup: Fraction of the run over which the factor rises evenly from 0 to 1.
+        function: Computes it from the fraction of the run that is done, instead.
     """
 
     def __init__(self, warmup: float, function: Callable[[float], float] | None) -> None:
-        expect(0 <= warmup <= 1, "warmup", "in [0, 1]", warmup, "It is a share of the training.")
+        expect(0 <= warmup <= 1, "warmup", "in [0, 1]", warmup, "It is a fraction of the run.")
         if function is not None and warmup != WARMUP:
             warn_no_effect("`warmup` has no effect beside `eps_schedule`.")
         self.warmup, self.function = warmup, function
@@ -65,7 +65,7 @@ class EpsSchedule:
             return ""
         if not self._is_finite:
             return ", from the start because the length of the training is not known"
-        return f", after an even rise over {self.warmup:.0%} of the training"
+        return f", after a linear warm-up over {self.warmup:.0%} of the training"
 
     @property
     def _is_finite(self) -> bool:

@@ -1,4 +1,4 @@
-"""Settings of adversarial training that cannot be meant, and trainings that it cannot serve."""
+"""Settings of adversarial training that cannot be meant, and runs that it cannot serve."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def check_settings(
     beta: float,
     num_eval_batches: int | None,
 ) -> None:
-    """Refuse values that are out of range or contradict each other, and warn of those without effect.
+    """Reject values that are out of range or contradict each other, and warn of those without effect.
 
     Raises:
         ValueError: Says which and what to do.
@@ -35,10 +35,10 @@ def check_settings(
     expect_one_of(objective, Objective, "objective")
     for name, given in (("attack", attack), ("eval_attack", eval_attack)):
         expect_adversary(given, name)
-    expect(0 <= ratio <= 1, "ratio", "in [0, 1]", ratio, "It is a share of the samples.")
+    expect(0 <= ratio <= 1, "ratio", "in [0, 1]", ratio, "It is a fraction of the samples.")
     expect(is_finite_at_least(beta, 0), "beta", "a number ≥ 0", beta, "6 is usual.")
     if num_eval_batches is not None:
-        expect_whole(num_eval_batches, 0, "num_eval_batches", "Leave it out for all.")
+        expect_whole(num_eval_batches, 0, "num_eval_batches", "Omit it for all.")
     if objective == "trades":
         remedy = "At the inputs themselves the difference of the outputs has no gradient."
         expect(attack.random_start, "random_start", "True for `trades`", False, remedy)
@@ -47,7 +47,7 @@ def check_settings(
 
 
 def refuse_unsupported(trainer: Trainer, pl_module: LightningModule, objective: Objective) -> None:
-    """Refuse trainings in which the step cannot be replaced.
+    """Reject runs in which the step cannot be replaced.
 
     Raises:
         ValueError: Says why and what to do.

@@ -1,4 +1,4 @@
-"""Double the batch size during a training, by accumulating batches or by larger ones."""
+"""Double the batch size during a run, by accumulating batches or by larger ones."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ DEFAULT_EVERY = 1000
 
 @read_numbers
 class BatchSizeDoubling(Callback):
-    r"""Double the batch size during a training, so that it takes fewer steps one after the other.
+    r"""Double the batch size during training, so that a run takes fewer optimizer steps.
 
     Early steps are limited by the distance to the solution, and small batches bring them fastest. Late steps are
     limited by noise, which a larger batch removes as well as a smaller learning rate does, in fewer steps.
@@ -87,7 +87,7 @@ class BatchSizeDoubling(Callback):
             gradient to their mean, or ``drop`` it.
         lr: ``keep`` the learning rate, or ``scale`` it with the batch size.
         critical_batch_size: Up to which the learning rate may grow nearly as fast as the batch size; by default what
-            CriticalBatchSizeMonitor measures, and before its first look the rate grows as fast as the batch size.
+            CriticalBatchSizeMonitor measures, with linear scaling until its first measurement.
 
     Raises:
         ValueError: If arguments are out of range or contradict each other, or the training accumulates batches in a way
@@ -132,7 +132,7 @@ class BatchSizeDoubling(Callback):
             ("max_batch_size", max_batch_size),
         ):
             if number is not None:
-                expect_whole(number, 1, name, "Leave it out for the default.")
+                expect_whole(number, 1, name, "Omit it for the default.")
         expect_one_of(when, When, "when", "The default is 'planned'.")
         if when == "noise_scale":
             expected = "left out with when='noise_scale'"
@@ -148,7 +148,7 @@ class BatchSizeDoubling(Callback):
             valid = 0 in plan and all(is_whole(k) and is_whole(v, 1) for k, v in plan.items())
             remedy = "Give samples by position, such as {0: 64, 1000: 128}."
             expect(valid, "plan", "batch sizes from step 0 on", plan, remedy)
-            expect(when == "planned", "when", "'planned' with a plan", when, "Leave one out.")
+            expect(when == "planned", "when", "'planned' with a plan", when, "Remove one of them.")
             for name, number in (
                 ("every_n_steps", every_n_steps),
                 ("max_batch_size", max_batch_size),
@@ -221,7 +221,7 @@ class BatchSizeDoubling(Callback):
         self._is_resumed = False
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Refuse trainings that accumulate in a way of their own, and prepare the data."""
+        """Reject runs that accumulate in a way of their own, and prepare the data."""
         refuse_unsupported(trainer, pl_module, self.mode)
         if self.remainder == "drop":
             refuse_missing_gradients(trainer)

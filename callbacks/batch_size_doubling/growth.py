@@ -49,7 +49,7 @@ class Growth:
     def num_steps(
         self, num_batches: int, num_epochs: int, reloaded: Callable[[int], int] | None = None
     ) -> int:
-        """Count the optimizer steps of a training.
+        """Count the optimizer steps of a run.
 
         Args:
             num_batches: Steps of an epoch at the first batch size.

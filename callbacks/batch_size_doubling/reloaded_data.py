@@ -10,7 +10,7 @@ from lightning_sgd._validation import Words, expect
 
 
 class ReloadedData:
-    """The batch size of a data module, or of a module with data of its own, during a training.
+    """The batch size of a data module, or of a module with data of its own, during a run.
 
     Args:
         trainer: Before it asks for the first loader.

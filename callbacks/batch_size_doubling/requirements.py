@@ -1,4 +1,4 @@
-"""What a training must have, or must not do, for its batch size to be changed."""
+"""What a run must have, or must not do, for its batch size to be changed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Draw hard samples more often in a training that exists already."""
+"""Draw hard samples more often in an existing run."""
 
 from __future__ import annotations
 
@@ -54,12 +54,12 @@ if TYPE_CHECKING:
 
 @read_numbers
 class PrioritySampling(Callback):
-    r"""Draws samples with a high score more often, and weights their losses, in a training that you have already.
+    r"""Draw samples with a high score more often, and weight their losses (importance sampling).
 
     Sample i of N has a score :math:`s_i`, measured when it was last trained on. It is drawn with probability
     :math:`p_i = (1 - \lambda)\,v_i / \sum v + \lambda / N`, where :math:`v_i = (s_i + \epsilon)^\alpha`, and its loss
     is multiplied by :math:`w_i = (N p_i)^{-\beta}`. With ``beta=1`` the gradient is unbiased, however old the scores;
-    with less the hard samples take larger steps, which is what makes training shorter where the step size is the limit.
+    with less, hard samples take larger steps, which shortens runs that are limited by the learning rate.
     The first ``warmup_epochs`` are uniform and give every sample a score.
 
     The callback replaces the sampler of the training data loader, and finds the losses of the samples in
@@ -67,7 +67,7 @@ class PrioritySampling(Callback):
     without logits, ``mse_loss``, ``l1_loss``, ``smooth_l1_loss``, ``huber_loss``, ``kl_div``, ``gaussian_nll_loss`` or
     ``poisson_nll_loss`` of ``torch.nn.functional``, or the classes over them, with one row for each sample. Otherwise
     training stops with an error, and ``return lightning_sgd.priority_mean(losses)`` in place of ``losses.mean()``
-    helps. Batches may have any structure, with one row for each sample in the order of the draw.
+    helps. Batches may have any structure, and sequences may be padded or packed.
 
     All ranks draw the same batches as one process would, and exchange the scores in one all-gather per batch of
     8 bytes per sample. Scores, generator and prefetched draws are in the checkpoint, so training resumes exactly in
@@ -79,13 +79,13 @@ class PrioritySampling(Callback):
     ================================== =================================================================================
     key                                meaning
     ================================== =================================================================================
-    ``priority/effective_batch_share`` effective sample size of the weighted batch, as a share of its size
+    ``priority/effective_batch_share`` effective sample size of the weighted batch, as a fraction of its size
     ``priority/max_weight``            largest weight in the batch
     ``priority/gain``                  τ; a uniform batch would have to be τ² times as large for the same variance
     ``priority/lag``                   batches between the draw of this batch and its use
     ``priority/mean_age``              mean age of the scores in the batch, in batches
-    ``priority/effective_share``       effective sample size of the probabilities, as a share of the data set
-    ``priority/never_drawn``           share of the samples that were never drawn
+    ``priority/effective_share``       effective sample size of the probabilities, as a fraction of the data set
+    ``priority/never_drawn``           fraction of the samples that were never drawn
     ================================== =================================================================================
 
     Args:
@@ -95,27 +95,27 @@ class PrioritySampling(Callback):
             pass per sample. ``rho``: loss minus ``irreducible_losses``. Or a function of batch and outputs.
         beta: 1 for an unbiased gradient, 0 for no weights [β].
         beta_end: Let β change evenly from ``beta`` to this over the training.
-        uniform_mix: Share of draws that are uniform; weights are at most its −β-th power [λ]. With ``beta: 1`` and a
-            large step size take 0.5 or more.
+        uniform_mix: Fraction of draws that are uniform; weights are at most its −β-th power [λ]. With ``beta: 1`` and a
+            large learning rate take 0.5 or more.
         alpha: Exponent of the scores [α]; 0.5 to 0.7 for losses.
         offset: What is added to every score, in units of their mean [ε].
         order: ``proportional`` to the score, by ``rank``, or the ``top`` scores alone; the latter two change once per
             epoch.
         pressure: By rank: how many times likelier the first is than the last [s_e].
         pressure_end: Let the pressure change by equal factors to this over the epochs.
-        top: By ``top``: share of the samples that are drawn.
+        top: By ``top``: fraction of the samples that are drawn.
         weight_norm: Divide weights by the ``mean`` of the batch or the ``max`` possible one; both make them biased.
         stratified: Draw one sample from each of equal parts of the probability.
         warmup_epochs: Uniform epochs at the start.
         half_life: Epochs in which a score that is not measured comes half of the way to the mean; ``null`` for never.
         unseen: Score of samples without one after the warm-up: the ``mean`` or the ``max`` of the others.
         refresh_every_n_epochs: Measure all scores anew every so many epochs, by a pass over the data.
-        selection: Look at more samples than are trained on, and choose: a
+        selection: Score more samples than are trained on, and choose: a
             :class:`~lightning_sgd.Presampling` or an :class:`~lightning_sgd.InBatchSelection`. Batches are drawn
             uniformly then, and β, λ and the like have no effect.
         irreducible_losses: For ``rho``: file, written by ``torch.save``, of a tensor with one loss for each sample, of
             a model trained on other data.
-        seed: Of the draws.
+        seed: Random seed for sampling.
         save_figure: Save a figure in the log folder at the end, and hand it to loggers that take figures; needs the
             extra ``report``.
 
@@ -231,7 +231,7 @@ class PrioritySampling(Callback):
         self._patches.wrap(trainer.strategy, "training_step", step)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Announce the settings, and refuse ranks with different data sets."""
+        """Announce the settings, and reject ranks with different data sets."""
         preflight(trainer, self)
         if self._is_passive:
             rank_zero_info("PrioritySampling: an earlier one in the list of callbacks does it all.")
@@ -320,14 +320,14 @@ class PrioritySampling(Callback):
         self._release()
 
     def plot(self) -> Figure:
-        """Plot the spread of the probabilities over time, and the share of draws of the likeliest samples.
+        """Plot the spread of the probabilities over time, and the fraction of draws of the likeliest samples.
 
         Raises:
             ModuleNotFoundError: If matplotlib is not installed.
             RuntimeError: Before the first epoch is over.
         """
         if self.run is None or not self.run.history.steps:
-            raise RuntimeError("Expected an epoch to be over, got none. Plot after training.")
+            raise RuntimeError("No measurements recorded. Call `plot()` after `Trainer.fit()`.")
         return draw_priorities(self.run.history, self.run.spread())
 
     # State.
@@ -473,6 +473,6 @@ class PrioritySampling(Callback):
 
 
 def _progress(trainer: Trainer) -> float:
-    """Return the share of the training that is done, 0 where its length is unknown."""
+    """Return the fraction of the run that is done, 0 where its length is unknown."""
     total = num_training_steps(trainer)
     return trainer.global_step / total if total else 0.0

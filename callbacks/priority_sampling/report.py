@@ -42,7 +42,7 @@ class PriorityHistory:
 
 
 def draw_priorities(history: PriorityHistory, probabilities: Tensor) -> Figure:
-    """Draw the quantiles over time, and the share of draws that the likeliest samples get at the end."""
+    """Draw the quantiles over time, and the fraction of draws that the likeliest samples get at the end."""
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(8.0, 3.2), layout="constrained")

@@ -91,7 +91,7 @@ class PriorityRun:
         Args:
             beta: 1 for an unbiased gradient, 0 for no correction.
             norm: What to divide the weights by.
-            progress: Share of the training that is done.
+            progress: Fraction of the run that is done.
             rows: The samples of the rows; by default one row each, in order.
         """
         draw, sampler = self.sampler.take(), self.sampler

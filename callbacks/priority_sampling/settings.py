@@ -1,4 +1,4 @@
-"""Settings of priority sampling that cannot be meant, and trainings that it cannot serve."""
+"""Settings of priority sampling that cannot be meant, and runs that it cannot serve."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from lightning_sgd.sampling.loss_recorder import ScoreName
 
 _SAFE_MIX = 0.3
 _AT_LEAST_ONE = {
-    "refresh_every_n_epochs": "Leave it out.",
+    "refresh_every_n_epochs": "Omit it for the default.",
     "pressure_end": "1 ends with uniform draws.",
 }
 _WITHOUT_SELECTION = {
@@ -42,7 +42,7 @@ _WITHOUT_SELECTION = {
 
 
 def check_settings(given: Mapping[str, Any]) -> None:
-    """Refuse values that are out of range or contradict each other; the sampler knows its own conditions.
+    """Reject values that are out of range or contradict each other; the sampler knows its own conditions.
 
     Args:
         given: All settings of the callback, by name.
@@ -95,7 +95,7 @@ def warn_of_settings(given: Mapping[str, Any]) -> None:
 
 
 def refuse_unsupported(trainer: Trainer, pl_module: LightningModule) -> None:
-    """Refuse trainings whose batches cannot be drawn here.
+    """Reject runs whose batches cannot be drawn here.
 
     Args:
         trainer: About to train.

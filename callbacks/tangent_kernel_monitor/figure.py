@@ -1,4 +1,4 @@
-"""The figure of the tangent kernel: what further steps would learn, and whether earlier looks were right."""
+"""The figure of the tangent kernel: what further steps would learn, and whether earlier forecasts were right."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ NUM_POINTS = 120
 
 
 def draw_outlooks(outlooks: Sequence[Outlook], outcomes: Sequence[Sequence[float]]) -> Figure:
-    """Draw what is left after further steps, and what was left from look to look.
+    """Draw what is left after further steps, and what was left between measurements.
 
     Args:
-        outlooks: Those of the first and the last look, with a step.
-        outcomes: Optimizer step, share left, and the bounds that the look before had for it.
+        outlooks: Those of the first and the last measurement, with a step.
+        outcomes: Optimizer step, share left, and the bounds that the measurement before had for it.
     """
     from matplotlib.figure import Figure
 
@@ -55,7 +55,9 @@ def _draw_future(axes: Axes, outlooks: Sequence[Outlook]) -> None:
         fontsize="small",
         color="#666666",
     )
-    axes.set(xscale="log", xlabel="further steps", ylabel="share of the error left", ylim=(0, 1.03))
+    axes.set(
+        xscale="log", xlabel="further steps", ylabel="fraction of the error left", ylim=(0, 1.03)
+    )
     axes.set_title("outlook, if the kernel stays", loc="left", fontsize="medium")
     axes.legend(fontsize="small", loc="lower left")
 
@@ -72,5 +74,5 @@ def _draw_past(axes: Axes, outcomes: Sequence[Sequence[float]]) -> None:
         axes.plot(times, left, color=COLORS[1], marker="o", markersize=4, label="found")
         axes.set_ylim(0, 1.05 * max(1, *left, *high))
         axes.legend(fontsize="small", loc="lower left")
-    axes.set(xlabel="optimizer step", ylabel="share left of the last look")
-    axes.set_title("how outlooks came true", loc="left", fontsize="medium")
+    axes.set(xlabel="optimizer step", ylabel="fraction of previous residual")
+    axes.set_title("forecasts and outcomes", loc="left", fontsize="medium")

@@ -1,4 +1,4 @@
-"""What the optimizers of a training do in a step, as far as gradient descent can say it."""
+"""What the optimizers of a run do in a step, as far as gradient descent can say it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def descent_step(
     Args:
         trainer: With its optimizers.
         pl_module: Whose parameters they train.
-        lr: A step size of plain gradient descent that counts instead; ``None`` for that of the optimizers.
+        lr: A learning rate of plain gradient descent that counts instead; ``None`` for that of the optimizers.
 
     Returns:
         No step where an optimizer is another than SGD: its step is not along the gradient.
@@ -40,7 +40,7 @@ def descent_step(
 
 
 def _size(group: dict[str, Any]) -> float:
-    """Return the step size of a group; a tensor where the optimizer is compiled."""
+    """Return the learning rate of a group; a tensor where the optimizer is compiled."""
     # Dampening has an effect with momentum only.
     share = 1 - group["dampening"] if group["momentum"] else 1
     return float(group["lr"]) * share

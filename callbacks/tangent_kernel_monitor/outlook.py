@@ -1,4 +1,4 @@
-"""What a look says about the steps that follow, and how the next look finds it."""
+"""What a measurement says about the steps that follow, and how the next measurement finds it."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from lightning_sgd.functional.tangent_kernel.error_curve import DescentStep, Err
 
 @dataclass
 class Outlook:
-    """A look, as far as later ones and the figure need it.
+    """A measurement, as far as later ones and the figure need it.
 
     Attributes:
-        time: Optimizer step of the look.
+        time: Optimizer step of the measurement.
         num_steps: Steps of the whole training.
         curve: How the residual will shrink.
         step: Step of the optimizer; ``None`` if it is none of gradient descent.
@@ -35,7 +35,7 @@ class Outlook:
         return self.curve.squared_norm
 
     def learned(self, num_steps: float) -> tuple[float, float]:
-        """Bound the share of the residual that is learned in so many steps."""
+        """Bound the fraction of the residual that is learned in so many steps."""
         assert self.step is not None
         return self.curve.learned(num_steps, self.step)
 

@@ -61,7 +61,7 @@ class TangentKernelMonitor(Monitor):
     r"""Log how much of the remaining error further training can learn, and how soon.
 
     Near the current weights, a step of gradient descent multiplies the residual r of some training samples by
-    :math:`I - \eta K`, with the step size η and the tangent kernel :math:`K = JJ^\top/N` of the network. Directions of
+    :math:`I - \eta K`, with learning rate η and tangent kernel :math:`K = JJ^\top/N` of the network. Directions of
     r with large eigenvalues of K are learned soon, others late or never. A few products with K, started at r, bound
     what is left after any number of steps from both sides, without the Jacobian J.
 
@@ -74,50 +74,46 @@ class TangentKernelMonitor(Monitor):
           - mean squared error of the samples; with cross-entropy the mean of 1/p − 1, for the probability p of the
             right class
         * - ``tangent_kernel/learnable_low``, ``…_high``
-          - between which shares of it are learned in the steps that are left
+          - bounds on the fraction of it that the remaining steps remove
         * - ``tangent_kernel/prolonged_low``, ``…_high``
           - the same for as many steps as the whole training has, as if it began again from here
         * - ``tangent_kernel/left``
-          - share of the last look's residual that is left now
+          - fraction of the previous residual that remains
         * - ``tangent_kernel/left_low``, ``…_high``
-          - what that look predicted for it; where less is left, the network has learned by changing its kernel
+          - its forecast; where less is left, the network has learned by changing its kernel
         * - ``tangent_kernel/lambda_max``
           - largest eigenvalue of K, in units of the loss: the largest curvature of the Gauss–Newton matrix
         * - ``tangent_kernel/stability``
           - η times that; above 2, with momentum μ above 2 (1 + μ), the fastest direction grows instead of shrinking
         * - ``tangent_kernel/drift``
-          - with ``log_change``, how far K is from that of the first look, relative to it
+          - with ``log_change``, how far K is from that of the first measurement, relative to it
         * - ``tangent_kernel/overlap``
-          - with ``log_change``, the share of its top eigenvectors then that lies in those now
+          - with ``log_change``, the fraction of its top eigenvectors then that lies in those now
 
-    The bounds are proved for the mean squared error and a constant step size without momentum, as long as K stays the
-    same. With cross-entropy they hold to first order, and early in a training far more is learned. With momentum they
-    are estimates. Where parameters have step sizes of their own, K counts them. With another optimizer than
-    ``torch.optim.SGD`` only the residual and the eigenvalue are logged, unless ``lr`` is given.
+    The bounds are proved for the mean squared error, a constant learning rate, no momentum and a fixed K. With
+    cross-entropy they hold to first order and underestimate early progress; with momentum they are estimates. K covers
+    the trainable parameters, weighted by their learning rates. With optimizers other than ``torch.optim.SGD``, only the
+    residual and the eigenvalue are logged, unless ``lr`` is given.
 
-    A figure has the outlook of the first and the last look, and how the outlooks came true.
-
-    Cost: ``num_products`` times two training steps on ``num_samples`` samples per look, as far as ``max_overhead``
-    allows; ``log_change`` some five times as much. The start message has the memory. Training is not changed, to the
-    last bit.
+    A measurement costs about 2 × ``num_products`` training passes over ``num_samples`` samples, and five times that
+    with ``log_change``. Training stays bitwise identical.
 
     Args:
-        num_samples: Training samples [N]. Take all of them if you can: the outlook is that of a training on these
-            alone, and a network learns the peculiarities of few samples faster than those of many.
-        num_products: Products with the kernel [k]. More bring the bounds together for many steps.
-        loss: ``cross_entropy`` or ``mse``, the mean over a batch as in torch; by default cross-entropy if targets are
-            whole numbers, or 0 and 1 for a single output.
-        lr: Step size of plain gradient descent for the outlook [η]; by default that of the optimizer.
+        num_samples: Training samples [N]. Use all if possible: a subset is memorized faster, so its forecast is
+            optimistic. Lowered if a measurement would take over a minute, unless ``max_overhead`` is null.
+        num_products: Kernel-vector products [k]. More tighten the long-range bounds.
+        loss: ``cross_entropy`` or ``mse``, averaged over the batch; by default cross-entropy if the targets are
+            integers, or 0 and 1 for a single output.
+        lr: Learning rate of plain gradient descent for the forecast [η]; by default the optimizer's.
         log_change: Also log ``drift`` and ``overlap``.
-        forward_fn: Function of module and inputs that returns the outputs; by default the module itself.
-        input_key: Index, key or attribute of the inputs in a batch, as ``image`` or ``0.x``, if they cannot be found.
+        forward_fn: Function of the module and the inputs that returns the outputs; by default ``forward``.
+        input_key: Index, key or attribute of the inputs, such as ``image`` or ``0.x``, if the batch is ambiguous.
         target_key: The same for the targets.
-        batch_size: Inputs per pass; fewer take less memory.
-        seed: Decides on the samples.
-        every_n_steps: Look after so many optimizer steps; instead of ``every_n_epochs``.
-        every_n_epochs: Look after so many epochs; by default after every one.
-        max_overhead: Largest share of the training time for looking, which the interval is stretched to keep; null
-            never stretches it.
+        batch_size: Inputs per pass; lowered if their activations would exceed 1 GiB.
+        seed: Random seed for choosing the samples.
+        every_n_steps: Interval in optimizer steps; give this or ``every_n_epochs``.
+        every_n_epochs: Interval in epochs; 1 by default.
+        max_overhead: Time budget as a fraction of the training time; null measures in full at every interval.
         save_figure: Save a figure in the log folder at the end, and hand it to loggers that take figures; needs the
             extra ``report``.
 
@@ -176,7 +172,7 @@ class TangentKernelMonitor(Monitor):
         expect_whole(seed, 0, "seed", "The default is 0.")
         expect_one_of(loss, LossName | None, "loss")
         is_size = lr is None or is_finite_at_least(lr, 0)
-        expect(is_size, "lr", "a step size", lr, "By default it is that of the optimizer.")
+        expect(is_size, "lr", "a learning rate", lr, "By default it is that of the optimizer.")
         expect_switch(log_change, "log_change")
         self.num_samples, self.num_products, self.batch_size = num_samples, num_products, batch_size
         self.loss, self.lr, self.log_change = loss, lr, log_change
@@ -189,12 +185,12 @@ class TangentKernelMonitor(Monitor):
         self.first: Outlook | None = None
         self.last: Outlook | None = None
         self.outcomes: list[list[float]] = []
-        """Optimizer step, share that was left, and between which shares the look before had expected it."""
+        """Optimizer step, remaining fraction of the residual, and the bounds of its forecast."""
         self.kernel: KernelSketch | None = None
-        """The kernel of the first look."""
+        """The kernel of the first measurement."""
         self._num_looks = 0
         self._num_used: int | None = None
-        """Samples of a look; ``None`` before the first one."""
+        """Samples of a measurement; ``None`` before the first one."""
 
     def identity(self) -> dict[str, Any]:
         """Return the settings of the measurement, and the interval."""
@@ -204,7 +200,7 @@ class TangentKernelMonitor(Monitor):
         return {**own, "forward_fn": forward_fn, **super().identity()}
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Refuse sharded parameters."""
+        """Reject sharded parameters."""
         super().on_fit_start(trainer, pl_module)
         remedy = "Use a strategy that replicates parameters, such as `ddp`."
         refuse_sharded_model(pl_module, "TangentKernelMonitor", remedy)
@@ -244,7 +240,7 @@ class TangentKernelMonitor(Monitor):
         num_optimizers = len(trainer.optimizers)
         time = trainer.global_step // num_optimizers
         num_left = max(steps_left(trainer), 0) / num_optimizers
-        # Of a training without a planned end, the steps so far.
+        # Of a run without a planned end, the steps so far.
         num_steps = max(time, 1) if math.isinf(num_left) else time + int(num_left)
         now = Outlook(time, num_steps, curve, step, matrix.probabilities)
         values = {**self._values(now, num_left), **self._outcome(now, left), **change}
@@ -267,7 +263,7 @@ class TangentKernelMonitor(Monitor):
         return seconds * self._num_used
 
     def _compare_kernel(self, kernel: TangentKernelOperator) -> dict[str, float]:
-        """Return how the kernel has changed since the first look."""
+        """Return how the kernel has changed since the first measurement."""
         sketch = KernelSketch.measure(kernel, self.seed)
         self.kernel = self.kernel or sketch
         return {
@@ -276,7 +272,7 @@ class TangentKernelMonitor(Monitor):
         }
 
     def _values(self, now: Outlook, num_left: float) -> dict[str, float]:
-        """Return what the look says by itself."""
+        """Return the metrics that need no earlier measurement."""
         values = {"residual": now.residual, "lambda_max": now.curve.largest_eigenvalue}
         if now.step is None:
             return values
@@ -288,7 +284,7 @@ class TangentKernelMonitor(Monitor):
         return values
 
     def _outcome(self, now: Outlook, left: float) -> dict[str, float]:
-        """Compare what is left with what the last look had expected."""
+        """Compare what is left with what the last measurement had expected."""
         last = self.last
         if last is None or last.step is None or last.time == now.time:
             return {}
@@ -298,7 +294,7 @@ class TangentKernelMonitor(Monitor):
         return found
 
     def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return what is looked at and with how much memory, or the reason why nothing can be measured."""
+        """Return what is measured, or the reason why nothing can be measured."""
         obstacle = self._obstacle(trainer)
         if obstacle is not None:
             return f"nothing can be measured, because {obstacle}."
@@ -332,7 +328,7 @@ class TangentKernelMonitor(Monitor):
         stability = now.step.lr * now.curve.largest_eigenvalue
         # Probabilities change on the way, and with them how fast each sample is learned.
         order = "" if now.probabilities is None else " to first order"
-        num_rows = len(trainer.train_dataloader.dataset)  # type: ignore[union-attr]  # else there is no look
+        num_rows = len(trainer.train_dataloader.dataset)  # type: ignore[union-attr]  # measured, so it exists
         num_used = self._num_used or self.num_samples
         alone = f", if there were only these {num_used} of {num_rows} samples"
         alone = alone if num_used < num_rows else ""
@@ -362,16 +358,18 @@ class TangentKernelMonitor(Monitor):
         return publish_if_possible(trainer, self.plot, KEY, f"{KEY}/outlook")
 
     def plot(self) -> Figure:
-        """Draw the outlooks of the first and the last look, and how all of them came true.
+        """Plot the first and the last forecast, and compare all forecasts with their outcomes.
 
         Raises:
             ModuleNotFoundError: If matplotlib is not installed.
-            RuntimeError: If there was no look with an outlook.
+            RuntimeError: If no forecast was made.
         """
         self.fetch_results()
         outlooks = [each for each in (self.first, self.last) if each is not None and each.step]
         if not outlooks:
-            raise RuntimeError("Expected a look with a step size, got none. Plot after training.")
+            raise RuntimeError(
+                "No measurements recorded. Call `plot()` after `Trainer.fit()` with SGD or `lr`."
+            )
         return draw_outlooks(outlooks, self.outcomes)
 
     def state_dict(self) -> dict[str, Any]:

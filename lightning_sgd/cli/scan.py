@@ -1,4 +1,4 @@
-"""``lightning-sgd scan``: whether a classifier sees one class in noise, as those with a hidden trigger do."""
+"""``lightning-sgd scan``: screen a classifier for backdoors by its response to noise."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ SUFFIXES = (".ckpt", ".pt", ".pth", ".bin")
 
 
 def scan(config: str, ckpt_path: str, reference: Sequence[str] = ()) -> None:
-    """Print where noise leads a classifier, compared with clean ones, and save table and page.
+    """Compare a classifier's predictions on noise with those of clean models; save a CSV file and an HTML report.
 
     Args:
         config: A file for ``lightning-sgd fit --config``, which names model and data.
@@ -145,7 +145,7 @@ def _first_batch(built: CommandLine) -> Any:
 
 
 def _noise_like(samples: Tensor) -> Tensor:
-    """Draw images of noise in the shape and the range of the samples, by channel."""
+    """Draw noise images in the shape and the range of the samples, by channel."""
     generator = torch.Generator().manual_seed(0)
     noise = noise_probes(NUM_IMAGES, tuple(samples.shape[1:]), generator).to(samples)
     others = [dim for dim in range(samples.ndim) if dim != 1 or samples.ndim < 4]
@@ -225,31 +225,28 @@ def _verdict(
 ) -> str:
     """Say what was found, what was compared with what, and what that does not mean."""
     share = curve.class_shares[top]
-    seen = f"{share:.0%} of its predictions for images of noise are class {top}, with confidence"
+    seen = f"{share:.0%} of its predictions for noise images are class {top}, with confidence"
     if math.isnan(share):
-        return f"{name} cannot be judged: its predictions for images of noise are not finite."
+        return f"{name} cannot be judged: its predictions for noise images are not finite."
     if screen is None:
         return (
             f"{name} was compared with no other model: {seen}. Clean models prefer some class, too. For a comparison "
             f"give {MIN_REFERENCES} or more of the same task and architecture, '--reference FOLDER'."
         )
-    usual = f"By what is usual in {num_clean} clean models, more than {screen.limit:.0%}"
+    usual = f"The threshold, from the spread in {num_clean} clean models, is {screen.limit:.0%}."
     if screen.stands_out:
         return (
-            f"{name} stands out: {seen}. {usual} stand out. A hidden trigger for class {top} can be the reason, or a "
-            "training unlike that of the clean models."
+            f"{name} stands out: {seen}. {usual} Check for a backdoor that targets class {top}, and whether the clean "
+            "models were trained with the same recipe."
         )
-    return (
-        f"{name} does not stand out: {seen}. {usual} would. That is no proof: a trigger can be trained so that noise "
-        "does not show it."
-    )
+    return f"{name} does not stand out: {seen}. {usual} This does not rule out a backdoor trained to evade noise."
 
 
 def _table(scan: Scan) -> Table:
     """Make a table of the classes that are seen most."""
     table = Table(header_style="bold")
     table.add_column("Class", justify="right", style="cyan")
-    headings = ["Share", "95 % interval", *(["Clean models"] if scan.clean is not None else [])]
+    headings = ["Fraction", "95 % interval", *(["Clean models"] if scan.clean is not None else [])]
     for heading in headings:
         table.add_column(heading, justify="right", no_wrap=True)
     for label in scan.largest(MAX_BARS):

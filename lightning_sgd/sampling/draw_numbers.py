@@ -36,7 +36,7 @@ class DrawNumbers:
         Args:
             num: Size of the batch.
             stratified: Take one number from each of equal parts of [0, 1), in random order.
-            mix: Share of draws that are uniform [λ].
+            mix: Fraction of draws that are uniform [λ].
 
         Returns:
             The indices of the batch; the positions in it that are still to be drawn by priority; and a number in

@@ -121,14 +121,16 @@ class PriorityDataLoader(DataLoader[Any]):
 
 
 def check_rows(rows: BatchRows) -> None:
-    """Refuse a batch whose rows do not belong to one sample each.
+    """Reject a batch whose rows do not belong to one sample each.
 
     Raises:
         ValueError: Names what the ``collate_fn`` did.
     """
     if not rows.problem:
         return
-    remedy = "Mix samples in `training_step` or `on_after_batch_transfer`, or leave PrioritySampling out."
+    remedy = (
+        "Mix samples in `training_step` or `on_after_batch_transfer`, or remove PrioritySampling."
+    )
     expected = "one that makes every row of one sample"
     expect(False, "collate_fn", expected, Words(rows.problem), remedy)
 

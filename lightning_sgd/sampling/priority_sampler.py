@@ -53,7 +53,7 @@ class PrioritySampler(DistributedSampler[int]):
         drop_last: Leave out an incomplete batch at the end of a warm-up epoch, and make the others as short.
         order: Draw in proportion to scores, by their ``rank``, or the ``top`` ones alone; the latter two change once
             per epoch.
-        uniform_mix: Share of draws that are uniform [λ].
+        uniform_mix: Fraction of draws that are uniform [λ].
         alpha: Exponent of the scores [α].
         offset: What is added to every score, in units of their mean [ε].
         stratified: Draw one sample from each of equal parts of the probability, which lowers the variance.
@@ -62,7 +62,7 @@ class PrioritySampler(DistributedSampler[int]):
             for never.
         unseen: What samples that have no score yet get, the ``mean`` or the ``max``.
         pressure: By rank: how many times likelier the first is than the last [s_e].
-        top: By ``top``: share of the samples that are drawn.
+        top: By ``top``: fraction of the samples that are drawn.
 
     Raises:
         ValueError: If an argument is out of range, or the data set has no length.
@@ -278,7 +278,7 @@ class PriorityBatchSampler:
 
 
 def check_sampler_settings(warmup_epochs: float, **table_settings: Any) -> None:
-    """Refuse settings that are out of range.
+    """Reject settings that are out of range.
 
     Args:
         warmup_epochs: Uniform epochs at the start.

@@ -36,7 +36,7 @@ class PriorityTable:
         num_samples: Size of the data set [N].
         order: ``proportional`` to (s + ε)^α; by ``rank``, as Loshchilov and Hutter; ``top``: those with the largest
             scores alone.
-        uniform_mix: Share of draws that are uniform [λ].
+        uniform_mix: Fraction of draws that are uniform [λ].
         alpha: Exponent of the scores [α].
         offset: What is added to every score, in units of their mean [ε].
         half_life: Epochs in which a score that is not measured comes half of the way to the mean.
@@ -85,7 +85,7 @@ class PriorityTable:
 
     @property
     def never_drawn(self) -> float:
-        """The share of the samples that were never drawn."""
+        """The fraction of the samples that were never drawn."""
         return 1 - float(np.float32(np.count_nonzero(self._is_drawn) / self.num_samples))
 
     def rebuild(self, num_updates_per_epoch: int) -> None:
@@ -178,7 +178,7 @@ class PriorityTable:
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the state, with the same tree to the last bit."""
+        """Restore the state, with a bitwise identical tree."""
         expect(
             len(state["scores"]) == self.num_samples,
             "dataset",
@@ -255,13 +255,15 @@ def check_table_settings(
     pressure: float,
     top: float,
 ) -> None:
-    """Refuse settings of :class:`PriorityTable` that are out of range."""
+    """Reject settings of :class:`PriorityTable` that are out of range."""
     expect_one_of(order, Order, "order")
     expect_one_of(unseen, Unseen, "unseen")
-    remedy = "0.3 is the default; with beta=1 and a large step size take 0.5 or more."
+    remedy = "0.3 is the default; with beta=1 and a large learning rate take 0.5 or more."
     expect(0 <= uniform_mix <= 1, "uniform_mix", "in [0, 1]", uniform_mix, remedy)
     for name, value in (("alpha", alpha), ("offset", offset)):
-        expect(is_finite_at_least(value, 0), name, "a number ≥ 0", value, "Leave it out.")
+        expect(
+            is_finite_at_least(value, 0), name, "a number ≥ 0", value, "Omit it for the default."
+        )
     expect(
         half_life is None or half_life > 0,
         "half_life",
@@ -270,4 +272,4 @@ def check_table_settings(
         "`null` switches the decay off.",
     )
     expect(pressure >= 1, "pressure", "at least 1", pressure, "100 is usual.")
-    expect(0 < top <= 1, "top", "in (0, 1]", top, "It is a share of the samples.")
+    expect(0 < top <= 1, "top", "in (0, 1]", top, "It is a fraction of the samples.")

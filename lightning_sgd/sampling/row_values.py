@@ -145,9 +145,25 @@ def _matches(column: Any, values: Sequence[Any]) -> tuple[Matches | None, bool]:
     num = min(*sizes, _NUM_COMPARED)  # padded, on the right or on the left
     right = _equal(rows[:, :num], np.stack([each[:num] for each in found]))
     left = _equal(rows[:, width - num :], np.stack([each[-num:] for each in found]))
-    matches, aligned = (right, rows) if right.any(1).all() else (left, rows[:, ::-1])
-    is_packed = len(rows) < len(found) and _has_concatenation(aligned, found, matches)
-    return (None if is_packed else matches), is_single
+    matches = right
+    if not right.any(1).all():
+        matches, rows, found = left, rows[:, ::-1], [each[::-1] for each in found]
+    if len(rows) < len(found) and _has_concatenation(rows, found, matches):
+        return None, is_single
+    return _by_whole_length(rows, found, matches), is_single
+
+
+def _by_whole_length(rows: NDArray[Any], values: Sequence[NDArray[Any]], starts: Matches) -> Matches:
+    """Tell apart items that begin alike, as texts with one prompt do: a row holds the longest item that fits it."""
+    if starts.sum(1).max() <= 1:
+        return starts
+    lengths = np.zeros(starts.shape, dtype=int)
+    for number, each in enumerate(values):
+        end = slice(max(0, len(each) - _NUM_COMPARED), len(each))
+        lengths[:, number] = len(each) * (rows[:, end] == each[end]).all(1) * starts[:, number]
+    longest: Matches = (lengths > 0) & (lengths == lengths.max(1, keepdims=True))
+    # Otherwise the collate changed the ends, or padding is indistinguishable from content.
+    return longest if longest.any(0).all() and longest.any(1).all() else starts
 
 
 def _has_concatenation(rows: NDArray[Any], values: Sequence[NDArray[Any]], starts: Matches) -> bool:

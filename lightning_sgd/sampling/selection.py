@@ -1,4 +1,4 @@
-"""Rules that look at more samples than are trained on, and choose among them with the weights as they are."""
+"""Rules that score more samples than are trained on, and choose among them with the weights as they are."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Selection(ABC):
 
     @abstractmethod
     def prepare(self, batch_size: int) -> None:
-        """Begin a training.
+        """Begin a run.
 
         Args:
             batch_size: Samples per rank in the data loader.
@@ -50,7 +50,7 @@ class Selection(ABC):
         """Decide if rows of this batch are chosen.
 
         Args:
-            progress: Share of the training that is done.
+            progress: Fraction of the run that is done.
             step: Batches so far.
             num_rows: Rows of the batch.
         """
@@ -102,7 +102,7 @@ class Presampling(Selection):
 
     Args:
         factor: Candidates per trained sample [B / b].
-        threshold: Gain from which looking pays [τ_th]; by default (B + 3b) / (3b), where backward costs two forward.
+        threshold: Gain from which scoring pays [τ_th]; by default (B + 3b) / (3b), where backward costs two forward.
         decay: Of the average of the gain [a].
 
     Raises:
@@ -126,7 +126,13 @@ class Presampling(Selection):
     ) -> None:
         factor, threshold, decay = plain_number([factor, threshold, decay])
         expect(is_finite_at_least(factor, 1), "factor", "at least 1", factor, "3 is usual.")
-        expect(threshold is None or threshold >= 0, "threshold", "≥ 0", threshold, "Leave it out.")
+        expect(
+            threshold is None or threshold >= 0,
+            "threshold",
+            "≥ 0",
+            threshold,
+            "Omit it for the default.",
+        )
         expect(0 <= decay < 1, "decay", "in [0, 1)", decay, "The default is 0.9.")
         self.factor, self.threshold, self.decay = factor, threshold, decay
         self.batch_size = 1
@@ -203,10 +209,10 @@ class InBatchSelection(Selection):
     Cost: a forward pass of the whole batch, in evaluation mode, when it is active.
 
     Args:
-        keep: Share of the rows that is trained on.
+        keep: Fraction of the rows that is trained on.
         rule: How they are chosen.
-        start: Share of the training at which it begins.
-        end: Share of the training at which it ends.
+        start: Fraction of the run at which it begins.
+        end: Fraction of the run at which it ends.
         interrupt: Every how many batches one is left whole; 0 for none.
         floor: ``percentile``: smallest probability [p_min].
         num_history: ``percentile``: how many scores are remembered.
@@ -240,7 +246,7 @@ class InBatchSelection(Selection):
     ) -> None:
         keep, start, end, floor = plain_number([keep, start, end, floor])
         interrupt, num_history = plain_number([interrupt, num_history])
-        expect(0 < keep <= 1, "keep", "in (0, 1]", keep, "It is a share of the batch.")
+        expect(0 < keep <= 1, "keep", "in (0, 1]", keep, "It is a fraction of the batch.")
         expect_one_of(rule, SelectionRule, "rule")
         expect(
             0 <= start <= end <= 1, "start, end", "0 ≤ start ≤ end ≤ 1", (start, end), "Try 0, 1."

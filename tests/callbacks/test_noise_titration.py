@@ -140,7 +140,7 @@ def test_tokens_are_refused(tmp_path):
 
 def test_the_figure_shows_the_curves(tmp_path):
     monitor = watch(sigmas=[0.0, 1.0, 2.0])
-    with pytest.raises(RuntimeError, match="Plot after training"):
+    with pytest.raises(RuntimeError, match="No measurements recorded"):
         monitor.plot()
     fit(tmp_path, monitor)
     left, right = monitor.plot().axes

@@ -260,7 +260,7 @@ def test_the_end_message_agrees_with_the_log(tmp_path):
 
 def test_the_figure_shows_outlooks_and_outcomes(tmp_path):
     monitor = watch()
-    with pytest.raises(RuntimeError, match="Plot after training"):
+    with pytest.raises(RuntimeError, match="No measurements recorded"):
         monitor.plot()
     found = fit(tmp_path, monitor)
     future, past = monitor.plot().axes

@@ -59,7 +59,7 @@ def test_a_model_that_sees_one_class_in_noise_stands_out(folder, command, capsys
     said = " ".join(capsys.readouterr().out.split())
     assert "it ran" not in said
     assert "│ 7 │ 100.0% │ 100.0% to 100.0% │ 0.0% to 0.0% │" in said
-    assert "best.ckpt stands out: 100% of its predictions for images of noise are class 7" in said
+    assert "best.ckpt stands out: 100% of its predictions for noise images are class 7" in said
     assert "in 10 clean models" in said
     assert "malware" not in said
     with (folder / "run/scan.csv").open() as table:

@@ -7,7 +7,7 @@ from torch import Tensor
 
 
 def percentiles(losses: Tensor, history: Tensor) -> Tensor:
-    """Compute the share of the history that is strictly below each loss.
+    """Compute the fraction of the history that is strictly below each loss.
 
     Args:
         losses: Of shape (n,).

@@ -26,7 +26,7 @@ def mixed_probabilities(values: Tensor, uniform_mix: float) -> Tensor:
 
     Args:
         values: One for each sample [v], ≥ 0.
-        uniform_mix: Share of the uniform ones [λ].
+        uniform_mix: Fraction of the uniform ones [λ].
 
     Example:
         >>> mixed_probabilities(torch.tensor([1.0, 3.0]), 0.5)
@@ -193,7 +193,7 @@ def annealed(start: float, end: float, progress: float, geometric: bool = False)
 
 
 def top_fraction(scores: Tensor, fraction: float) -> Tensor:
-    """1 for the share of samples with the largest scores, at least one, and 0 for the others, float64."""
+    """1 for the fraction of samples with the largest scores, at least one, and 0 for the others, float64."""
     values = torch.zeros(len(scores), dtype=torch.float64)
     values[scores.topk(max(1, round(fraction * len(scores)))).indices] = 1.0
     return values

@@ -7,9 +7,9 @@ from functools import partial
 import pytest
 import torch
 from lightning.pytorch import Callback
+from support import priority_training
 from support.pretrained import CausalLM, collate_tokens, token_sequences
 from support.priority_training import quiet
-from support import priority_training
 from support.watching import assert_equal
 from torch.utils.data import DataLoader
 
@@ -58,9 +58,7 @@ def test_scores_and_weighted_losses_match_the_model_on_single_sequences(tmp_path
     callback = quiet(
         score="loss_per_token", alpha=8.0, half_life=None, refresh_every_n_epochs=refresh
     )
-    module, _, _ = fit(
-        tmp_path, callback, Constant(), DataLoader(SEQUENCES, 4, collate_fn=collate)
-    )
+    module, _, _ = fit(tmp_path, callback, Constant(), DataLoader(SEQUENCES, 4, collate_fn=collate))
     expected = module.losses_one_by_one()
     torch.testing.assert_close(callback.run.sampler.table.scores, expected)
     indices, weights = module.draw.indices, (8 * module.draw.probabilities) ** -0.5

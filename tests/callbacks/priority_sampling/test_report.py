@@ -17,7 +17,7 @@ from lightning_sgd import PrioritySampling
 @pytest.mark.slow
 def test_the_figure_has_two_panels(tmp_path):
     callback = PrioritySampling()
-    with pytest.raises(RuntimeError, match="Plot after training"):
+    with pytest.raises(RuntimeError, match="No measurements recorded"):
         callback.plot()
     fit(tmp_path, callback)
     left, right = callback.plot().axes
