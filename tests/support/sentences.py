@@ -183,7 +183,7 @@ CLAIMS: dict[str, list[Claim]] = {
     ],
     "TrajectoryRegularization": [(rf"^{NUMBER} steps in {NUMBER} stages", _stages)],
     "AdversarialTraining": [
-        (rf"^{NUMBER} batches", lambda log: [log.num_steps]),
+        (rf"{NUMBER} training batches", lambda log: [log.num_steps]),
         (
             rf"robust accuracy {NUMBER}% and loss {NUMBER} in the last validation",
             lambda log: [100 * log.last("robust/val_accuracy"), log.last("robust/val_loss")],
