@@ -210,7 +210,7 @@ class TrajectoryRegularization(Callback):
 
     def _announcement(self) -> str:
         strengths = dict.fromkeys(f"{s:g}" for loop in self._loops for s in loop.strengths)
-        params = [param for loop in self._loops for param in loop.params]
+        params = [param for loop in self._loops for param in loop.params if param.requires_grad]
         memory = "as many bytes as the parameters will have"  # lazy modules have no shapes yet
         if not any(map(is_lazy, params)):
             memory = f"{sum(p.numel() * p.element_size() for p in params) / 2**20:.1f} MiB"
@@ -314,6 +314,8 @@ class InnerLoop:
 
     def _move_anchors(self) -> None:
         for index, param in enumerate(self.params):
+            if self.position == 0 and not param.requires_grad:
+                self.anchors[index], self.anchored_in[index] = None, -1
             # A parameter whose first gradient comes within a stage gets its anchor then, as in TRSGD.
             if param.grad is None or self.anchored_in[index] == self.number:
                 continue

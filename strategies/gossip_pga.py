@@ -33,7 +33,7 @@ from lightning_sgd.strategies._base.parameter_averaging import (
     ParameterAveragingStrategy,
     StartMethod,
 )
-from lightning_sgd.strategies._base.replica import Replica
+from lightning_sgd.strategies._base.replica import Replica, copy_all_, copy_matching_
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.in_flight import PendingSendRecv
 
@@ -204,7 +204,8 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
             self._losses.append(Smoothed(self.loss_smoothing))
             if self.adaptive:
                 self._periods.append(self._adaptive_period())
-                replica.extra_tensors = [replica.flat.buffers[0].new_zeros(1)]
+                like = replica.flat.buffers or [torch.empty(0, device=self.root_device)]
+                replica.extra_tensors = [like[0].new_zeros(1)]
 
     def after_step(self, replica: Replica) -> None:
         """Average over all ranks if a period has ended, else mix with the neighbours."""
@@ -316,6 +317,18 @@ class Mixer:
         self._outgoing: list[Tensor] = []
         self._incoming: list[list[Tensor]] = []
         self._change: list[Tensor] | None = None
+        replica.on_change.append(self._carry_over)
+
+    def _carry_over(self, replica: Replica, before: list[Tensor]) -> None:
+        """Restrict the pending round to the parameters that are still trainable."""
+        self.receive()
+        old, self._flat = self._flat, replica.flat
+        if self._change is None or old is None:
+            return
+        copy_all_(old.buffers, self._change)
+        new = FlatBuffers(self._flat.tensors)
+        copy_matching_(new.tensors, new.views, old.tensors, old.views)
+        self._change = new.buffers
 
     def send(self) -> None:
         """Start sending the present parameters to the neighbours of this round, and receiving theirs."""

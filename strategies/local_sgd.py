@@ -203,6 +203,16 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
                 for replica in self.replicas
             ]
 
+    def begin(self) -> None:
+        """Create the replicas, and let the tail averages follow their trainable parameters."""
+        super().begin()
+        for replica in self.replicas:
+            replica.on_change.append(self._carry_over)
+
+    def _carry_over(self, replica: Replica, before: list[Tensor]) -> None:
+        if self._tails:
+            self._tails[replica.index].carry_over(before, replica.tensors)
+
     def on_train_start(self) -> None:
         """Compute where the tail begins; only now the length of the training is known."""
         if self.average_of == "tail":
@@ -262,6 +272,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
 
     def load_own_state(self, state: dict[str, Any]) -> None:
         """Restore the tails."""
+        self._tails = []
         for replica, saved in zip(self.replicas, state["tails"], strict=False):
             self._tail(replica).load_state_dict(saved)
 

@@ -49,7 +49,7 @@ class AveragedWeights:
             tensors: Of the module; what was there in earlier updates is included even if it is missing here.
         """
         self.attach(module)
-        new = [tensor for tensor in tensors if tensor not in self._seen]
+        new = [tensor for tensor in dict.fromkeys(tensors) if tensor not in self._seen]
         if new:
             self._include(module, new)
         if self._average is not None:

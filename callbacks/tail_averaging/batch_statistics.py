@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import closing
 from typing import Any, Literal, TypeAlias
 
@@ -41,26 +42,26 @@ def describe_statistics(policy: BatchNormPolicy, num_batches: int, obstacle: str
     }[policy]
 
 
-def batch_norms(module: nn.Module) -> dict[str, _BatchNorm]:
-    """Return the layers of batch normalisation that keep statistics, by name."""
+def batch_norms(module: nn.Module, frozen: Collection[str] = ()) -> dict[str, _BatchNorm]:
+    """Return the batch norm layers that track running statistics and are not named in ``frozen``."""
     return {
         name: part
         for name, part in module.named_modules()
-        if isinstance(part, _BatchNorm) and part.track_running_stats
+        if isinstance(part, _BatchNorm) and part.track_running_stats and name not in frozen
     }
 
 
-def statistics_of(module: nn.Module) -> dict[str, Tensor]:
+def statistics_of(module: nn.Module, frozen: Collection[str] = ()) -> dict[str, Tensor]:
     """Return the means and variances that batch normalisation keeps, by name."""
     return {
         f"{name}.{key}".removeprefix("."): getattr(layer, key)
-        for name, layer in batch_norms(module).items()
+        for name, layer in batch_norms(module, frozen).items()
         for key in STATISTICS
     }
 
 
 def estimate_statistics(
-    trainer: Trainer, module: LightningModule, num_batches: int
+    trainer: Trainer, module: LightningModule, num_batches: int, frozen: Collection[str] = ()
 ) -> dict[str, Tensor]:
     """Estimate means and variances at the present weights, by forward passes of training batches.
 
@@ -71,18 +72,19 @@ def estimate_statistics(
         trainer: In training, on all ranks.
         module: The module.
         num_batches: Number of batches, shared out over the ranks; at most one epoch.
+        frozen: Names of layers that keep their statistics.
     """
     loader: DataLoader[Any] = trainer.train_dataloader  # type: ignore[assignment]  # a single one, see the caller
     with random_states_kept(), side_effect_free(module, train_mode=False, loader=loader):
         # Augmentation is the same every time, so that a resumed training finds the same statistics.
         torch.manual_seed(trainer.global_rank)
-        for layer in batch_norms(module).values():
+        for layer in batch_norms(module, frozen).values():
             layer.reset_running_stats()
             # Without momentum a layer averages over all batches.
             layer.momentum, layer.training = None, True
         with closing(spread_batches(trainer, loader, num_batches)) as batches:
             for batch in batches:
                 forward_pass(trainer, module, batch)
-        found = {name: x.detach().clone() for name, x in statistics_of(module).items()}
+        found = {name: x.detach().clone() for name, x in statistics_of(module, frozen).items()}
     average_over_ranks(list(found.values()), trainer.world_size)
     return found

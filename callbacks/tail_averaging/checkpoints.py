@@ -21,7 +21,7 @@ def average_of(
 ) -> dict[str, Tensor]:
     """Return the weights that :class:`TailAveraging` has averaged, as a state dictionary for the model.
 
-    What is not averaged, such as frozen layers, is as it was trained.
+    Tensors that are not averaged, such as frozen layers, are taken from ``state_dict``.
 
     Args:
         checkpoint: A file that Lightning wrote during a training with ``TailAveraging``, or what it holds.

@@ -137,6 +137,7 @@ class TailAveraging(Callback):
         self._weights.reset()
         self._statistics: dict[str, Tensor] = {}
         self._statistics_of = 0  # the number of averaged models for which they hold
+        self._frozen_norms: list[str] = []  # batch norm layers in eval mode at every update so far
         self._first_step, self._last_update, self._last_step = 0, 0, 0
         self._has_diverged = False  # whether ranks have averages of their own
 
@@ -221,6 +222,8 @@ class TailAveraging(Callback):
         strategy = trainer.strategy
         if isinstance(strategy, HasReplicas):
             self._has_diverged |= any(not replica.is_shared for replica in strategy.replicas)
+        norms = self._frozen_norms if self.num_averaged else batch_norms(pl_module)
+        self._frozen_norms = [name for name in norms if not pl_module.get_submodule(name).training]
         self._weights.update(pl_module, self._trained(trainer, pl_module))
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -307,6 +310,7 @@ class TailAveraging(Callback):
             **self._weights.state_dict(),
             "statistics": self._statistics,
             "statistics_of": self._statistics_of,
+            "frozen_norms": self._frozen_norms,
             "start": self._first_step,
             "last_update": self._last_update,
             "has_diverged": self._has_diverged,
@@ -318,6 +322,7 @@ class TailAveraging(Callback):
         self._weights.load_state_dict(state_dict)
         self._statistics = dict(state_dict["statistics"])
         self._statistics_of = state_dict["statistics_of"]
+        self._frozen_norms = list(state_dict.get("frozen_norms", ()))
         self._first_step, self._last_update = state_dict["start"], state_dict["last_update"]
         self._last_step = 0  # a training without a checkpoint does not go on from here
         self._has_diverged = state_dict["has_diverged"]
@@ -334,7 +339,7 @@ class TailAveraging(Callback):
         groups = (group for optimizer in trainer.optimizers for group in optimizer.param_groups)
         found = [param for group in groups for param in group["params"] if param.requires_grad]
         if self.batch_norm == "average" or self._obstacle is not None:
-            found += statistics_of(pl_module).values()
+            found += statistics_of(pl_module, self._frozen_norms).values()
         return found
 
     def _evaluate(self, entry: Entry, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -354,11 +359,12 @@ class TailAveraging(Callback):
         """Put the average in place, and statistics that belong to it."""
         tensors, values = named_tensors(pl_module), self._weights.values()
         if self._has_diverged and trainer.state.fn == TrainerFn.FITTING:
-            values = {name: value.clone() for name, value in values.items()}
+            copies = {value: value.clone() for value in set(values.values())}  # tied weights once
+            values = {name: copies[value] for name, value in values.items()}
             average_over_ranks(list(values.values()), trainer.world_size)
         self._swapped.swap_in(tensors, values)
         if self._must_recalibrate(trainer):
-            self._statistics = estimate_statistics(trainer, pl_module, self.num_batches)
+            self._statistics = estimate_statistics(trainer, pl_module, self.num_batches, self._frozen_norms)
             self._statistics_of = self.num_averaged
         self._swapped.swap_in(tensors, self._statistics)
 
@@ -370,7 +376,8 @@ class TailAveraging(Callback):
         )
         is_old = self._statistics_of != self.num_averaged
         wanted = self.batch_norm == "recalibrate" and self._obstacle is None
-        return wanted and is_old and is_possible and bool(batch_norms(trainer.lightning_module))
+        norms = batch_norms(trainer.lightning_module, self._frozen_norms)
+        return wanted and is_old and is_possible and bool(norms)
 
     # Messages.
 
@@ -386,7 +393,7 @@ class TailAveraging(Callback):
         }[self.kind]
         used = f"in place for {', '.join(self.use_for)}" if self.use_for else "evaluated nowhere"
         statistics = ""
-        if batch_norms(pl_module):
+        if any(layer.training for layer in batch_norms(pl_module).values()):
             how = describe_statistics(self.batch_norm, self.num_batches, self._obstacle)
             statistics = f"; batch statistics {how}"
         return f"{what}; {used}{statistics}"

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from itertools import zip_longest
 
 import torch
 from lightning.fabric.utilities.apply_func import move_data_to_device
 from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor
+from torch.distributed.utils import _sync_module_states
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
@@ -19,11 +20,29 @@ from lightning_sgd.strategies._comm.agreed_rows import AgreedRows, bytes_of
 from lightning_sgd.strategies._comm.all_to_all import UNKNOWN, AllToAll
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.failures import ExchangeError
-from lightning_sgd.strategies._comm.fingerprints import fingerprint, layout
+from lightning_sgd.strategies._comm.fingerprints import fingerprint, layout, weights_fingerprint
 from lightning_sgd.strategies._comm.objects import broadcast
 
 MAX_LAYOUT_BYTES = 2**24
 """Largest list of names and shapes that a rank sends when the models differ: 100,000 tensors."""
+
+
+BUCKET_BYTES = 2**25
+"""Size of the buckets in which weights are broadcast."""
+
+
+def broadcast_weights(
+    exchange: Collectives, module: torch.nn.Module, keep: Collection[str] = ()
+) -> None:
+    """Copy rank 0's parameters and buffers, except those named in ``keep``, to all ranks.
+
+    Tensors that are identical already, such as pretrained weights, are not sent.
+    """
+    named = [*module.named_parameters(), *module.named_buffers()]
+    differing = set(exchange.differing([tensor for _, tensor in named], 0))
+    skipped = {name for name, tensor in named if tensor not in differing}
+    skipped.update(keep, getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
+    _sync_module_states(module, exchange.group, BUCKET_BYTES, 0, skipped)
 
 
 def verify_equal_weights(exchange: Collectives, module: torch.nn.Module) -> None:
@@ -48,7 +67,7 @@ def verify_equal_layouts(exchange: Collectives, named: Sequence[tuple[str, Tenso
     pairs = zip_longest(layouts[0], layouts[others[0]], fillvalue="nothing")
     # None where the texts are cut before the first difference, or a rank lied about its hash.
     here, there = next(((a, b) for a, b in pairs if a != b), ("the same", "something else"))
-    remedy = "Build it from the same settings, in the same order and precision, on every rank."
+    remedy = "Use the same settings, order and precision, and freeze the same layers on every rank."
     got = Words(f"others on ranks {others}: {there} on rank {others[0]}, {here} on rank 0")
     expect(False, "model", "of the same tensors on all ranks", got, remedy)
 
@@ -73,7 +92,7 @@ def agree_on_weights(
     Raises:
         ExchangeError: If no weights have a majority.
     """
-    prints = exchange.gather_hashes(fingerprint(module.parameters()), Purpose.WEIGHTS, step)
+    prints = exchange.gather_hashes(weights_fingerprint(module), Purpose.WEIGHTS, step)
     usual = majority(prints)
     if usual is None:
         raise ExchangeError(

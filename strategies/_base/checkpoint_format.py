@@ -1,8 +1,8 @@
 """The format of checkpoints of a training in which every rank has its own model.
 
 The file is an ordinary checkpoint: ``state_dict`` is the mean of the models, the rest is that of rank 0. One more key,
-``lightning_sgd``, holds for every rank what it would have written alone. A training on as many ranks resumes exactly
-from these; everything else reads the mean.
+``lightning_sgd``, holds for every rank what it would have written alone, without the frozen parameters and buffers that
+all ranks share. A run on as many ranks resumes exactly from these; everything else reads the mean.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor
 
 from lightning_sgd._validation import Words, expect
-from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
+from lightning_sgd.strategies._base.saved_weights import with_copies
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 
 KEY = "lightning_sgd"
@@ -80,41 +80,12 @@ def without_common(
     return {key: rest(value) for key, value in checkpoint.items() if key != "optimizer_states"}
 
 
-def copied(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Clone the tensors of a module's state dictionary."""
-    return {
-        key: value.detach().clone() if isinstance(value, Tensor) else value
-        for key, value in state.items()
-    }
-
-
-def with_own_weights(
-    checkpoint: Checkpoint, mean: Mapping[str, Any] | None, own: Mapping[str, Any]
-) -> Checkpoint:
-    """Replace the mean of the models by a rank's own weights.
-
-    Args:
-        checkpoint: As Lightning and the callbacks made it.
-        mean: The dictionary that they got as the module's; it is found by identity.
-        own: State dictionary of this rank; entries that a callback has removed from ``mean`` are left out.
-    """
-
-    def restore(value: Any) -> Any:
-        if mean is None or value is not mean:
-            return value
-        return {key: own.get(key, entry) for key, entry in mean.items()}
-
-    return {key: restore(value) for key, value in checkpoint.items()}
-
-
 def mean_over_ranks(state: Mapping[str, Any], exchange: Collectives, step: int) -> dict[str, Any]:
     """Average the floating-point tensors of a state dictionary over the ranks, which call this together."""
-    mean = copied(state)
-    floating = [x for x in mean.values() if isinstance(x, Tensor) and x.is_floating_point()]
-    flat = FlatBuffers(floating, exact=True)
-    flat.pack()
-    exchange.all_reduce_mean(flat, Purpose.CONSENSUS, step)
-    flat.unpack()
+    floating = [x for x in state.values() if isinstance(x, Tensor) and x.is_floating_point()]
+    mean = with_copies(dict(state), exchange.differing(floating, step))
+    copies = [x for name, x in mean.items() if x is not state[name] and x.is_floating_point()]
+    exchange.average_(copies, Purpose.CONSENSUS, step)
     return mean
 
 

@@ -5,19 +5,21 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Literal, TypeAlias
+from itertools import compress
+from typing import Any, Literal, TypeAlias
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_sgd._validation import warn_no_effect
-from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, unique
+from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, real, unique
 from lightning_sgd.functional.robust.robust_statistics import finite_median, most_frequent
 from lightning_sgd.strategies._base.replica import Replica, clone_all, copy_all_, state_tensors
+from lightning_sgd.strategies._base.saved_weights import with_copies
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
-from lightning_sgd.strategies._comm.fingerprints import fingerprint, layout
+from lightning_sgd.strategies._comm.fingerprints import checksum, layout
 
 BufferPolicy: TypeAlias = Literal["average", "local", "rank0"]
 OptimizerStatePolicy: TypeAlias = Literal["keep", "reset", "average"]
@@ -35,12 +37,15 @@ class CommonModel(ABC):
 
     A subclass says which tensors these are and how the common values are made. As a context manager it has the common
     values in place inside the block.
+
+    Attributes:
+        identical: Frozen parameters and buffers that have been found equal on all ranks since the last batch.
     """
 
     def __init__(self) -> None:
-        self._own: list[Tensor] | None = (
-            None  # copies of this rank's tensors while the common values are in place
-        )
+        # This rank's values of the replaced tensors, while the common values are in place.
+        self._own: dict[Tensor, Tensor] | None = None
+        self.identical: list[Tensor] = []
         self.is_closed = False
 
     @property
@@ -53,24 +58,28 @@ class CommonModel(ABC):
         """Expect tensors to differ from now on, because a batch is about to be trained."""
 
     @abstractmethod
-    def tensors(self) -> list[Tensor]:
-        """Return the tensors that are replaced."""
-
-    @abstractmethod
     def _load(self) -> None:
         """Replace the tensors by the common values; all ranks call this together."""
+
+    def _back_up(self, tensors: Sequence[Tensor]) -> None:
+        """Copy tensors before :meth:`_load` overwrites them, unless that is permanent."""
+        if self._own is not None:
+            self._own |= {x: x.detach().clone() for x in tensors if x not in self._own}
+
+    def snapshot(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Return a state dictionary that the next swap does not change; only replaced tensors are copied."""
+        return with_copies(state, self._own or ())
 
     def swap_in(self) -> None:
         """Put the common values in place, unless they are there already."""
         if self._own is None and self.is_diverged:
-            # Before the exchange: if it fails, `close` restores what it has overwritten.
-            self._own = clone_all(self.tensors())
+            self._own = {}
             self._load()
 
     def swap_out(self) -> None:
         """Restore this rank's own tensors, unless they are there already."""
         if self._own is not None:
-            copy_all_(self.tensors(), self._own)
+            copy_all_(list(self._own), list(self._own.values()))
             self._own = None
 
     def finalize(self) -> None:
@@ -101,26 +110,27 @@ class CommonModel(ABC):
         if self._own is None:
             yield
             return
-        common = clone_all(self.tensors())
-        copy_all_(self.tensors(), self._own)
+        replaced = list(self._own)
+        common = clone_all(replaced)
+        copy_all_(list(self._own), list(self._own.values()))
         try:
             yield
         finally:
-            copy_all_(self.tensors(), common)
+            copy_all_(replaced, common)
 
 
 class MeanModel(CommonModel):
     """The mean of the ranks' models, which also continues training after a round.
 
-    Parameters that no optimizer trains are not part of the rounds, but of the common model: user code may change them,
-    as a teacher that follows the weights. Ranks compare them by hashes before each use of the common model, and average
-    those that differ, so that frozen layers cost next to no traffic.
+    Frozen parameters are not part of the rounds, but user code may change them, as it does an EMA teacher. Ranks
+    compare their checksums before each use of the common model, and average only those that differ. Likewise, a buffer
+    is sent only once it has been seen to differ, so attention masks and frozen batch norm statistics never are.
 
     Args:
         exchange: Connects the ranks; ``None`` on one rank, where nothing happens.
         optimizers: The parameters of each make one replica.
-        parameters: Floating-point parameters of the module.
-        buffers: Floating-point buffers of the module.
+        parameters: Parameters of the module.
+        buffers: Buffers of the module; only floating-point ones are averaged.
         model_to_average: Returns this rank's model as it enters the mean; ``None`` for the parameters themselves.
         buffer_policy: What happens to the buffers when models are averaged.
         state_policy: What happens to the optimizer state in a round.
@@ -141,12 +151,11 @@ class MeanModel(CommonModel):
         self.replicas = [Replica(index, optimizer) for index, optimizer in enumerate(optimizers)]
         self.model_to_average = model_to_average
         self.buffer_policy, self.state_policy = buffer_policy, state_policy
-        # In float64: buffers that never change, such as the mean and scale of inputs, must keep every bit.
-        self._buffers = FlatBuffers(buffers, exact=True) if buffers and exchange else None
+        self._parameters, self._buffers = unique(parameters), unique(buffers)
+        self._varying: set[Tensor] = set()  # buffers that have differed between ranks
         self._buffers_diverged = False
-        self._parameters = unique(parameters)
         self._has_trained = False
-        self._differing: FlatBuffers | None = None  # parameters outside the optimizers
+        self.identical = self._presumed_constant()
         self._has_warned = False
 
     @property
@@ -154,45 +163,37 @@ class MeanModel(CommonModel):
         """Whether weights or buffers may differ."""
         if self.exchange is None or self.is_closed:
             return False
-        if any(not r.is_shared or self.model_to_average(r) is not None for r in self.replicas):
-            return True
-        if self._has_trained and self._untrained():
+        if self._weights_differ or (self._has_trained and self._presumed_constant()):
             return True
         return self._buffers_diverged and self.buffer_policy != "local"
 
+    @property
+    def _weights_differ(self) -> bool:
+        return any(not r.is_shared or self.model_to_average(r) is not None for r in self.replicas)
+
+    @property
+    def _step(self) -> int:
+        return self.replicas[0].num_steps
+
     def mark_diverged(self) -> None:
         """Expect buffers to differ; the replicas record by themselves whether their weights do."""
-        self._buffers_diverged = self._buffers is not None
-        self._has_trained = True
+        self._buffers_diverged, self._has_trained = bool(self._buffers), True
+        if self.exchange is not None:
+            self.identical = []
 
-    def swap_in(self) -> None:
-        """Put the common values in place, unless they are there already."""
-        self._find_differing()
-        super().swap_in()
+    def _presumed_constant(self) -> list[Tensor]:
+        """List the frozen parameters, and the buffers that have not differed yet."""
+        changing = self._varying.union(*(replica.tensors for replica in self.replicas))
+        return [x for x in (*self._parameters, *self._buffers) if x not in changing]
 
-    def _find_differing(self) -> None:
-        """Find the parameters outside the optimizers that differ between ranks; all ranks call this together."""
-        if self._own is not None or not self.is_diverged or self.exchange is None:
-            return
-        self._differing = None
-        untrained = self._untrained() if self._has_trained else []
-        if not untrained:
-            return
-        # By their contents: changes by way of `param.data` leave no other trace.
-        prints = [fingerprint([param]) for param in untrained]
-        equal = self.exchange.equal(prints, self.replicas[0].num_steps)
-        differing = [param for param, same in zip(untrained, equal, strict=True) if not same]
-        self._differing = FlatBuffers(differing, exact=True) if differing else None
-
-    def _untrained(self) -> list[Tensor]:
-        trained = {id(tensor) for replica in self.replicas for tensor in replica.tensors}
-        return [param for param in self._parameters if id(param) not in trained]
-
-    def tensors(self) -> list[Tensor]:
-        """Return parameters and buffers."""
-        flats = [replica.flat for replica in self.replicas]
-        others = [flat for flat in (self._buffers, self._differing) if flat is not None]
-        return [tensor for flat in [*flats, *others] for tensor in flat.tensors]
+    def settle(self, replica: Replica, before: Sequence[Tensor]) -> None:
+        """Average newly frozen parameters one last time, because no later round includes them."""
+        assert self.exchange is not None
+        trainable, step = set(replica.tensors), replica.num_steps
+        frozen = [tensor for tensor in before if tensor not in trainable]
+        # One by one: a float64 buffer for a whole backbone may not fit.
+        for tensor in self.exchange.differing(frozen, step):
+            self.exchange.average_([tensor], Purpose.ROUND, step)
 
     def average(self, replica: Replica, *, measure: bool = False) -> Tensor | None:
         """Continue training from the mean of the weights; buffers and optimizer state as the policies say.
@@ -212,14 +213,17 @@ class MeanModel(CommonModel):
     def average_rest(self, replica: Replica) -> None:
         """Continue with buffers and optimizer state as the policies say; the weights stay as they are."""
         if self.exchange is not None:
-            if replica.index == 0:
+            if replica.index == 0 and self.buffer_policy != "local":
+                unknown = [
+                    x for x in self._buffers if x.is_floating_point() and x not in self._varying
+                ]
+                self._varying.update(self.exchange.differing(unknown, self._step))
                 self._average_buffers(self.exchange, Purpose.ROUND)
             self._average_state(self.exchange, replica)
 
     def finalize(self) -> None:
         """Leave the mean on all ranks."""
-        self._find_differing()
-        if self._own is None and not self.is_diverged and not self.is_closed:
+        if self._own is None and not self.is_closed and not self._weights_differ:
             self._compare_places()
         super().finalize()
         for replica in self.replicas:
@@ -236,15 +240,19 @@ class MeanModel(CommonModel):
     def _load(self) -> None:
         assert self.exchange is not None
         for replica in self.replicas:
+            self._back_up([*replica.tensors, *replica.extra_tensors])
             source = self.model_to_average(replica)
             if source is not None or not replica.is_shared:
                 self._average(self.exchange, replica, source, Purpose.CONSENSUS)
+        # After the weights, whose tag detects a rank that is in another exchange.
+        compared = self._presumed_constant()
+        differing = set(self.exchange.differing(compared, self._step))
+        self.identical = [tensor for tensor in compared if tensor not in differing]
+        self._varying |= differing.intersection(self._buffers)
         self._average_buffers(self.exchange, Purpose.CONSENSUS)
-        if self._differing is not None:
-            self._differing.pack()
-            num_steps = self.replicas[0].num_steps
-            self.exchange.all_reduce_mean(self._differing, Purpose.CONSENSUS, num_steps)
-            self._differing.unpack()
+        params = [p for p in self._parameters if p in differing and real(p).is_floating_point()]
+        self._back_up(params)
+        self.exchange.average_(params, Purpose.CONSENSUS, self._step)
 
     @staticmethod
     def _average(
@@ -263,13 +271,17 @@ class MeanModel(CommonModel):
         return moved
 
     def _average_buffers(self, exchange: Collectives, purpose: Purpose) -> None:
-        if self._buffers is None or self.buffer_policy == "local":
+        buffers = [x for x in self._buffers if x in self._varying and x.is_floating_point()]
+        self._back_up(buffers)
+        if self.buffer_policy == "local":
             return
-        self._buffers.pack()
+        # In float64, so that elements that are equal on all ranks keep their value.
+        flat = FlatBuffers(buffers, exact=True)
+        flat.pack()
         is_mean = self.buffer_policy == "average"
         combine = exchange.all_reduce_mean if is_mean else exchange.broadcast
-        combine(self._buffers, purpose, self.replicas[0].num_steps)
-        self._buffers.unpack()
+        combine(flat, purpose, self._step)
+        flat.unpack()
         if purpose is Purpose.ROUND:
             self._buffers_diverged = False
 
@@ -278,7 +290,7 @@ class MeanModel(CommonModel):
             replica.optimizer.state.clear()
         if self.state_policy != "average":
             return
-        tensors = state_tensors(replica.optimizer)
+        tensors = state_tensors(replica)
         # A rank may lack the state of a parameter that it has not used yet, or whose first step a GradScaler skipped.
         if not exchange.all_equal(sum(tensor.numel() for tensor in tensors), replica.num_steps):
             self._warn_of_missing_state()
@@ -326,20 +338,25 @@ class AgreedBuffers(CommonModel):
     def mark_diverged(self) -> None:
         """Expect buffers to differ, if there are any that are combined."""
         self._is_diverged = bool(self.buffers) and self.rule != "local"
-
-    def tensors(self) -> list[Tensor]:
-        """Return the buffers."""
-        return list(self.buffers.values())
+        self.identical = []
 
     def _load(self) -> None:
-        copy_all_(self.tensors(), self.agree(self.tensors()))
+        agreed = self.agree(list(self.buffers.values()))
+        self.identical = [buffer for buffer in self.buffers.values() if buffer not in agreed]
+        self._back_up(list(agreed))
+        copy_all_(list(agreed), list(agreed.values()))
 
-    def agree(self, tensors: Sequence[Tensor]) -> list[Tensor]:
-        """Combine tensors of the same shapes and types over the ranks; this rank's stay as they are."""
-        agreed = clone_all(tensors)
+    def agree(self, tensors: Sequence[Tensor]) -> dict[Tensor, Tensor]:
+        """Return the combined value of each tensor that differs between ranks; the others are not sent."""
+        if not tensors or self.exchange is None or self.rule == "local":
+            return {}
+        mine = torch.tensor(list(map(checksum, tensors)), device=tensors[0].device)
+        rows = self._gather(self.exchange, mine, tensors)
+        differing = list(compress(tensors, (rows != rows[0]).any(dim=0).tolist()))
+        agreed = clone_all(differing)
         for indices, dtype, rule in self._kinds(agreed):
             self._combine([agreed[index] for index in indices], dtype, rule)
-        return agreed
+        return dict(zip(differing, agreed, strict=True))
 
     def _kinds(
         self, tensors: Sequence[Tensor]

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class EqualReplicasStrategy(UnwrappedStrategy, ABC):
-    """Trains replicas whose weights are equal, bit by bit, after every optimizer step.
+    """Trains replicas whose weights are bitwise identical after every optimizer step.
 
     This class owns what follows from that: buffers, which do differ, are combined for evaluation and checkpoints;
     weights are compared by hashes before each of these; checkpoints hold weights once.
@@ -63,7 +63,9 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
             timeout=timeout,
             start_method=start_method,
         )
-        remedy = "'mean' is that of all ranks; 'median' bears a rank that is wrong."
+        remedy = (
+            "Use 'mean' to average buffers across ranks, or 'median' to tolerate a faulty rank."
+        )
         expect_one_of(buffers, BufferRule, "buffers", remedy)
         self.buffer_rule = buffers
 
@@ -158,25 +160,14 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Return weights and agreed buffers; all ranks must call this together."""
-        state = super().lightning_module_state_dict()
-        if self.can_exchange and self.common_model is not None:
-            self.agree()
-            with self.common_model.swapped_in():
-                state = self._with_copies_of_buffers(super().lightning_module_state_dict())
-        self._written = state
-        return state
-
-    def _with_copies_of_buffers(self, state: dict[str, Any]) -> dict[str, Any]:
-        names = self._named_buffers().keys() & state.keys()
-        return {**state, **{name: state[name].detach().clone() for name in names}}
+        self.agree()
+        return super().lightning_module_state_dict()
 
     def rank_state(self, checkpoint: checkpoints.Checkpoint) -> checkpoints.Checkpoint:
         """Return this rank's buffers and all else but weights and optimizer states, which are equal on all ranks."""
-        assert self.common_model is not None
-        with self.common_model.own():
-            own = checkpoints.copied(self.common_model.buffers)
-        mine = checkpoints.with_own_weights(checkpoint, self._written, own)
-        return checkpoints.without_common(mine, self._module.state_dict().keys(), own.keys())
+        buffers = dict(self._module.named_buffers(remove_duplicate=False))
+        mine = super().rank_state(checkpoint)
+        return checkpoints.without_common(mine, self._module.state_dict().keys(), buffers.keys())
 
     def average_over_ranks(
         self, state: Mapping[str, Any], exchange: Collectives
@@ -187,4 +178,4 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
         if common is None or not names:
             return state
         agreed = common.agree([state[name] for name in names])
-        return {**state, **dict(zip(names, agreed, strict=True))}
+        return {**state, **{name: agreed.get(state[name], state[name]) for name in names}}

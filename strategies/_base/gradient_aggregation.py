@@ -92,6 +92,9 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         """Return what this rank sends instead of its gradients, of shape (k, ns) for k workers on this rank."""
         return rows
 
+    def _carry_over(self, replica: Replica, before: list[Tensor]) -> None:
+        """Rearrange per-parameter state after layers were frozen or unfrozen."""
+
     def count_buckets(self, shard_size: int) -> int:
         """Return into how many buckets a row with shards of this length is cut."""
         return 1
@@ -149,6 +152,8 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
             GradientReplica(index, optimizer, self.num_shards, names, self.count_buckets)
             for index, optimizer in enumerate(self.optimizers)
         ]
+        for replica in self._replicas:
+            replica.on_change.append(self._carry_over)
         self._num_skipped, self._num_backwards = 0, 0
         super().begin()
 
@@ -182,7 +187,8 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         (replica,) = self._replicas
         replica.pack(self._accumulation / self._loss_scale(), absent=self._num_skipped > 0)
         self._num_skipped = 0
-        for tensor in replica.tensors:
+        # A layer that was unfrozen after the first micro-batch has no column yet, and must wait for the next step.
+        for tensor in replica.listed:
             tensor.grad = None
 
     @property
@@ -200,8 +206,11 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
             if self.exchange is None and self.is_identity_on_one_rank:
                 return
             replica.pack(1 / self._loss_scale(), absent=is_absent)
-        rows = self.prepare(replica, replica.gradients.rows[: replica.gradients.num_packed])
-        self._unpack(replica, *self._combine(replica, rows))
+        if replica.tensors:
+            rows = self.prepare(replica, replica.gradients.rows[: replica.gradients.num_packed])
+            self._unpack(replica, *self._combine(replica, rows))
+        elif self.exchange is not None:
+            self.exchange.expect_no_gradients(replica.num_steps)
         replica.clear()
 
     def _combine(self, replica: GradientReplica, rows: Tensor) -> tuple[Tensor | None, list[bool]]:

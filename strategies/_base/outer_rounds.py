@@ -42,10 +42,11 @@ class OuterRounds:
         self.outer = None if make is None else OuterOptimizer(make, num_fragments)
 
     def begin(self) -> None:
-        """Before a step: note where parameters begin that the outer optimizer does not have yet."""
+        """Before a step: add unfrozen parameters to the outer optimizer, and remove frozen ones."""
         if self.outer is None:
             return
         new = self.outer.include(self.replica.tensors)
+        self.outer.retain(self.replica.tensors)
         # A checkpoint of plain averages, written between two of them, has other weights for every rank.
         if new and not self.replica.is_shared:
             self._average(FlatBuffers(new))

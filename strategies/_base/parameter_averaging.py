@@ -20,6 +20,7 @@ from lightning_sgd.strategies._base.common_model import (
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod, UnwrappedStrategy
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
+from lightning_sgd.strategies._comm.roll_call import RollCall
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -44,6 +45,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     """
 
     common_model: MeanModel | None
+    _roll_call: RollCall | None = None
 
     against_sync_batchnorm = (
         "Ranks are not in the same forward pass; `buffers='average'` averages the statistics."
@@ -100,32 +102,43 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         return MeanModel(
             self.exchange,
             self.optimizers,
-            [p for p in self._module.parameters() if p.is_floating_point() or p.is_complex()],
-            [buffer for buffer in self._module.buffers() if buffer.is_floating_point()],
+            list(self._module.parameters()),
+            list(self._module.buffers()),
             self.model_to_average,
             self.buffer_policy,
             self.state_policy,
         )
 
+    def begin(self) -> None:
+        """Reset everything for a new run."""
+        super().begin()
+        if self.exchange is not None and self._timeout is not None:
+            self._roll_call = self.exchange.make_roll_call(self._timeout)
+
+    def teardown(self) -> None:
+        """Free the buffers, and release the store of the process group."""
+        self._roll_call = None
+        super().teardown()
+
+    def _update_replica(self, replica: Replica) -> None:
+        """Follow frozen and unfrozen layers, and check that all ranks do: rounds need equally long buffers."""
+        before = replica.tensors
+        replica.update()
+        if self._roll_call is None or self.common_model is None:
+            return
+        if replica.tensors is before:
+            self._roll_call.pass_step()
+            return
+        absent = self._roll_call.find_absent()
+        got = Words(
+            f"a change on rank {self.global_rank} after step {replica.num_steps}, but none on ranks {absent}"
+        )
+        remedy = "Freeze and unfreeze layers on all ranks in the same step."
+        expect(not absent, "requires_grad", "the same on all ranks", got, remedy)
+        self._verify_trainable(replica.tensors)
+        self.common_model.settle(replica, before)
+
     # Checkpoints.
-
-    def lightning_module_state_dict(self) -> dict[str, Any]:
-        """Return the mean of the models; all ranks must call this together."""
-        self._written = self._mean_state_dict()
-        return self._written
-
-    def _mean_state_dict(self) -> dict[str, Any]:
-        if self.common_model is None or self._has_failed or not self.common_model.is_diverged:
-            return super().lightning_module_state_dict()
-        with self.common_model.swapped_in():
-            return checkpoints.copied(super().lightning_module_state_dict())
-
-    def rank_state(self, checkpoint: checkpoints.Checkpoint) -> checkpoints.Checkpoint:
-        """Return the checkpoint with this rank's weights wherever the mean of the models is."""
-        assert self.common_model is not None
-        with self.common_model.own():
-            own = checkpoints.copied(super().lightning_module_state_dict())
-        return checkpoints.with_own_weights(checkpoint, self._written, own)
 
     def average_over_ranks(
         self, state: Mapping[str, Any], exchange: Collectives
@@ -156,6 +169,8 @@ def average_gradients(exchange: Collectives, replica: Replica) -> None:
     A missing gradient counts as zero, unless it is missing on all ranks; then it stays missing.
     """
     params = replica.tensors
+    if not params:
+        return
     remedy = "Set sparse=False in the embedding, or warmup_steps=0."
     dense = not any(p.grad is not None and p.grad.is_sparse for p in params)
     expect(dense, "gradients", "dense during the warm-up", Words("a sparse one"), remedy)

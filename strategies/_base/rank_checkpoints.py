@@ -17,6 +17,7 @@ from lightning_sgd._random_states import PendingRandomStates, random_states
 from lightning_sgd.strategies._base import checkpoint_format as checkpoints
 from lightning_sgd.strategies._base.checkpoint_files import is_there, refuse_damaged, written_beside
 from lightning_sgd.strategies._base.replica import Replica
+from lightning_sgd.strategies._base.saved_weights import SavedWeights
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.objects import UnreadableError
 
@@ -38,7 +39,8 @@ class RankCheckpoints(DDPStrategy, ABC):
 
     _is_resumed = False
     _random_states: PendingRandomStates | None = None
-    _written: Mapping[str, Any] | None = None  # the state dictionary that Lightning got last
+    _restored_names: frozenset[str] = frozenset()
+    _written = SavedWeights({})
 
     # Hooks of a subclass.
 
@@ -116,7 +118,7 @@ class RankCheckpoints(DDPStrategy, ABC):
             return
         if "optimizer_states" in checkpoint and self.replicas:
             checkpoint = self._with_all_ranks(checkpoint)
-        self._written = None
+        self._written = SavedWeights({})
         if self.is_global_zero and type(self.checkpoint_io) is TorchCheckpointIO:
             with written_beside(filepath) as beside:
                 super().save_checkpoint(checkpoint, beside, storage_options)
@@ -139,11 +141,9 @@ class RankCheckpoints(DDPStrategy, ABC):
         shared = self.shared_state()
         if not self.is_connected or self.exchange is None:
             return checkpoints.with_ranks(checkpoint, [part], self.num_ranks, shared)
-        if (
-            checkpoint["state_dict"] is not self._written
-        ):  # a callback replaced it, as WeightAveraging does
-            average = self.average_over_ranks(checkpoint["state_dict"], self.exchange)
-            checkpoint = {**checkpoint, "state_dict": average}
+        if substitutes := self._written.substitutes(checkpoint["state_dict"]):
+            average = self.average_over_ranks(substitutes, self.exchange)
+            checkpoint = {**checkpoint, "state_dict": {**checkpoint["state_dict"], **average}}
         parts = self.exchange.gather_parts(part, self._num_steps)
         if parts is None:
             return checkpoint
@@ -180,6 +180,7 @@ class RankCheckpoints(DDPStrategy, ABC):
             return checkpoint
         checkpoints.refuse_malformed(checkpoint)
         self._is_resumed = checkpoints.is_complete(checkpoint, self.world_size, self.own_keys)
+        self._restored_names = frozenset(checkpoint.get("state_dict", ()))
         return checkpoints.for_rank(checkpoint, self.global_rank, self.world_size, self.own_keys)
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:

@@ -9,7 +9,12 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, distance, unique
+from lightning_sgd.functional.distributed.flat_buffers import (
+    FlatBuffers,
+    distance,
+    same_tensors,
+    unique,
+)
 from lightning_sgd.functional.distributed.flat_gradients import FlatGradients
 from lightning_sgd.strategies._comm.agreed_rows import AgreedRows, bytes_of
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
@@ -18,9 +23,10 @@ from lightning_sgd.strategies._comm.fingerprints import layout, short_hash
 
 
 class Replica:
-    """The parameters of one optimizer, with counts of steps.
+    """The trainable parameters of one optimizer, with step counts.
 
-    Parameters that are added to the optimizer later, as when layers are unfrozen, are included from then on.
+    The list changes only in :meth:`update`, during a step of that optimizer. Validation and checkpoints therefore see
+    the parameters that all other state belongs to, and ``toggle_optimizer`` does not count as freezing.
 
     Args:
         index: Position of the optimizer.
@@ -32,6 +38,8 @@ class Replica:
         is_shared: Whether all ranks have the same weights.
         loss: Loss of the last step, if its closure returned one.
         extra_tensors: Small tensors that are exchanged together with the parameters.
+        tensors: The trainable parameters as of the last step, tied ones once.
+        on_change: Called with the replica and its previous parameters after these have changed.
     """
 
     def __init__(self, index: int, optimizer: Optimizer) -> None:
@@ -40,19 +48,24 @@ class Replica:
         self.is_shared = True
         self.loss: Tensor | None = None
         self.extra_tensors: list[Tensor] = []
-        self._params: list[Tensor] = []  # as they are listed in the optimizer
-        self._tensors: list[Tensor] = []
+        self.tensors = [param for param in self.listed if param.requires_grad]
+        self.on_change: list[Callable[[Replica, list[Tensor]], None]] = []
         self._flat: FlatBuffers | None = None
 
     @property
-    def tensors(self) -> list[Tensor]:
-        """The floating-point parameters, frozen or not, with a gradient or not: the same on all ranks."""
+    def listed(self) -> list[Tensor]:
+        """The floating-point parameters in the optimizer, frozen ones included."""
         params = [param for group in self.optimizer.param_groups for param in group["params"]]
-        # Identities, because `==` compares elements. The old list keeps its tensors alive, so that none is reused.
-        if list(map(id, params)) != list(map(id, self._params)):
-            self._params = params
-            self._tensors = [p for p in unique(params) if p.is_floating_point() or p.is_complex()]
-        return self._tensors
+        return [p for p in unique(params) if p.is_floating_point() or p.is_complex()]
+
+    def update(self) -> None:
+        """Follow parameters that were frozen, unfrozen or added to the optimizer."""
+        # Optimizers step whatever has a gradient, even if it was frozen after the backward pass.
+        tensors = [p for p in self.listed if p.requires_grad or p.grad is not None]
+        if not same_tensors(tensors, self.tensors):
+            before, self.tensors = self.tensors, tensors
+            for listener in self.on_change:
+                listener(self, before)
 
     @property
     def flat(self) -> FlatBuffers:
@@ -86,17 +99,21 @@ class Replica:
         self._flat = None
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the counts."""
+        """Return the counts, and the positions of the trainable parameters in the optimizer."""
         return {
             "num_steps": self.num_steps,
             "num_since": self.num_since,
             "is_shared": self.is_shared,
+            "trainable": positions(self.tensors, self.listed),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the counts."""
+        """Restore the counts, and the parameters that the saved state of the strategy belongs to."""
         self.num_steps, self.num_since = state["num_steps"], state["num_since"]
         self.is_shared = state["is_shared"]
+        # Without the key, the saved state covers frozen parameters too; the next `update` drops them.
+        listed = self.listed
+        self.tensors = [listed[index] for index in state.get("trainable", range(len(listed)))]
 
 
 class GradientReplica(Replica):
@@ -134,15 +151,20 @@ class GradientReplica(Replica):
     @property
     def gradients(self) -> FlatGradients:
         """This rank's rows, of the parameters that the optimizer had when the step began."""
-        return self.resolve() if self._gradients is None else self._gradients
+        return self.resolve()
 
     def current(self) -> FlatGradients:
         """Return the rows of this step; until one is packed, they follow the parameters of the optimizer."""
-        is_first = self._gradients is None or self._gradients.num_packed == 0
-        return self.resolve() if is_first else self.gradients
+        self.update()
+        return self.gradients
+
+    def update(self) -> None:
+        """Follow the optimizer, unless a micro-batch of this step has been packed."""
+        if self._gradients is None or self._gradients.num_packed == 0:
+            super().update()
 
     def resolve(self) -> FlatGradients:
-        """Look up the parameters, and make new rows if they have changed."""
+        """Return the rows, reallocated if the parameters have changed."""
         tensors = self.tensors
         if self._gradients is None or tensors is not self._resolved:
             self._gradients = FlatGradients(tensors, self.num_shards, 1, self.count_buckets)
@@ -302,13 +324,18 @@ def combine_masks(
     return [is_enough(int(count)) for count in counts]
 
 
-def state_tensors(optimizer: Optimizer) -> list[Tensor]:
+def positions(tensors: Sequence[Tensor], among: Sequence[Tensor]) -> list[int]:
+    """Return the indices at which ``among`` holds one of ``tensors``."""
+    wanted = set(tensors)
+    return [index for index, tensor in enumerate(among) if tensor in wanted]
+
+
+def state_tensors(replica: Replica) -> list[Tensor]:
     """List the optimizer state that can be averaged: floating-point tensors of the shape of their parameter."""
     return [
         value
-        for group in optimizer.param_groups
-        for param in group["params"]
-        for key, value in sorted(optimizer.state.get(param, {}).items())
+        for param in replica.tensors
+        for key, value in sorted(replica.optimizer.state.get(param, {}).items())
         if isinstance(value, Tensor) and value.is_floating_point() and value.shape == param.shape
     ]
 
@@ -323,6 +350,19 @@ def copy_all_(tensors: Sequence[Tensor], values: Sequence[Tensor]) -> None:
     """Copy values into tensors, in place."""
     for tensor, value in zip(tensors, values, strict=True):
         tensor.copy_(value)
+
+
+def copy_matching_(
+    params: Sequence[Tensor],
+    states: Sequence[Tensor],
+    old_params: Sequence[Tensor],
+    old_states: Sequence[Tensor],
+) -> None:
+    """Copy the state of each parameter that is in both lists from ``old_states`` into ``states``."""
+    known = dict(zip(old_params, old_states, strict=True))
+    for param, state in zip(params, states, strict=True):
+        if param in known:
+            state.copy_(known[param])
 
 
 def _like(tensor: Tensor, old: Tensor | None) -> Tensor:

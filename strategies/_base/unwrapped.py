@@ -46,7 +46,6 @@ from typing import Any, ClassVar, Literal, TypeAlias
 import torch
 import torch.distributed as dist
 from lightning.pytorch import LightningModule, Trainer
-from lightning.pytorch.overrides.distributed import _sync_module_states
 from lightning.pytorch.trainer.states import TrainerFn
 from torch import Tensor
 from torch.nn.parameter import is_lazy
@@ -63,13 +62,18 @@ from lightning_sgd._validation import (
     warn_no_effect,
 )
 from lightning_sgd.functional.distributed.traffic import Traffic, all_reduce_traffic
-from lightning_sgd.strategies._base.agreement import verify_equal_layouts, verify_equal_weights
+from lightning_sgd.strategies._base.agreement import (
+    broadcast_weights,
+    verify_equal_layouts,
+    verify_equal_weights,
+)
 from lightning_sgd.strategies._base.common_model import CommonModel
 from lightning_sgd.strategies._base.launcher import ProgressLauncher
 from lightning_sgd.strategies._base.preemption import SharedStop
 from lightning_sgd.strategies._base.rank_checkpoints import RankCheckpoints
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.requirements import ONE_GRADIENT, refuse_unsupported
+from lightning_sgd.strategies._base.saved_weights import SavedWeights
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.failures import ExchangeError, is_failed_exchange
 from lightning_sgd.strategies._comm.objects import broadcast
@@ -137,6 +141,7 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
         self._logged = Traffic()
         self._last_batch = -1
         self._resumed_at: list[int] = []  # steps of each optimizer before this run
+        self._gradient_bytes = 0  # of all steps of this run, to compare with DDP
 
     # Hooks of a subclass.
 
@@ -215,13 +220,17 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
             return
         state = [*self._module.named_parameters(), *self._module.named_buffers()]
         verify_equal_layouts(self.exchange, state)
-        # A resumed rank has loaded weights of its own, which must stay.
         if self._is_resumed:
-            return
-        if self.initial_weights == "verify":
+            # Each rank keeps what it has loaded. A frozen base that the checkpoint omits is treated as in a new run.
+            self._verify_trainable([tensor for _, tensor in state if tensor.requires_grad])
+            frozen = {name for name, p in self._module.named_parameters() if not p.requires_grad}
+            omitted = frozen - self._restored_names
+            if omitted and self.initial_weights == "broadcast":
+                broadcast_weights(self.exchange, self._module, keep=dict(state).keys() - omitted)
+        elif self.initial_weights == "verify":
             verify_equal_weights(self.exchange, self._module)
         else:
-            _sync_module_states(self._module)
+            broadcast_weights(self.exchange, self._module)
 
     def setup(self, trainer: Trainer) -> None:
         """Create process groups and prepare the training."""
@@ -236,17 +245,20 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
             self, self.against_sync_batchnorm
         )  # again: only now the optimizers are known
         self.begin()
+        self._verify_trainable([tensor for replica in self.replicas for tensor in replica.tensors])
+        self._is_resumed = False
+
+    def _verify_trainable(self, tensors: list[Tensor]) -> None:
+        """Raise unless all ranks pass the same parameters."""
         if self.exchange is not None:
             names = {id(param): name for name, param in self._module.named_parameters()}
-            tensors = [tensor for replica in self.replicas for tensor in replica.tensors]
-            named = [(names.get(id(tensor), "?"), tensor) for tensor in tensors]
-            verify_equal_layouts(self.exchange, named)
-        self._is_resumed = False
+            verify_equal_layouts(self.exchange, [(names.get(id(x), "?"), x) for x in tensors])
 
     def on_train_start(self) -> None:
         """Examine the training, unless a callback did, and write the start message."""
         preflight(self._trainer, self)
         self._resumed_at = [replica.num_steps for replica in self.replicas]
+        self._gradient_bytes = 0
         if self.exchange is not None:
             self.shared_stop = self.make_shared_stop(self.exchange)
         announce(self._trainer, type(self).__name__, "start", f"{self._introduction()}.")
@@ -286,6 +298,7 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
                 refuse_second_gradient(optimizer)
             result = closure()
             replica.loss = result.detach() if isinstance(result, Tensor) else None
+            self._update_replica(replica)
             self.before_step(replica)
             return result
 
@@ -293,8 +306,13 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
         replica.step()
         self.after_step(replica)
         if self.exchange is not None:
+            self._gradient_bytes += replica.num_bytes
             self._log(self.exchange.traffic)
         return output
+
+    def _update_replica(self, replica: Replica) -> None:
+        """Follow layers that were frozen or unfrozen since the last step."""
+        replica.update()
 
     def _log(self, traffic: Traffic) -> None:
         trainer = self._trainer
@@ -341,6 +359,27 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
         for replica in self.replicas:
             replica.release()
         super().teardown()
+
+    # Checkpoints.
+
+    def lightning_module_state_dict(self) -> dict[str, Any]:
+        """Return the state dictionary of the common model; all ranks must call this together."""
+        if self.common_model is None or self._has_failed:
+            state = super().lightning_module_state_dict()
+        else:
+            with self.common_model.swapped_in():
+                state = self.common_model.snapshot(super().lightning_module_state_dict())
+        self._written = SavedWeights(state)
+        return state
+
+    def rank_state(self, checkpoint: dict[str, Any]) -> dict[str, Any]:
+        """Return the checkpoint with this rank's own weights, and without the frozen ones that all ranks share."""
+        common, own = self.common_model, {}
+        assert common is not None
+        if common.is_diverged:
+            with common.own():
+                own = common.snapshot(super().lightning_module_state_dict())
+        return self._written.for_rank(checkpoint, own, common.identical)
 
     # Failing ranks.
 
@@ -417,10 +456,7 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
             steps += f" steps, {', '.join(map(str, new))} of them in this run"
         else:
             steps += " steps"
-        gradients = sum(
-            num_steps * all_reduce_traffic(replica.num_bytes, self.num_ranks)[0]
-            for replica, num_steps in zip(self.replicas, new, strict=True)
-        )
+        gradients, _ = all_reduce_traffic(self._gradient_bytes, self.num_ranks)
         return (
             f"{steps}, {traffic.num_bytes / 1e6:.3g} MB sent per rank in {traffic.num_messages} messages "
             f"({gradients / 1e6:.3g} MB if each optimizer exchanged its gradients in every step), waited "

@@ -123,6 +123,10 @@ class AllToAll(Collectives):
         """Gather a hash from every rank on every rank."""
         return [theirs for theirs, _ in self.all_to_all({}, {}, [number], purpose, step)]
 
+    def expect_no_gradients(self, step: int) -> None:
+        """Raise if another rank is exchanging gradients now, which means that it trains other parameters."""
+        self.gather_hashes(0, Purpose.GRADIENTS, step)
+
     def all_reduce_sum(self, values: Tensor, purpose: Purpose, step: int) -> Tensor:
         """Add up a small CPU tensor over the ranks; all ranks get the same bits."""
         if (self.num_ranks - 1) * values.nbytes <= DIRECT_BYTES:

@@ -29,6 +29,7 @@ from lightning_sgd.strategies._comm.failures import (
     describe_mismatch,
     is_failed_exchange,
 )
+from lightning_sgd.strategies._comm.fingerprints import checksum
 from lightning_sgd.strategies._comm.in_flight import (
     InFlight,
     PendingAny,
@@ -42,6 +43,7 @@ from lightning_sgd.strategies._comm.objects import (
     tensor_bytes,
     to_bytes,
 )
+from lightning_sgd.strategies._comm.roll_call import RollCall
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -201,6 +203,23 @@ class Collectives:
             self._count(*all_reduce_traffic(extremes.nbytes, self.num_ranks))
         largest, smallest = extremes[0], -extremes[1]
         return (largest == smallest).tolist()
+
+    def differing(self, tensors: Sequence[Tensor], step: int) -> list[Tensor]:
+        """Return the tensors whose contents differ between ranks; only checksums are sent."""
+        # By content: a write through `tensor.data` leaves no other trace.
+        equal = self.equal(list(map(checksum, tensors)), step) if tensors else []
+        return [tensor for tensor, same in zip(tensors, equal, strict=True) if not same]
+
+    def average_(self, tensors: Sequence[Tensor], purpose: Purpose, step: int) -> None:
+        """Replace tensors by their mean over the ranks, in float64, so that equal elements keep their value."""
+        flat = FlatBuffers(tensors, exact=True)
+        flat.pack()
+        self.all_reduce_mean(flat, purpose, step)
+        flat.unpack()
+
+    def make_roll_call(self, timeout: timedelta) -> RollCall:
+        """Create a roll call of these ranks."""
+        return RollCall(self.rank, self.num_ranks, _get_default_store(), timeout)
 
     def meet(self, purpose: Purpose, step: int) -> None:
         """Wait until all ranks are at the same place; a few bytes, which are not counted."""

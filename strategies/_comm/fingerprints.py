@@ -8,6 +8,9 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor
 
+ROW_WORDS = 1021
+"""Row length of a checksum, in 32-bit words. Odd, so that flipping every sign bit changes the sum."""
+
 
 def fingerprint(tensors: Iterable[Tensor]) -> int:
     """Hash all bits of some tensors, on any devices, to 63 bits.
@@ -22,8 +25,33 @@ def fingerprint(tensors: Iterable[Tensor]) -> int:
     for tensor in tensors:
         # NumPy has no bfloat16, so bytes are compared; −0 and 0, or two kinds of NaN, are then different.
         flat = tensor.detach().cpu().contiguous().reshape(-1)
-        digest.update(flat.view(torch.uint8).numpy().tobytes())
+        digest.update(flat.view(torch.uint8).numpy().data)
     return _to_int(digest.digest())
+
+
+def checksum(tensor: Tensor) -> int:
+    """Hash a tensor to 63 bits on its own device, at memory bandwidth.
+
+    Only the row and column sums of its 32-bit words reach the CPU. Unlike :func:`fingerprint`, this detects accidental
+    differences only.
+
+    Example:
+        >>> checksum(torch.ones(5000)) == checksum(-torch.ones(5000))
+        False
+    """
+    content = tensor.detach().contiguous().reshape(-1).view(torch.uint8)
+    size = len(content) - len(content) % (4 * ROW_WORDS)
+    if not size:
+        return fingerprint([content])
+    aligned = content.clone() if content.storage_offset() % 4 else content
+    words = aligned[:size].view(torch.int32).view(-1, ROW_WORDS)
+    return fingerprint([*(words.sum(dim, dtype=torch.int32) for dim in (0, 1)), content[size:]])
+
+
+def weights_fingerprint(module: torch.nn.Module) -> int:
+    """Hash all bits of the trainable parameters, and the checksums of the frozen ones."""
+    params = module.parameters()
+    return fingerprint(p if p.requires_grad else torch.tensor(checksum(p)) for p in params)
 
 
 def layout(named: Iterable[tuple[str, Tensor]]) -> int:

@@ -23,10 +23,11 @@ from lightning_sgd._validation import (
     warn_no_effect,
     warn_outside_intended_use,
 )
-from lightning_sgd.aggregation import Aggregator, Attack, get_aggregator
+from lightning_sgd.aggregation import Aggregator, Attack, Mimic, get_aggregator
+from lightning_sgd.functional.distributed.flat_buffers import carry_over
 from lightning_sgd.strategies._base.common_model import BufferRule
 from lightning_sgd.strategies._base.gradient_aggregation import Workers
-from lightning_sgd.strategies._base.replica import GradientReplica
+from lightning_sgd.strategies._base.replica import GradientReplica, Replica
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod
 from lightning_sgd.strategies._comm.agreed_rows import AgreedRows
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
@@ -306,6 +307,16 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
     def is_identity_on_one_rank(self) -> bool:
         """Whether there is no momentum."""
         return self.momenta.beta == 0
+
+    def _carry_over(self, replica: Replica, before: list[Tensor]) -> None:
+        def moved(values: Tensor | None) -> Tensor | None:
+            return None if values is None else carry_over(values, before, replica.tensors)
+
+        self.momenta.carry_over(replica, before)
+        sharded = self._sharded[replica.index]
+        sharded.previous = moved(sharded.previous)
+        if isinstance(attack := self.attack, Mimic):
+            attack.mean, attack.direction = moved(attack.mean), moved(attack.direction)
 
     def prepare(self, replica: GradientReplica, rows: Tensor) -> Tensor:
         """Return the momentum of each worker instead of its gradient, or what an attacker sends."""

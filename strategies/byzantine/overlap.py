@@ -50,7 +50,7 @@ class OverlappedAggregation(GradientAggregationStrategy, ABC):
 
     def on_train_start(self) -> None:
         """Name an overlap that cannot be had, and write the start message."""
-        is_split = self._can_overlap and self.replicas[0].current().num_buckets > 1
+        is_split = self._can_overlap and self.replicas[0].gradients.num_buckets > 1
         if self.overlap and self.is_global_zero and not is_split:
             warn_no_effect(
                 "`overlap` has no effect: it needs several ranks on CPUs with gloo, exchange='sharded', "

@@ -7,8 +7,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lightning_sgd.functional.distributed.flat_buffers import carry_over
 from lightning_sgd.functional.robust.robust_statistics import worker_momentum
-from lightning_sgd.strategies._base.replica import GradientReplica
+from lightning_sgd.strategies._base.replica import GradientReplica, Replica
 
 
 class WorkerMomentum:
@@ -41,6 +42,11 @@ class WorkerMomentum:
         if self.beta:
             momentum = self._of(replica, replica.gradients.rows)[0, begin : begin + len(part)]
             torch.lerp(momentum, part, 1 - self.beta, out=part)
+
+    def carry_over(self, replica: Replica, before: list[Tensor]) -> None:
+        """Keep the momentum of the parameters that are still trainable."""
+        if (momentum := self._momenta.get(replica.index)) is not None:
+            self._momenta[replica.index] = carry_over(momentum, before, replica.tensors)
 
     def _of(self, replica: GradientReplica, rows: Tensor) -> Tensor:
         momentum = self._momenta.get(replica.index)

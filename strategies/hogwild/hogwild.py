@@ -8,7 +8,6 @@ from typing import Any, ClassVar
 
 import torch
 from lightning.pytorch import Trainer
-from lightning.pytorch.overrides.distributed import _sync_module_states
 
 from lightning_sgd._validation import (
     expect,
@@ -25,12 +24,13 @@ from lightning_sgd.functional.distributed.hogwild import (
 )
 from lightning_sgd.lr_schedulers.diminishing import DiminishingLR
 from lightning_sgd.strategies._base import checkpoint_format as checkpoints
+from lightning_sgd.strategies._base.agreement import broadcast_weights
 from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
 from lightning_sgd.strategies._base.preemption import SharedStop
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.unwrapped import StartMethod
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
-from lightning_sgd.strategies._comm.fingerprints import fingerprint
+from lightning_sgd.strategies._comm.fingerprints import weights_fingerprint
 from lightning_sgd.strategies.hogwild.board import BoardStop
 from lightning_sgd.strategies.hogwild.shared_model import SharedModel
 
@@ -265,6 +265,7 @@ class HogwildStrategy(EqualReplicasStrategy):
         """Filter the gradients; in lockstep, wait for this rank's turn to write."""
         if self.shared is not None:
             self.shared.refuse_newcomers()
+            self.shared.initial_states.adopt()
         if self.update_filter is not None:
             self._filter(replica, self.update_filter)
         if self.lockstep and self.exchange is not None:
@@ -305,6 +306,7 @@ class HogwildStrategy(EqualReplicasStrategy):
             if self.shared is not None:
                 self.shared.refuse_replaced()
             self.exchange.meet(Purpose.WEIGHTS, self._num_steps)
+            self._verify_trainable([x for replica in self.replicas for x in replica.tensors])
 
     def on_validation_start(self) -> None:
         """Validate a copy, which the training of faster ranks does not change."""
@@ -317,6 +319,8 @@ class HogwildStrategy(EqualReplicasStrategy):
         """Continue in shared memory."""
         if self.shared is not None:
             self.shared.attach()
+            # Slower ranks still read frozen parameters from the shared memory, and this rank may unfreeze them next.
+            self.agree()
         super().on_validation_end()
 
     def rank_state(self, checkpoint: checkpoints.Checkpoint) -> checkpoints.Checkpoint:
@@ -355,9 +359,9 @@ class HogwildStrategy(EqualReplicasStrategy):
         """Leave the same weights on every rank, also where a callback has put others in place on each."""
         self._leave()
         if self.can_exchange and self.exchange is not None:
-            mine = fingerprint(self._module.parameters())
+            mine = weights_fingerprint(self._module)
             if not self.exchange.all_equal(mine, self._num_steps):
-                _sync_module_states(self._module)
+                broadcast_weights(self.exchange, self._module)
         super().finalize()
 
     def on_train_end(self) -> None:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import shutil
 import tempfile
-from collections.abc import Iterator, Sequence
+import weakref
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from itertools import accumulate
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -49,62 +51,84 @@ def shared_folder(exchange: Collectives, num_bytes: int) -> Iterator[Path]:
             shutil.rmtree(made, ignore_errors=True)
 
 
+class SharedFile:
+    """A file in memory that all ranks map, in regions that read as zeros and take no memory until they are allocated.
+
+    Args:
+        path: In a :func:`shared_folder`.
+        sizes: Bytes of each region, the same on all ranks.
+    """
+
+    def __init__(self, path: Path, sizes: Sequence[int]) -> None:
+        self._sizes = sizes
+        self._offsets = [0, *accumulate(size + -size % mmap.PAGESIZE for size in sizes)]
+        self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+        weakref.finalize(self, os.close, self._descriptor)
+        os.ftruncate(self._descriptor, max(1, self._offsets[-1]))
+
+    def allocate(self, index: int) -> None:
+        """Back a region with memory, so that a shortage raises an error here instead of SIGBUS at a write."""
+        if hasattr(os, "posix_fallocate"):
+            os.posix_fallocate(self._descriptor, self._offsets[index], self._sizes[index])
+
+    def write(self, index: int, storage: torch.UntypedStorage) -> None:
+        """Fill a region without mapping it."""
+        with open(self._descriptor, "r+b", closefd=False) as file:
+            file.seek(self._offsets[index])
+            file.write(torch.empty(0, dtype=torch.uint8).set_(storage).numpy().data)
+
+    def map(self, *, copy_on_write: bool = False) -> list[torch.UntypedStorage]:
+        """Return one storage per region, so that a checkpoint holds each tensor alone."""
+        access = mmap.ACCESS_COPY if copy_on_write else mmap.ACCESS_WRITE
+        memory = mmap.mmap(self._descriptor, 0, access=access)
+        return [
+            torch.frombuffer(memory, dtype=torch.uint8, count=size, offset=offset).untyped_storage()
+            for size, offset in zip(self._sizes, self._offsets, strict=False)
+        ]
+
+
 class SharedTensors:
     """Tensors whose contents lie in memory that all ranks share; views of one storage stay views of one storage.
 
     Args:
         exchange: Connects the ranks, which all come here with tensors of the same layout.
-        files: Beginning of the names of files in a :func:`shared_folder`.
+        path: Name of a file in a :func:`shared_folder`.
         tensors: Tensors on the CPU; all ranks get the values of rank 0.
     """
 
-    def __init__(self, exchange: Collectives, files: Path, tensors: Sequence[Tensor]) -> None:
+    def __init__(self, exchange: Collectives, path: Path, tensors: Sequence[Tensor]) -> None:
         self.tensors = [tensor for tensor in tensors if tensor.numel()]
-        own = _storages(self.tensors)
-        places = {storage.data_ptr(): index for index, storage in enumerate(own)}
-        self._places = [places[tensor.untyped_storage().data_ptr()] for tensor in self.tensors]
-        # A file for each storage: a checkpoint then holds each tensor alone, as without shared memory.
-        names = [f"{files}-{index}" for index in range(len(own))]
+        self._groups = _by_storage(self.tensors)
+        sizes = [group[0].untyped_storage().nbytes() for group in self._groups]
+        self._file = SharedFile(path, sizes)
         if exchange.rank == 0:
-            for name, storage in zip(names, own, strict=True):
-                _allocate(name, storage.nbytes())
-        exchange.meet(Purpose.WEIGHTS, 0)
-        self._shared: list[Any] = [  # torch's types of storages contradict each other
-            torch.UntypedStorage.from_file(name, shared=True, nbytes=storage.nbytes())
-            for name, storage in zip(names, own, strict=True)
-        ]
-        if exchange.rank == 0:
-            for shared, storage in zip(self._shared, own, strict=True):
-                shared.copy_(storage)
+            for index, group in enumerate(self._groups):
+                self._file.write(index, group[0].untyped_storage())
         exchange.meet(Purpose.WEIGHTS, 0)
         self.attach()
 
     def attach(self) -> None:
-        """Let the tensors show the shared memory."""
-        self._move(self._shared)
+        """Point the tensors at the shared memory."""
+        for group, storage in zip(self._groups, self._file.map(), strict=True):
+            _move(group, storage)
+        self._pointers = [tensor.untyped_storage().data_ptr() for tensor in self.tensors]
         self.is_attached = True
 
-    def detach(self) -> None:
-        """Give this rank copies of its own."""
+    def detach(self, frozen: Collection[Tensor] = frozenset()) -> None:
+        """Give this rank private tensors; ``frozen`` ones are copied only if it writes to them."""
         self.is_attached = False
-        self._move([storage.clone() for storage in self._shared])
+        for group, storage in zip(self._groups, self._file.map(copy_on_write=True), strict=True):
+            is_frozen = all(tensor in frozen for tensor in group)
+            _move(group, storage if is_frozen else storage.clone())
 
     def find_replaced(self) -> int | None:
         """Return the index of a tensor whose contents were replaced instead of changed in place, if there is one."""
         if not self.is_attached:
             return None
-        pointers = [storage.data_ptr() for storage in self._shared]
-        for index, (tensor, place) in enumerate(zip(self.tensors, self._places, strict=True)):
-            if tensor.untyped_storage().data_ptr() != pointers[place]:
+        for index, (tensor, pointer) in enumerate(zip(self.tensors, self._pointers, strict=True)):
+            if tensor.untyped_storage().data_ptr() != pointer:
                 return index
         return None
-
-    def _move(self, storages: Sequence[torch.UntypedStorage]) -> None:
-        for tensor, place in zip(self.tensors, self._places, strict=True):
-            view = torch.empty(0, dtype=tensor.dtype)
-            layout = tensor.storage_offset(), tensor.size(), tensor.stride()
-            # By `data`, which optimizers and autograd do not notice: the parameter stays the same object.
-            tensor.data = view.set_(storages[place], *layout)
 
 
 class Presence:
@@ -144,19 +168,21 @@ class Presence:
         return False
 
 
-def _storages(tensors: Sequence[Tensor]) -> list[torch.UntypedStorage]:
-    """List the storages of some tensors, each once, in the order of the tensors."""
-    found = {tensor.untyped_storage().data_ptr(): tensor.untyped_storage() for tensor in tensors}
-    return list(found.values())
+def view_like(tensor: Tensor, storage: torch.UntypedStorage) -> Tensor:
+    """Return a CPU tensor on ``storage`` with the type and layout of ``tensor``."""
+    layout = tensor.storage_offset(), tensor.size(), tensor.stride()
+    return torch.empty(0, dtype=tensor.dtype).set_(storage, *layout)
 
 
-def _allocate(file: str, num_bytes: int) -> None:
-    """Create a file with all its memory: a sparse one would end a process by SIGBUS where memory runs out."""
-    descriptor = os.open(file, os.O_RDWR | os.O_CREAT, 0o600)
-    try:
-        if hasattr(os, "posix_fallocate"):
-            os.posix_fallocate(descriptor, 0, num_bytes)
-        else:
-            os.ftruncate(descriptor, num_bytes)
-    finally:
-        os.close(descriptor)
+def _move(tensors: Sequence[Tensor], storage: torch.UntypedStorage) -> None:
+    for tensor in tensors:
+        # Through `data`, which optimizers and autograd do not notice: the parameter stays the same object.
+        tensor.data = view_like(tensor, storage)
+
+
+def _by_storage(tensors: Sequence[Tensor]) -> list[list[Tensor]]:
+    """Group the tensors that are views of the same storage."""
+    groups: dict[int, list[Tensor]] = {}
+    for tensor in tensors:
+        groups.setdefault(tensor.untyped_storage().data_ptr(), []).append(tensor)
+    return list(groups.values())

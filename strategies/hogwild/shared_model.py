@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 from lightning_sgd._validation import Words, expect
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies.hogwild.board import Board
-from lightning_sgd.strategies.hogwild.optimizer_states import make_states
+from lightning_sgd.strategies.hogwild.optimizer_states import InitialStates, existing_states
 from lightning_sgd.strategies.hogwild.shared_memory import (
     Presence,
     SharedTensors,
@@ -47,16 +47,23 @@ class SharedModel:
             named += module.named_buffers()
         self.names = [name for name, tensor in named if tensor.numel()]
         weights = [tensor for _, tensor in named]
-        states = [state for optimizer in optimizers for state in make_states(optimizer)]
+        states, self.initial_states = existing_states(optimizers), InitialStates(optimizers)
+        self._parameters = list(module.parameters())
         self._optimizers, self._num_params = optimizers, count_params(optimizers)
         table = Board.make_table(exchange.num_ranks)
         num_bytes = sum(tensor.nbytes for tensor in [*weights, *states, table])
-        with shared_folder(exchange, num_bytes) as folder:
+        with shared_folder(exchange, num_bytes + self.initial_states.num_bytes) as folder:
+            self.initial_states.share(folder / "initial")
             self.weights = SharedTensors(exchange, folder / "weights", weights)
             self.states = SharedTensors(exchange, folder / "states", states)
             SharedTensors(exchange, folder / "board", [table])
             self.presence = Presence(exchange, folder)
         self.board = Board(table)
+
+    @property
+    def frozen(self) -> set[Tensor]:
+        """The frozen parameters, which are never copied out of the shared memory."""
+        return {param for param in self._parameters if not param.requires_grad}
 
     def attach(self) -> None:
         """Let the module show the shared memory."""
@@ -64,7 +71,7 @@ class SharedModel:
 
     def detach(self) -> None:
         """Give the module of this rank a copy of its own."""
-        self.weights.detach()
+        self.weights.detach(self.frozen)
 
     def refuse_replaced(self) -> None:
         """Raise if a callback or the user replaced a parameter's contents: this rank would train it alone."""
@@ -85,8 +92,9 @@ class SharedModel:
 
     def close(self) -> None:
         """Give this rank copies of everything, and let the others know."""
-        self.weights.detach()
+        self.weights.detach(self.frozen)
         self.states.detach()
+        self.initial_states.detach()
         self.presence.close()
 
 

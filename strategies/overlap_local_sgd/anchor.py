@@ -8,14 +8,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, distance
+from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, distance, same_tensors
 from lightning_sgd.functional.distributed.outer_optimizer import fragment_of
 from lightning_sgd.functional.distributed.overlap_local_sgd import (
     move_anchor_,
     pull_back_,
     velocity_scale,
 )
-from lightning_sgd.strategies._base.replica import Replica
+from lightning_sgd.strategies._base.replica import Replica, copy_matching_
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.in_flight import PendingMean
 
@@ -60,18 +60,15 @@ class Anchor:
     def initialize(self) -> None:
         """Let the anchor of parameters that have none yet start from their present values."""
         owners = self.replica.tensors
-        if self.anchor is not None and list(map(id, owners)) == list(map(id, self._owners)):
+        if self.anchor is not None and same_tensors(owners, self._owners):
             return
         self.finish_round()
         old = (self.anchor, self.velocity) if self.anchor is not None else ()
         parts = self._parts()
         self.anchor, self.velocity, self.in_flight = (FlatBuffers(parts) for _ in range(3))
         self.anchor.pack()
-        places = {id(tensor): place for place, tensor in enumerate(owners)}
         for before, after in zip(old, (self.anchor, self.velocity), strict=False):
-            for tensor, view in zip(self._owners, before.views, strict=True):
-                if id(tensor) in places:
-                    after.views[places[id(tensor)]].copy_(view)
+            copy_matching_(owners, after.views, self._owners, before.views)
         self._owners = list(owners)
 
     def _parts(self) -> list[Tensor]:

@@ -15,7 +15,7 @@ from lightning_sgd.functional.distributed.outer_optimizer import (
     fragment_of,
 )
 from lightning_sgd.functional.distributed.overlap_local_sgd import continue_from_
-from lightning_sgd.strategies._base.replica import Replica
+from lightning_sgd.strategies._base.replica import Replica, copy_matching_, positions
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.in_flight import PendingMean
 from lightning_sgd.strategies.overlap_local_sgd.anchor import fill_
@@ -64,10 +64,23 @@ class DelayedRounds:
         self.outer = OuterOptimizer(make, num_fragments)
         self.moved: dict[int, Tensor] = {}
         self.travelling: Travelling | None = None
+        replica.on_change.append(self._carry_over)
+
+    def _carry_over(self, replica: Replica, before: list[Tensor]) -> None:
+        """Restrict the pending round to the parameters that are still trainable."""
+        self.finish_round()
+        if (old := self.travelling) is None:
+            return
+        kept = [replica.tensors[index] for index in positions(old.tensors, replica.tensors)]
+        begun, mean = self._buffers(kept, old.fragment), self._buffers(kept, old.fragment)
+        copy_matching_(kept, begun.views, old.tensors, old.begun.views)
+        copy_matching_(kept, mean.views, old.tensors, old.mean.views)
+        self.travelling = Travelling(fragment=old.fragment, tensors=kept, begun=begun, mean=mean)
 
     def initialize(self) -> None:
         """Let the shared weights of parameters that have none yet start from their present values."""
         self.outer.include(self.replica.tensors)
+        self.outer.retain(self.replica.tensors)
 
     def start_round(self, fragment: int) -> None:
         """At a boundary: take the outer step for the fragment that has travelled, and start averaging the next one."""
@@ -112,7 +125,7 @@ class DelayedRounds:
         # Only a failure leaves one on its way. Without it the displacement counts in the next round of the fragment.
         if self.travelling is not None and self.travelling.pending is None:
             state["fragment"] = self.travelling.fragment
-            state["num_tensors"] = len(self.travelling.tensors)
+            state["positions"] = positions(self.travelling.tensors, self.replica.tensors)
             state["mean"] = self.travelling.mean.buffers
         return state
 
@@ -122,7 +135,8 @@ class DelayedRounds:
         if not self.outer.load_state_dict(tensors, state["outer"]):
             return False
         if "mean" in state:
-            tensors, fragment = tensors[: state["num_tensors"]], state["fragment"]
+            indices = state["positions"] if "positions" in state else range(state["num_tensors"])
+            tensors, fragment = [tensors[index] for index in indices], state["fragment"]
             begun, mean = self._buffers(tensors, fragment), self._buffers(tensors, fragment)
             fill_(mean, state["mean"])
             # On another number of ranks all go on from the mean of the models, and so began at their mean.

@@ -265,6 +265,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         finally:
             for replica in self._sliced:
                 replica.list_parameters()
+                replica.update()  # it was restored while the optimizer listed slices
 
 
 def refuse_unsuited(optimizers: Sequence[Optimizer]) -> None:

@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_sgd._distributed import declare_slice
+from lightning_sgd.functional.distributed.flat_buffers import same_tensors
 from lightning_sgd.functional.distributed.flat_gradients import expect_dense
 from lightning_sgd.functional.distributed.sharded_step import SliceTable, slice_bounds
 from lightning_sgd.strategies._base.replica import Replica, combine_masks
@@ -63,8 +64,8 @@ class SlicedReplica(Replica):
     @property
     def trained(self) -> list[Tensor]:
         """The parameters that can have a gradient, the same on all ranks."""
-        trained = [tensor for tensor in self.tensors if tensor.requires_grad]
-        if list(map(id, trained)) != list(map(id, self._trained)):
+        trained = [tensor for tensor in self.listed if tensor.requires_grad]
+        if not same_tensors(trained, self._trained):
             self._trained = trained
             self._table = SliceTable([tensor.shape for tensor in trained], self.exchange.num_ranks)
             self._slices = {tensor: self._slice(tensor) for tensor in trained}
@@ -101,6 +102,7 @@ class SlicedReplica(Replica):
         """
         trained = self.trained
         if not self._table.row_size:  # everything is frozen
+            self.exchange.expect_no_gradients(self.num_steps)
             self.list_slices()
             return
         row, used = self._reduce_scatter()
@@ -125,7 +127,7 @@ class SlicedReplica(Replica):
         used = [tensor.grad is not None for tensor in self._trained]
         sent = self._table.pack([x.grad for x in self._trained], self._gradient_type, device)
         # Before memory of the same size is needed for what arrives.
-        for tensor in self.tensors:
+        for tensor in self.listed:
             tensor.grad = None
         received = torch.empty_like(sent)
         metadata = self.exchange.all_to_all(

@@ -17,10 +17,11 @@ from lightning_sgd._validation import (
     expect_switch,
     warn_no_effect,
 )
+from lightning_sgd.functional.distributed.flat_buffers import carry_over
 from lightning_sgd.functional.distributed.stochastic_sign import common_widths, smooth_widths
 from lightning_sgd.strategies._base.common_model import BufferRule
 from lightning_sgd.strategies._base.gradient_aggregation import GradientAggregationStrategy, Workers
-from lightning_sgd.strategies._base.replica import GradientReplica, Replica
+from lightning_sgd.strategies._base.replica import GradientReplica, Replica, positions
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.fingerprints import short_hash
@@ -210,6 +211,19 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         return generator.manual_seed(short_hash(place.encode()))
 
     # Training.
+
+    def _carry_over(self, replica: Replica, before: list[Tensor]) -> None:
+        vote, widths = self._votes[replica.index], self._widths[replica.index]
+        if vote.remembers and self.exchange is not None:
+            self.exchange.expect_no_gradients(replica.num_steps)
+        if (memory := vote.whole_memory(self.exchange, replica.num_steps)) is not None:
+            vote.load_memory(carry_over(memory, before, replica.tensors))
+        if widths is not None:
+            # A new parameter has no width, so all are measured again.
+            kept = positions(replica.tensors, before[: len(widths)])
+            self._widths[replica.index] = (
+                widths[kept] if len(kept) == len(replica.tensors) else None
+            )
 
     def _combine(self, replica: GradientReplica, rows: Tensor) -> tuple[Tensor | None, list[bool]]:
         vote, num_rows = self._votes[replica.index], len(rows)

@@ -205,14 +205,14 @@ def test_own_weights_come_back_bit_by_bit_also_after_a_failure(tmp_path, fails):
         weights = torch.randn(101, generator=generator)
         statistics = torch.randn(7, generator=generator)
         before = weights.clone(), statistics.clone()
-        optimizer = torch.optim.SGD([weights], lr=0.1)
+        optimizer = torch.optim.SGD([weights.requires_grad_()], lr=0.1)
         ours = MeanModel(
             exchange(), [optimizer], [], [statistics], lambda _: None, "average", "keep"
         )
         ours.replicas[0].step()
         try:
             with ours.swapped_in():
-                seen = weights.clone(), statistics.clone()
+                seen = weights.detach().clone(), statistics.clone()
                 with ours.own():
                     assert torch.equal(weights, before[0])
                 assert torch.equal(weights, seen[0])
@@ -238,11 +238,12 @@ def test_buffers_that_never_change_keep_every_bit(tmp_path):
         torch.manual_seed(0)
         constants, weights = torch.rand(10000), torch.randn(3)
         before = constants.clone()
-        optimizer = torch.optim.SGD([weights], lr=0.1)
+        constants[0] = rank  # or the buffer is not sent at all
+        optimizer = torch.optim.SGD([weights.requires_grad_()], lr=0.1)
         ours = MeanModel(
             exchange(), [optimizer], [], [constants], lambda _: None, "average", "keep"
         )
         ours.average(ours.replicas[0])
-        return bool(torch.equal(constants, before))
+        return bool(torch.equal(constants[1:], before[1:]))
 
     assert run_ranks(work, 7, tmp_path) == [True] * 7

@@ -87,6 +87,19 @@ def test_a_shared_state_is_that_of_one_optimizer(tmp_path, name):
     assert all(torch.equal(first[i][key], second[i][key]) for i in first for key in first[i])
 
 
+def is_shared(tensor, trainer):
+    """Whether rank 0 sees what rank 1 writes to the tensor."""
+    strategy, before = trainer.strategy, tensor.detach().clone()
+    strategy.barrier()
+    if trainer.global_rank == 1:
+        tensor.data.fill_(torch.nan)
+    strategy.barrier()
+    seen = strategy.broadcast(bool(tensor.isnan().all()))
+    tensor.data.copy_(before)
+    strategy.barrier()
+    return seen
+
+
 class Memory(Callback):
     """Tries on every rank whether the others see what it writes."""
 
@@ -98,8 +111,8 @@ class Memory(Callback):
             return
         rank, bias = trainer.global_rank, pl_module.net[2].bias
         seen = {
-            "shared": [param.is_shared() for param in pl_module.parameters()],
-            "gradients": [param.grad.is_shared() for param in pl_module.parameters()],
+            "shared": [is_shared(param, trainer) for param in pl_module.parameters()],
+            "gradients": [is_shared(param.grad, trainer) for param in pl_module.parameters()],
         }
         trainer.strategy.barrier()
         if rank == 1:
@@ -112,7 +125,7 @@ class Memory(Callback):
 
     def on_fit_end(self, trainer, pl_module):
         # Each process has a copy of its own again.
-        assert not any(param.is_shared() for param in pl_module.parameters())
+        assert not any(is_shared(param, trainer) for param in pl_module.parameters())
 
 
 @pytest.mark.ranks

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from itertools import accumulate
 
 import torch
 from torch import Tensor
@@ -58,8 +59,7 @@ class FlatBuffers:
 
     def holds(self, tensors: Sequence[Tensor]) -> bool:
         """Tell whether these are the same tensor objects, in the same order."""
-        mine, theirs = map(id, self.tensors), map(id, unique(tensors))
-        return list(mine) == list(theirs)
+        return same_tensors(self.tensors, unique(tensors))
 
     def pack(self, source: Sequence[Tensor] | None = None) -> None:
         """Copy the tensors, or others of the same shapes (``source``), into the buffers."""
@@ -97,13 +97,41 @@ def distance(tensors: Sequence[Tensor], others: Sequence[Tensor]) -> Tensor:
     pairs = zip(tensors, others, strict=False)
     # A norm of norms: the difference of two whole models is never in memory at once.
     norms = [torch.linalg.vector_norm(real(x) - real(y)) for x, y in pairs]
-    total: Tensor = torch.linalg.vector_norm(torch.stack(norms))
+    total: Tensor = torch.linalg.vector_norm(torch.stack(norms) if norms else torch.zeros(1))
     return total
 
 
 def unique(tensors: Sequence[Tensor]) -> list[Tensor]:
     """Remove duplicates by identity, and keep the order of first occurrence."""
     return list({id(tensor): tensor for tensor in tensors}.values())
+
+
+def same_tensors(first: Sequence[Tensor], second: Sequence[Tensor]) -> bool:
+    """Return whether two sequences hold the same tensor objects in the same order."""
+    return list(map(id, first)) == list(map(id, second))
+
+
+def carry_over(values: Tensor, before: Sequence[Tensor], after: Sequence[Tensor]) -> Tensor:
+    """Rearrange per-element state for another list of parameters; new parameters get zeros.
+
+    Args:
+        values: Its last dimension runs over the real elements of ``before``; padding is dropped.
+        before: Parameters that ``values`` belongs to.
+        after: Parameters that the result belongs to.
+
+    Example:
+        >>> a, b, c = torch.empty(1), torch.empty(2), torch.empty(1)
+        >>> carry_over(torch.tensor([1, 2, 3]), [a, b], [b, c])
+        tensor([2, 3, 0])
+    """
+    ends = list(accumulate(real(tensor).numel() for tensor in before))
+    known = dict(zip(before, values.tensor_split(ends, dim=-1), strict=False))
+    sizes = [real(tensor).numel() for tensor in after]
+    result = values.new_zeros(*values.shape[:-1], sum(sizes))
+    for tensor, part in zip(after, result.split(sizes, dim=-1), strict=True):
+        if tensor in known:
+            part[..., : known[tensor].shape[-1]] = known[tensor]
+    return result
 
 
 def real(tensor: Tensor) -> Tensor:

@@ -23,7 +23,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_sgd._validation import Words, expect, expect_one_of, is_finite_at_least
-from lightning_sgd.functional.distributed.flat_buffers import real
+from lightning_sgd.functional.distributed.flat_buffers import real, same_tensors
 from lightning_sgd.functional.precision import accumulation_dtype
 
 OuterOptimizerName: TypeAlias = Literal["average", "nesterov", "adam"]
@@ -155,10 +155,22 @@ class OuterOptimizer:
             self.weights[tensor] = [_wide_copy(part) for part in parts]
         weights = [part for tensor in missing for part in self.weights[tensor]]
         if self.optimizer is None:
-            self.optimizer = self.make(weights)
+            self.optimizer = self.make(weights) if weights else None
         elif weights:
             self.optimizer.add_param_group({"params": weights})
         return weights
+
+    def retain(self, tensors: Sequence[Tensor]) -> None:
+        """Keep the weights and optimizer state of these included parameters only, in this order."""
+        if self.optimizer is None or same_tensors(list(self.weights), tensors):
+            return
+        self.weights = {tensor: self.weights[tensor] for tensor in tensors}
+        weights = [part for parts in self.weights.values() for part in parts]
+        state = self.optimizer.state
+        # Rebuilt, so that it numbers its parameters as the optimizer of a resumed run does.
+        self.optimizer = self.make(weights) if weights else None
+        if self.optimizer is not None:
+            self.optimizer.state.update({part: state[part] for part in weights if part in state})
 
     @torch.no_grad()
     def step(
@@ -171,6 +183,8 @@ class OuterOptimizer:
             means: Means over the ranks of the fragment's rows of each.
             fragment: Index of the fragment.
         """
+        if not tensors:
+            return []
         assert self.optimizer is not None
         weights = [self.weights[tensor][fragment] for tensor in tensors]
         for tensor, weight, mean in zip(tensors, weights, means, strict=True):

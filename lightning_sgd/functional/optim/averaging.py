@@ -71,6 +71,8 @@ class RunningMean:
             weight: Share of this model; by default that of a plain mean. The first model is taken over as it is.
         """
         self.count += 1
+        if not self._values:
+            return
         if weight is None and self.count > BLOCK:
             self._block = self._block or RunningMean(self._values)
             self._block.update(tensors)
@@ -92,7 +94,8 @@ class RunningMean:
     def reset(self) -> None:
         """Begin without a model, in the same memory."""
         self.count = 0
-        torch._foreach_zero_(self._values)
+        for value in self._values:
+            value.zero_()
         if self._block is not None:
             self._block.reset()
 
@@ -101,6 +104,14 @@ class RunningMean:
         self.merge()
         self._values += [x.detach().to(accumulation_dtype(x.dtype), copy=True) for x in tensors]
         self._block = None
+
+    def carry_over(self, before: Sequence[Tensor], after: Sequence[Tensor]) -> None:
+        """Switch from the parameters ``before`` to those ``after``; new ones start as in :meth:`extend`."""
+        known = set(before)
+        new = [tensor for tensor in after if tensor not in known]
+        self.extend(new)
+        means = dict(zip([*before, *new], self._values, strict=True))
+        self._values = [means[tensor] for tensor in after]
 
     def state_dict(self) -> dict[str, Any]:
         """Return the mean and the number of models."""
@@ -112,7 +123,8 @@ class RunningMean:
         """Restore :meth:`state_dict`."""
         self.reset()
         self.count = state["count"]
-        torch._foreach_copy_(self._values, state["values"])
+        for value, saved in zip(self._values, state["values"], strict=True):
+            value.copy_(saved)
 
 
 class IterateAverage:

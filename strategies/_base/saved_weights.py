@@ -1,0 +1,83 @@
+"""Track the module's tensors through a checkpoint that hooks may have filtered, renamed or moved."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+
+class SavedWeights:
+    """The state dictionary that Lightning received, and its entries before any hook changed them."""
+
+    def __init__(self, state: Mapping[str, Any]) -> None:
+        self.state, self._entries = state, dict(state)
+        self._names = {id(x): name for name, x in state.items() if isinstance(x, Tensor)}
+
+    def substitutes(self, state: Mapping[str, Any]) -> dict[str, Tensor]:
+        """Return the tensors of another model that a callback saves instead, as ``WeightAveraging`` does."""
+        if state is self.state:
+            return {}
+        return {
+            k: x for k, x in state.items() if isinstance(x, Tensor) and id(x) not in self._names
+        }
+
+    def for_rank(
+        self, checkpoint: Mapping[str, Any], own: Mapping[str, Any], identical: Iterable[Tensor]
+    ) -> dict[str, Any]:
+        """Return the checkpoint with this rank's weights in place of the common ones.
+
+        Args:
+            checkpoint: As Lightning and the hooks made it.
+            own: This rank's values by name; missing entries stay as they are.
+            identical: Tensors to leave out, because the common checkpoint holds the value of every rank.
+        """
+        views = {_view(tensor) for tensor in identical if _is_plain(tensor)}
+        omitted = {k for k, x in self._entries.items() if _is_plain(x) and _view(x) in views}
+
+        def replace(state: Mapping[str, Any]) -> Mapping[str, Any]:
+            names = {key: self._name_of(key, state) for key in state}
+            if not any(names.values()):
+                return state
+            return {k: own.get(name, state[k]) for k, name in names.items() if name not in omitted}
+
+        return {k: replace(x) if isinstance(x, Mapping) else x for k, x in checkpoint.items()}
+
+    def _name_of(self, key: str, state: Mapping[str, Any]) -> str:
+        """Return the module's name for an entry, or an empty string if it is not the module's."""
+        entry, original = state[key], self._entries.get(key)
+        if id(entry) in self._names:
+            return self._names[id(entry)]
+        if state is self.state:
+            return key
+        are_tensors = isinstance(original, Tensor) and _is_plain(original) and _is_plain(entry)
+        return key if are_tensors and torch.equal(self._entries[key].to(entry), entry) else ""
+
+
+def with_copies(state: dict[str, Any], tensors: Collection[Tensor]) -> dict[str, Any]:
+    """Clone the entries of a state dictionary that share memory with ``tensors``; tied entries stay tied."""
+    if not tensors:
+        return state
+    storages = {tensor.untyped_storage().data_ptr() for tensor in tensors}
+    copies: dict[tuple[object, ...], Tensor] = {}
+
+    def copy(entry: Any) -> Any:
+        if not _is_plain(entry) or entry.untyped_storage().data_ptr() not in storages:
+            return entry
+        if _view(entry) not in copies:
+            copies[_view(entry)] = entry.detach().clone()
+        return copies[_view(entry)]
+
+    return {name: copy(entry) for name, entry in state.items()}
+
+
+def _is_plain(entry: object) -> bool:
+    is_dense = isinstance(entry, Tensor) and entry.layout == torch.strided
+    return is_dense and not torch.nn.parameter.is_lazy(entry)
+
+
+def _view(tensor: Tensor) -> tuple[object, ...]:
+    """Identify a tensor by its memory: ``state_dict`` returns a new object for every name."""
+    return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
