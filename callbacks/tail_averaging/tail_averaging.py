@@ -364,7 +364,9 @@ class TailAveraging(Callback):
             average_over_ranks(list(values.values()), trainer.world_size)
         self._swapped.swap_in(tensors, values)
         if self._must_recalibrate(trainer):
-            self._statistics = estimate_statistics(trainer, pl_module, self.num_batches, self._frozen_norms)
+            self._statistics = estimate_statistics(
+                trainer, pl_module, self.num_batches, self._frozen_norms
+            )
             self._statistics_of = self.num_averaged
         self._swapped.swap_in(tensors, self._statistics)
 

@@ -37,4 +37,10 @@ def test_listing_frozen_parameters_changes_nothing(make, tmp_path):
 def test_a_layer_stays_still_while_it_is_frozen(make, tmp_path):
     run = Run(tmp_path, "auto", Scheduled({0: [], 5: [0], 10: []}, make), ranks=1)
     layer = [weights[LAYERS[0]] for (weights,) in run.trace]
-    assert [step for step in range(1, 14) if torch.equal(layer[step - 1], layer[step])] == [5, 6, 7, 8, 9]
+    assert [step for step in range(1, 14) if torch.equal(layer[step - 1], layer[step])] == [
+        5,
+        6,
+        7,
+        8,
+        9,
+    ]

@@ -125,7 +125,10 @@ def test_frozen_tensors_are_not_sent_copied_or_saved_twice(make, tmp_path):
 
 
 def test_callbacks_do_not_copy_frozen_tensors(tmp_path):
-    monitors = [kind(every_n_steps=2, max_overhead=None) for kind in (CommunicationMonitor, ByzantineMonitor)]
+    monitors = [
+        kind(every_n_steps=2, max_overhead=None)
+        for kind in (CommunicationMonitor, ByzantineMonitor)
+    ]
     callbacks = [TailAveraging(1), TrajectoryRegularization(inner_steps=3), *monitors]
     fit(tmp_path, ByzantineStrategy(**FORK), Tuner(BALLAST), Watch(), *callbacks)
     states = tree_leaves(torch.load(tmp_path / "middle.ckpt")["callbacks"])

@@ -10,8 +10,8 @@ import torch
 from lightning.pytorch.callbacks import BaseFinetuning
 from support.freezing import LAYERS, VARIANTS, Scheduled, build, fit
 from support.rank_processes import run_as_torchrun
-from support.strategy_training import FORK, Run, flat, loader, sgd, simulate, spread
-from support.training import Regression, batches, loss_of, network, trainer
+from support.strategy_training import FORK, Run, flat, loader, sgd, spread
+from support.training import Regression, network, trainer
 
 from lightning_sgd import MLBFGS, ByzantineStrategy, LocalSGDStrategy, ShardedStepStrategy
 
@@ -74,7 +74,9 @@ class SwapLayers(BaseFinetuning):
 def test_base_finetuning_trains_as_on_one_device(tmp_path, strategy, optimizer):
     def final(strategy, ranks):
         module = Regression(lambda params: optimizer([p for p in params if p.requires_grad]))
-        return Run(tmp_path, strategy, module, ranks=ranks, callbacks=[SwapLayers()]).ranks[0]["final"]
+        return Run(tmp_path, strategy, module, ranks=ranks, callbacks=[SwapLayers()]).ranks[0][
+            "final"
+        ]
 
     torch.testing.assert_close(final(strategy(**FORK), 2), final("auto", 1), atol=1e-4, rtol=0)
 
@@ -107,7 +109,9 @@ def test_state_that_covers_frozen_parameters_is_migrated(root, tmp_path, variant
     run = fit(variant, tmp_path, Scheduled({0: [0]}), file)
     assert spread([record["final"] for record in run.ranks]) == 0
     final, expected = run.ranks[0]["final"], torch.load(stored / "final.pt")[variant]
-    if variant == "votes":  # random signs are drawn by position, so the run continues with other noise
+    if (
+        variant == "votes"
+    ):  # random signs are drawn by position, so the run continues with other noise
         (vote,) = torch.load(tmp_path / "end.ckpt")["lightning_sgd"]["shared"]["votes"]
         assert len(vote["memory"]) == 9
         final, expected = final[LAYERS[0]], expected[LAYERS[0]]

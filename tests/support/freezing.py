@@ -58,4 +58,6 @@ def build(variant, **changes):
 
 def fit(variant, folder, module, resume=None):
     """Train for 14 steps on two ranks, and save ``middle.ckpt`` after 5."""
-    return Run(folder, build(variant), module, data=Samples(2), callbacks=[Save(folder)], resume=resume)
+    return Run(
+        folder, build(variant), module, data=Samples(2), callbacks=[Save(folder)], resume=resume
+    )
