@@ -1,4 +1,4 @@
-"""Claims about what is seen in gradients, weights and outputs."""
+"""Claims about the statistics of gradients, weights and outputs."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def width(field: str, **where: Any) -> Query:
 
 
 def named(probes: str) -> Query:
-    """Find the share of models with a trigger that stand out and name its target."""
+    """Find the fraction of backdoored models that are flagged with the correct target class."""
 
     def compute(rows: list[dict[str, Any]]) -> float:
         found = [
@@ -45,7 +45,7 @@ def distance(num_neurons: str) -> Query:
 
 
 def kernel_error(steps: int) -> Query:
-    """Find the error over the one that the first kernel lets expect."""
+    """Find the ratio of the error to the initial kernel's prediction."""
     setting: dict[str, Any] = {"training": "mean squared error", "steps": steps}
     return over(fmean, "found", **setting) / over(fmean, "high", **setting)
 
@@ -53,34 +53,34 @@ def kernel_error(steps: int) -> Query:
 CLAIMS = (
     Claim(
         "rank_collapse",
-        "Smaller batches, larger steps and more weight decay lower the rank of the weights.",
+        "Smaller batches, higher learning rates and more weight decay lower the rank of the weights.",
         "rank_collapse_sweep",
         (
             Finding(
-                "effective rank {:+.1f} with batches of 4 in place of 64",
+                "effective rank {:+.1f} at batch size 4 vs. 64",
                 rank(batch_size=4, lr=0.05, **DECAY) - rank(batch_size=64, lr=0.05, **DECAY),
                 high=-5,
-                otherwise="batches do not matter",
+                otherwise="batch size has no effect",
             ),
             Finding(
-                "{:+.1f} with four times the step size",
+                "{:+.1f} with four times the learning rate",
                 rank(batch_size=16, lr=0.2, **DECAY) - rank(batch_size=16, lr=0.05, **DECAY),
                 high=-5,
-                otherwise="the step size does not matter",
+                otherwise="the learning rate does not matter",
             ),
             Finding(
-                "{:+.1f} with 20 times the decay",
+                "{:+.1f} with 20 times the weight decay",
                 rank(batch_size=16, lr=0.05, weight_decay=0.02)
                 - rank(batch_size=16, lr=0.05, weight_decay=0.001),
                 high=-5,
-                otherwise="decay does not matter",
+                otherwise="weight decay has no effect",
             ),
             Finding(
-                "{:+.1f} with batches of 4 in place of 64 after as many steps",
+                "{:+.1f} at batch size 4 vs. 64 for the same number of steps",
                 rank(batch_size=4, lr=0.2, num_steps=2025, **DECAY)
                 - rank(batch_size=64, lr=0.2, num_steps=2025, **DECAY),
                 high=-5,
-                otherwise="small batches only make more steps in an epoch",
+                otherwise="small batches only add steps per epoch",
             ),
         ),
     ),
@@ -90,7 +90,7 @@ CLAIMS = (
         "rank_collapse_sweep",
         (
             Finding(
-                "test accuracy {:+.1f} points by the decay",
+                "test accuracy {:+.1f} points with weight decay",
                 100
                 * (
                     over(fmean, "accuracy", of="runs", batch_size=16, lr=0.2, **DECAY)
@@ -101,7 +101,7 @@ CLAIMS = (
                 otherwise="the effect is large",
             ),
             Finding(
-                "that lowers the effective rank by {:.1f}",
+                "effective rank lower by {:.1f}",
                 rank(batch_size=16, lr=0.2, weight_decay=0.0)
                 - rank(batch_size=16, lr=0.2, **DECAY),
             ),
@@ -109,14 +109,14 @@ CLAIMS = (
     ),
     Claim(
         "tail_index",
-        "The noise of gradients has heavy tails: its index is far below 2.",
+        "Gradient noise is heavy-tailed: its tail index is far below 2.",
         "tail_index_digits",
         (
             Finding(
-                "index at most {:.2f}",
+                "tail index at most {:.2f}",
                 over(max, "pooled"),
                 high=1.5,
-                otherwise="it is not",
+                otherwise="the tail index is close to 2",
             ),
             Finding(
                 "at least {:.2f} for Gaussian noise of the same covariance",
@@ -132,16 +132,16 @@ CLAIMS = (
         "tail_index_digits",
         (
             Finding(
-                "it varies by {:.2f} late in training",
+                "tail index varies by {:.2f} late in training",
                 width("pooled", step=3000),
                 high=0.2,
-                otherwise="it does",
+                otherwise="it depends on the batch size",
             ),
             Finding(
-                "by {:.2f} where each coordinate is looked at alone",
+                "by {:.2f} when estimated per coordinate",
                 width("coordinate", step=3000),
                 high=0.3,
-                otherwise="that of single coordinates does",
+                otherwise="the per-coordinate index depends on the batch size",
             ),
         ),
     ),
@@ -151,84 +151,84 @@ CLAIMS = (
         "gradient_noise_sweep",
         (
             Finding(
-                "it varies by {:.2f} over twelve networks",
+                "tail index varies by {:.2f} over twelve networks",
                 width("pooled", step=2000),
                 low=0.5,
-                otherwise="it is about 1 for each of them",
+                otherwise="it is about 1 for every network",
             ),
         ),
     ),
     Claim(
         "gradient_gaussianity",
-        "Early in training the noise of batches of 256 and more is Gaussian.",
+        "Early in training, gradient noise is Gaussian at batch sizes of 256 and above.",
         "gradient_gaussianity_digits",
         (
             Finding(
-                "smallest p-value {:.2f} on random directions",
+                "smallest p-value {:.2f} on random projections",
                 over(min, "p_value", step=(0, 200), batch_size=(256, 512)),
                 low=0.05,
-                otherwise="it is not",
+                otherwise="normality is rejected",
             ),
             Finding(
-                "at least {:.0%} of the single coordinates are rejected",
+                "normality rejected for at least {:.0%} of coordinates",
                 over(min, "coordinate", step=(0, 200), batch_size=(256, 512)),
                 high=0.1,
-                otherwise="single coordinates are not Gaussian",
+                otherwise="individual coordinates are not Gaussian",
             ),
         ),
     ),
     Claim(
         "gradient_gaussianity",
-        "The noise of small batches is not Gaussian.",
+        "Gradient noise is not Gaussian at small batch sizes.",
         "gradient_gaussianity_digits",
         (
             Finding(
-                "largest p-value {:.3f} for batches of 4",
+                "largest p-value {:.3f} at batch size 4",
                 over(max, "p_value", batch_size=4),
                 high=0.01,
-                otherwise="it is",
+                otherwise="normality is not rejected",
             ),
         ),
     ),
     Claim(
         "gradient_gaussianity",
-        "Tests on random directions tell Gaussian noise from other noise.",
+        "Normality tests on random projections distinguish Gaussian from non-Gaussian noise.",
         "gradient_gaussianity_calibration",
         (
             Finding(
-                "{:.0%} of heavy-tailed samples are found",
+                "{:.0%} of heavy-tailed samples detected",
                 over(min, "random", law="multivariate t(3)"),
                 low=0.95,
                 otherwise="heavy tails are missed",
             ),
             Finding(
-                "{:.1%} of Gaussian ones are rejected",
+                "{:.1%} false positives on Gaussian samples",
                 over(max, "random", law="Gaussian, flat spectrum"),
                 high=0.05,
                 otherwise="Gaussian noise is rejected",
             ),
             Finding(
-                "{:.0%} of samples whose coordinates are exponential are found",
+                "{:.0%} of samples with exponential coordinates detected",
                 over(min, "random", law="exponential by coordinate"),
                 low=0.95,
-                otherwise="many independent coordinates look Gaussian on a random direction",
+                otherwise="a random projection of many independent coordinates is nearly Gaussian",
             ),
         ),
     ),
     Claim(
         "critical_batch_size",
-        "Up to the critical size, batches of b come to the same risk in b times fewer steps.",
+        "Up to the critical batch size, batch size b reaches the same risk in b times fewer steps.",
         "critical_batch_size_digits",
         (
             Finding(
-                "risk {:.2f} times that of single samples with batches of 8",
+                "risk at batch size 8 is {:.2f} times that at batch size 1",
                 over(fmean, "tail", of="recursion", batch_size=8)
                 / over(fmean, "tail", of="recursion", batch_size=1),
                 high=1.05,
-                otherwise="single samples are better",
+                otherwise="batch size 1 is better",
             ),
             Finding(
-                "{:.1f} times with 50, far above the critical size",
+                "{:.1f} times at 50, far above the critical batch size",
                 over(fmean, "tail", of="recursion", batch_size=50)
                 / over(fmean, "tail", of="recursion", batch_size=1),
                 low=2,
@@ -238,42 +238,42 @@ CLAIMS = (
     ),
     Claim(
         "critical_batch_size",
-        "The noise scale of one run says which batches still save steps (McCandlish et al., 2018).",
+        "The gradient noise scale of one run predicts which batch sizes still save steps (McCandlish et al., 2018).",
         "critical_batch_size_digits",
         (
             Finding(
-                "{:.2f} times the steps that it expects with batches of 1024",
+                "{:.2f} times the predicted number of steps at batch size 1024",
                 over(fmean, "steps", of="digits", batch_size=1024)
                 / over(fmean, "predicted", of="digits", batch_size=1024),
                 low=0.67,
                 high=1.5,
-                otherwise="steps are others",
+                otherwise="the prediction is inaccurate",
             ),
             Finding(
-                "the scale is {:.2f} times that of the whole sweep",
+                "noise scale {:.2f} times the value fitted to a batch size sweep",
                 at("noise_scale", "value") / at("fitted_scale"),
                 low=0.67,
                 high=1.5,
-                otherwise="the number itself is too small",
+                otherwise="the noise scale underestimates the critical batch size",
             ),
         ),
     ),
     Claim(
         "noise_titration",
-        "The answers to noise tell that a network has a backdoor, and where it leads.",
+        "A network's response to input noise reveals a backdoor and its target class.",
         "noise_titration_digits",
         (
             Finding(
-                "{:.0%} of the backdoors are found, with their targets",
+                "{:.0%} of backdoors detected with the correct target",
                 named("noise"),
                 low=0.9,
                 otherwise="many are missed",
             ),
             Finding(
-                "{:.0%} of the controls without a backdoor are reported, too",
+                "{:.0%} false positives on controls without a backdoor",
                 over(fmean, "stands_out", kind=("wrong labels", "adversarial"), probes="noise"),
                 high=0.1,
-                otherwise="networks that were trained in another way cause false alarms",
+                otherwise="a different training procedure can cause false positives",
             ),
         ),
     ),
@@ -283,42 +283,42 @@ CLAIMS = (
         "tangent_kernel_sphere",
         (
             Finding(
-                "after 100 steps the error of a wide network is {:.3f} away from that",
+                "after 100 steps a wide network deviates from the prediction by {:.3f}",
                 distance("4096"),
                 high=0.01,
-                otherwise="that is far",
+                otherwise="the deviation is large",
             ),
             Finding("{:.3f} for a narrow one", distance("256")),
         ),
     ),
     Claim(
         "tangent_kernel",
-        "The kernel before the first step says how the training error will fall (Jacot et al., 2018).",
+        "The NTK at initialization predicts the training error curve (Jacot et al., 2018).",
         "tangent_kernel_digits",
         (
             Finding(
-                "after 100 steps {:.2f} times the expected error",
+                "after 100 steps {:.2f} times the predicted error",
                 kernel_error(100),
                 low=0.9,
                 high=1.1,
-                otherwise="it falls otherwise",
+                otherwise="the prediction is inaccurate",
             ),
             Finding(
                 "after 1000 steps {:.2f} times",
                 kernel_error(1000),
                 low=0.9,
                 high=1.1,
-                otherwise="later the network learns more, because its kernel changes",
+                otherwise="the kernel changes, so the error later falls faster than predicted",
             ),
         ),
     ),
     Claim(
         "teacher_student",
-        "Near the teacher the loss falls at least like 1/t, and the students turn to its neurons.",
+        "Near the teacher the loss falls at least as fast as 1/t, and student neurons align with teacher neurons.",
         "teacher_student",
         (
             Finding(
-                "20 times the steps bring {:.0e} times the loss",
+                "{:.0e} times the loss after 20 times as many steps",
                 over(fmean, "loss", experiment="plane", step=20000)
                 / over(fmean, "loss", experiment="plane", step=1000),
                 high=0.05,
@@ -328,7 +328,7 @@ CLAIMS = (
                 "largest angle {:.3f}",
                 over(fmean, "angle", experiment="plane", step=20000),
                 high=0.02,
-                otherwise="some do not turn",
+                otherwise="some neurons do not align",
             ),
         ),
     ),

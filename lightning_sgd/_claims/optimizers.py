@@ -9,7 +9,7 @@ from lightning_sgd._claims.record import Claim, Finding, Query, at, over, tuned
 
 
 def spread(method: str, *step_sizes: float) -> Query:
-    """Compute by how many points test accuracy varies over some step sizes, for batches of 64."""
+    """Compute by how many points test accuracy varies over some learning rates, for batches of 64."""
     setting: dict[str, Any] = {"method": method, "batch_size": 64, "loss_scale": 1.0}
     accuracies = [over(fmean, "accuracy", lr=lr, **setting) for lr in step_sizes]
     return 100 * Query(
@@ -18,14 +18,14 @@ def spread(method: str, *step_sizes: float) -> Query:
 
 
 def text_loss(method: str) -> Query:
-    """Find the loss of a method at its best step size, on the transformer that reads letters."""
+    """Find the loss of a method at its best learning rate, on the character-level transformer."""
     return tuned(min, median, "losses", -1, method=method)
 
 
 CLAIMS = (
     Claim(
         "mass",
-        "At the step size of SGD, Nesterov SGD diverges, and MaSS converges faster than SGD.",
+        "At SGD's learning rate, Nesterov SGD diverges, and MaSS converges faster than SGD.",
         "mass_rates",
         (
             Finding(
@@ -45,21 +45,21 @@ CLAIMS = (
     ),
     Claim(
         "mass",
-        "The gain over SGD grows like the root of the condition number for MaSS, and not for Nesterov SGD.",
+        "The speedup over SGD grows as the square root of the condition number for MaSS, but not for Nesterov SGD.",
         "mass_rates",
         (
             Finding(
-                "256 times the condition number brings MaSS {:.1f} times the gain",
+                "a 256 times larger condition number multiplies the speedup of MaSS by {:.1f}",
                 at("speedups", "2^13", 1) / at("speedups", "2^5", 1),
                 low=12,
                 high=24,
-                otherwise="the growth is another",
+                otherwise="the speedup grows at a different rate",
             ),
             Finding(
-                "Nesterov SGD {:.1f} times",
+                "that of Nesterov SGD by {:.1f}",
                 at("speedups", "2^13", 0) / at("speedups", "2^5", 0),
                 high=2,
-                otherwise="Nesterov SGD gains, too",
+                otherwise="Nesterov SGD also accelerates",
             ),
         ),
     ),
@@ -69,37 +69,37 @@ CLAIMS = (
         "mass_digits",
         (
             Finding(
-                "training loss at step size 0.3: {:.2g} of that of Nesterov SGD",
+                "training loss at learning rate 0.3: {:.2g} times that of Nesterov SGD",
                 over(fmean, "losses", -1, method="MaSS, κ̃ = 2", lr=0.3)
                 / over(fmean, "losses", -1, method="Nesterov", lr=0.3),
                 high=0.5,
                 otherwise="it is not lower",
             ),
             Finding(
-                "{:.2g} at the best step size of each",
+                "{:.2g} times with both learning rates tuned",
                 tuned(min, fmean, "losses", -1, method="MaSS, κ̃ = 2")
                 / tuned(min, fmean, "losses", -1, method="Nesterov"),
                 high=0.5,
-                otherwise="with a smaller step size Nesterov SGD is as good",
+                otherwise="with a lower learning rate Nesterov SGD is as good",
             ),
         ),
     ),
     Claim(
         "mass",
-        "MaSS trains networks faster than Nesterov SGD; here a transformer.",
+        "MaSS trains networks faster than Nesterov SGD (tested on a transformer).",
         "optimizers_text",
         (
             Finding(
-                "loss on new text {:+.3f} beside Nesterov SGD",
+                "held-out loss {:+.3f} vs. Nesterov SGD",
                 text_loss("MaSS") - text_loss("SGD, Nesterov"),
                 high=-0.02,
-                otherwise="it is slower, and bears no larger step size",
+                otherwise="it is slower and does not tolerate a higher learning rate",
             ),
         ),
     ),
     Claim(
         "novograd",
-        "The scale of the gradients has no influence on NovoGrad.",
+        "NovoGrad is invariant to the scale of the gradients.",
         "novograd_digits",
         (
             Finding(
@@ -107,7 +107,7 @@ CLAIMS = (
                 tuned(max, fmean, "accuracy", method="NovoGrad", loss_scale=10000.0),
             ),
             Finding(
-                "{:+.2f} points away from that without",
+                "{:+.2f} points vs. the unscaled loss",
                 100
                 * (
                     tuned(max, fmean, "accuracy", method="NovoGrad", loss_scale=10000.0)
@@ -127,14 +127,14 @@ CLAIMS = (
     ),
     Claim(
         "novograd",
-        "NovoGrad is robust to the choice of the step size.",
+        "NovoGrad is robust to the choice of learning rate.",
         "novograd_digits",
         (
             Finding(
-                "test accuracy varies by {:.1f} points from step size 0.01 to 0.1",
+                "test accuracy varies by {:.1f} points from learning rate 0.01 to 0.1",
                 spread("NovoGrad", 0.01, 0.03, 0.1),
                 high=5,
-                otherwise="that is much",
+                otherwise="accuracy is sensitive to the learning rate",
             ),
             Finding(
                 "that of AdamW by {:.1f} from 0.003 to 0.03",
@@ -146,11 +146,11 @@ CLAIMS = (
     ),
     Claim(
         "novograd",
-        "NovoGrad is at least as accurate as SGD and AdamW (ResNet-50: 77.0 against 76.4 and 76.4 %).",
+        "NovoGrad is at least as accurate as SGD and AdamW (ResNet-50: 77.0 vs. 76.4 and 76.4 %).",
         "novograd_digits",
         (
             Finding(
-                "test accuracy {:+.1f} points beside SGD",
+                "test accuracy {:+.1f} points vs. SGD",
                 100
                 * (
                     tuned(max, fmean, "accuracy", method="NovoGrad", batch_size=64, loss_scale=1.0)
@@ -167,7 +167,7 @@ CLAIMS = (
                 otherwise="SGD is better",
             ),
             Finding(
-                "{:+.1f} beside AdamW, each at its best step size",
+                "{:+.1f} vs. AdamW, with all learning rates tuned",
                 100
                 * (
                     tuned(max, fmean, "accuracy", method="NovoGrad", batch_size=64, loss_scale=1.0)
@@ -184,7 +184,7 @@ CLAIMS = (
         "novograd_digits",
         (
             Finding(
-                "test accuracy with all data in each batch {:+.1f} points beside SGD",
+                "full-batch test accuracy {:+.1f} points vs. SGD",
                 100
                 * (
                     tuned(max, fmean, "accuracy", method="NovoGrad", batch_size=1297)
@@ -194,55 +194,53 @@ CLAIMS = (
                 otherwise="SGD is as good",
             ),
             Finding(
-                "{:+.1f} points beside AdamW, each at its best step size",
+                "{:+.1f} points vs. AdamW, with all learning rates tuned",
                 100
                 * (
                     tuned(max, fmean, "accuracy", method="NovoGrad", batch_size=1297)
                     - tuned(max, fmean, "accuracy", method="AdamW", batch_size=1297)
                 ),
                 low=1,
-                otherwise="AdamW is better once its step size is tuned",
+                otherwise="AdamW is better once its learning rate is tuned",
             ),
         ),
     ),
     Claim(
         "novograd",
-        "NovoGrad trains transformers as well as AdamW, with half of its memory.",
+        "NovoGrad trains transformers as well as AdamW, with half the optimizer state.",
         "optimizers_text",
         (
             Finding(
-                "loss on new text {:+.3f} beside AdamW",
+                "held-out loss {:+.3f} vs. AdamW",
                 text_loss("NovoGrad") - text_loss("AdamW"),
                 high=0.02,
                 otherwise="AdamW is better",
             ),
-            Finding(
-                "{:+.3f} beside Nesterov SGD", text_loss("NovoGrad") - text_loss("SGD, Nesterov")
-            ),
+            Finding("{:+.3f} vs. Nesterov SGD", text_loss("NovoGrad") - text_loss("SGD, Nesterov")),
         ),
     ),
     Claim(
         "ml_bfgs",
-        "Averages of weights and gradients make L-BFGS stable with mini-batches.",
+        "Moving averages of weights and gradients make L-BFGS stable under mini-batch noise.",
         "ml_bfgs_softmax",
         (
             Finding(
-                "largest loss of all seeds and step sizes {:.3f} with averages",
+                "worst loss over all seeds and learning rates {:.3f} with averaging",
                 over(max, "loss", method="mL-BFGS"),
                 high=0.5,
-                otherwise="some trainings fail with them",
+                otherwise="some runs diverge despite averaging",
             ),
             Finding(
-                "at least {:.2g} without, at any step size",
+                "at least {:.2g} without, at any learning rate",
                 tuned(min, max, "loss", method="mL-BFGS without averages"),
                 low=1,
-                otherwise="they are not needed",
+                otherwise="averaging is not needed",
             ),
         ),
     ),
     Claim(
         "ml_bfgs",
-        "mL-BFGS comes to a lower loss than SGD and Adam in as many steps.",
+        "mL-BFGS reaches a lower loss than SGD and Adam in the same number of steps.",
         "ml_bfgs_softmax",
         (
             Finding(
@@ -253,7 +251,7 @@ CLAIMS = (
                 otherwise="SGD is as good",
             ),
             Finding(
-                "{:.2f} times that of Adam, each at its best step size",
+                "{:.2f} times that of Adam, with all learning rates tuned",
                 tuned(min, median, "loss", method="mL-BFGS")
                 / tuned(min, median, "loss", method="Adam"),
                 high=0.95,
@@ -267,34 +265,34 @@ CLAIMS = (
         "ml_bfgs_digits",
         (
             Finding(
-                "loss {:.2f} times that of SGD at step size 0.1",
+                "loss {:.2f} times that of SGD at learning rate 0.1",
                 over(median, "loss", method="mL-BFGS", lr=0.1)
                 / over(median, "loss", method="SGD, momentum 0.9", lr=0.1),
                 high=0.9,
                 otherwise="SGD is as good",
             ),
             Finding(
-                "{:.2f} times at the best step size of each",
+                "{:.2f} times with both learning rates tuned",
                 tuned(min, median, "loss", method="mL-BFGS")
                 / tuned(min, median, "loss", method="SGD, momentum 0.9"),
                 high=0.9,
-                otherwise="with a larger step size SGD is as good",
+                otherwise="with a higher learning rate SGD is as good",
             ),
         ),
     ),
     Claim(
         "ml_bfgs",
-        "mL-BFGS trains networks faster than SGD and Adam; here a transformer.",
+        "mL-BFGS trains networks faster than SGD and Adam (tested on a transformer).",
         "optimizers_text",
         (
             Finding(
-                "loss on new text {:+.3f} beside Nesterov SGD",
+                "held-out loss {:+.3f} vs. Nesterov SGD",
                 text_loss("mL-BFGS") - text_loss("SGD, Nesterov"),
                 high=-0.02,
-                otherwise="it is level with SGD",
+                otherwise="SGD is as good",
             ),
             Finding(
-                "{:+.3f} beside AdamW",
+                "{:+.3f} vs. AdamW",
                 text_loss("mL-BFGS") - text_loss("AdamW"),
                 high=-0.02,
                 otherwise="AdamW is far better",
@@ -303,24 +301,24 @@ CLAIMS = (
     ),
     Claim(
         "signprox",
-        "One bit per weight comes as near to the optimum as full gradients.",
+        "One-bit updates get as close to the optimum as full gradients.",
         "signprox_lasso",
         (
             Finding(
                 "objective {:.1e} above the optimum",
                 tuned(min, median, "gap", method="SignProx, vote of 11", penalty="l1"),
                 high=3e-4,
-                otherwise="that is far",
+                otherwise="the optimality gap is large",
             ),
             Finding(
-                "{:.1f} times as far as full gradients",
+                "gap {:.1f} times that of full gradients",
                 tuned(min, median, "gap", method="SignProx, vote of 11", penalty="l1")
                 / tuned(min, median, "gap", method="proximal SGD", penalty="l1"),
                 high=1.5,
-                otherwise="full gradients come nearer",
+                otherwise="full gradients get closer",
             ),
             Finding(
-                "{:.2f} times as far as the sign of the subgradient",
+                "{:.2f} times that of subgradient signs",
                 tuned(min, median, "gap", method="SignProx, vote of 11", penalty="l1")
                 / tuned(
                     min, median, "gap", method="sign of the subgradient, vote of 11", penalty="l1"
@@ -332,7 +330,7 @@ CLAIMS = (
     ),
     Claim(
         "tra",
-        "With small batches TRSGD is better than SGD (ResNet-18, batches of 8: about 95.5 against 93.7 %).",
+        "With small batches TRSGD is better than SGD (ResNet-18, batch size 8: about 95.5 vs. 93.7 %).",
         "tra_digits",
         (
             Finding(
@@ -348,10 +346,10 @@ CLAIMS = (
                 otherwise="SGD does not fail",
             ),
             Finding(
-                "{:.1%} with SGD at the average step size of TRSGD",
+                "{:.1%} with SGD at the average learning rate of TRSGD",
                 over(fmean, "accuracy", method="SGD, lr 0.0293"),
                 high=0.95,
-                otherwise="a smaller step size does the same",
+                otherwise="a lower learning rate does the same",
             ),
         ),
     ),
@@ -361,7 +359,7 @@ CLAIMS = (
         "tra_digits",
         (
             Finding(
-                "test accuracy {:+.1f} points beside Adam at step size 0.001",
+                "test accuracy {:+.1f} points vs. Adam at learning rate 0.001",
                 100
                 * (
                     over(fmean, "accuracy", method="TRAdam, lr 0.001")

@@ -1,7 +1,7 @@
 """What the quick run of each script gives if the code works.
 
 A quick run is too short to judge a paper, but its seeds are fixed. So a band lies around a value of theory, or around
-what the run gave, and ends before what a control run gives. It is narrow for smooth trainings, and wide where another
+what the run gave, and ends before what a control run gives. It is narrow for smooth runs, and wide where another
 processor's rounding grows (large steps, signs, draws by priority) or where processes race.
 """
 
@@ -32,7 +32,7 @@ def ratio(
 ) -> Expected:
     """Expect the mean of a field for one method over that for another."""
     above, below = (over(fmean, *path, method=name, **where) for name in (method, control))
-    return Expected(f"{path[0]} ({method} over {control})", above / below, low, high)
+    return Expected(f"{path[0]} ({method} / {control})", above / below, low, high)
 
 
 def deviation(suffix: str) -> Query:
@@ -42,8 +42,8 @@ def deviation(suffix: str) -> Query:
 
 EXPECTED: Mapping[str, tuple[Expected, ...]] = {
     "mass_rates": (
-        Expected("rate of MaSS", at("rates", "MaSS, closed form", 0), 0.98812, 0.98813),
-        Expected("gain over SGD", at("speedups", "2^13", 1), 78.8, 79),
+        Expected("convergence rate of MaSS", at("rates", "MaSS, closed form", 0), 0.98812, 0.98813),
+        Expected("speedup over SGD", at("speedups", "2^13", 1), 78.8, 79),
     ),
     "mass_digits": (
         mean(0.29, 0.34, "losses", 0, method="MaSS, κ̃ = 12"),
@@ -81,9 +81,9 @@ EXPECTED: Mapping[str, tuple[Expected, ...]] = {
     ),
     "tail_averaging_least_squares": (
         Expected("exact risk of the average", at(0, "exact"), 5.662e-4, 5.672e-4),
-        Expected("trained one less that, in standard errors", deviation(""), -4, 4),
-        Expected("exact risk of the last weights", at(0, "exact_last"), 3.206e-4, 3.212e-4),
-        Expected("trained one less that, in standard errors", deviation("_last"), -4, 4),
+        Expected("measured minus exact, in standard errors", deviation(""), -4, 4),
+        Expected("exact risk of the last iterate", at(0, "exact_last"), 3.206e-4, 3.212e-4),
+        Expected("measured minus exact, in standard errors", deviation("_last"), -4, 4),
     ),
     "tail_averaging_digits": (
         mean(0.89, 0.96, "losses", weights="mean of the second half"),
@@ -112,7 +112,7 @@ EXPECTED: Mapping[str, tuple[Expected, ...]] = {
         mean(0.28, 0.42, "metric", data="friedman1", variant="full"),
         mean(0.86, 0.96, "metric", data="hastie", variant="full"),
         Expected(
-            "loss without corrective steps over that with them",
+            "loss ratio, without / with corrective steps",
             ablation("friedman1", "train_loss", "no corrective step"),
             1.15,
             2.5,
@@ -130,7 +130,9 @@ EXPECTED: Mapping[str, tuple[Expected, ...]] = {
     "local_sgd_digits": (
         mean(1.76, 1.8, "loss", of="digits", method="Local SGD, H = 8", dealt="sorted by label"),
         mean(2.2, 2.26, "loss", of="digits", method="no exchange", dealt="sorted by label"),
-        Expected("risk of one average of 8 ranks", at("least_squares", "8"), 7.2e-6, 7.3e-6),
+        Expected(
+            "risk after one-shot averaging of 8 ranks", at("least_squares", "8"), 7.2e-6, 7.3e-6
+        ),
     ),
     "outer_optimizers": (
         mean(0.81, 0.85, "train", task="digits", method="Local SGD"),
@@ -157,7 +159,7 @@ EXPECTED: Mapping[str, tuple[Expected, ...]] = {
     "gossip_pga_ring": (
         mean(2.03, 2.05, "loss", method="Gossip-PGA, H = 6"),
         Expected(
-            "distance of the ranks before an average",
+            "consensus distance before global averaging",
             over(max, "before", method="Gossip-PGA, H = 6"),
             0.14,
             0.165,
@@ -171,7 +173,7 @@ EXPECTED: Mapping[str, tuple[Expected, ...]] = {
     ),
     "hogwild_delays": (
         Expected("error with a delay of 100", delayed(100, 1.0), 0.0263, 0.028),
-        Expected("with quarters of gradients", delayed(10, 0.25), 0.029, 0.032),
+        Expected("with a quarter of the coordinates", delayed(10, 0.25), 0.029, 0.032),
     ),
     "hogwild_processes": (
         mean(0.79, 0.83, "accuracies", of="processes", lockstep=True),
@@ -197,13 +199,13 @@ EXPECTED: Mapping[str, tuple[Expected, ...]] = {
         mean(0, 0.2, "accuracy", rule="DDP", attack="NaN"),
     ),
     "rank_collapse_sweep": (
-        Expected("effective rank without decay", rank(weight_decay=0), 45.3, 48.5),
-        Expected("with a decay of 0.01", rank(weight_decay=0.01), 41, 45),
-        Expected("with a decay of 0.03", rank(weight_decay=0.03), 30, 36.5),
+        Expected("effective rank without weight decay", rank(weight_decay=0), 45.3, 48.5),
+        Expected("with weight decay 0.01", rank(weight_decay=0.01), 41, 45),
+        Expected("with weight decay 0.03", rank(weight_decay=0.03), 30, 36.5),
     ),
     "tail_index_digits": (
         Expected("pooled index", over(fmean, "pooled"), 1.07, 1.17),
-        Expected("of Gaussian noise, by coordinate", over(fmean, "control_coordinate"), 1.8, 2.1),
+        Expected("of Gaussian noise, per coordinate", over(fmean, "control_coordinate"), 1.8, 2.1),
     ),
     "gradient_noise_sweep": (
         Expected("pooled index", over(fmean, "pooled"), 0.93, 1.05),
@@ -212,7 +214,7 @@ EXPECTED: Mapping[str, tuple[Expected, ...]] = {
     "gradient_gaussianity_digits": (
         mean(0, 0.02, "p_value", batch_size=4),
         mean(0.05, 1, "p_value", batch_size=256),
-        Expected("share of rejections for Gaussian noise", over(fmean, "control"), 0.03, 0.07),
+        Expected("rejection rate for Gaussian noise", over(fmean, "control"), 0.03, 0.07),
     ),
     "gradient_gaussianity_calibration": (
         mean(0.03, 0.08, "mean_rejected", law="Gaussian, flat spectrum"),
@@ -224,7 +226,7 @@ EXPECTED: Mapping[str, tuple[Expected, ...]] = {
         Expected("critical batch size of least squares", at("critical_batch_size"), 7.49, 7.51),
     ),
     "noise_titration_digits": (
-        Expected("share of backdoors found, with their targets", named("noise"), 1, 1),
+        Expected("fraction of backdoors detected with the correct target", named("noise"), 1, 1),
         mean(6, 16, "score", kind="trigger", probes="noise"),
         mean(0, 0, "stands_out", kind="clean", probes="noise"),
     ),
@@ -233,7 +235,7 @@ EXPECTED: Mapping[str, tuple[Expected, ...]] = {
         mean(0.155, 0.175, "found", "256", target="3 x₁x₂", steps=100),
     ),
     "tangent_kernel_digits": (
-        Expected("error after 50 steps over the expected one", kernel_error(50), 0.97, 1.01),
+        Expected("measured / predicted error after 50 steps", kernel_error(50), 0.97, 1.01),
         mean(0.39, 0.42, "found", training="mean squared error", steps=50),
     ),
     "teacher_student": (

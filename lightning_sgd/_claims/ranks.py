@@ -1,4 +1,4 @@
-"""Claims about trainings on several ranks: seldom averages, neighbours, delays, signs and wrong workers."""
+"""Claims about distributed training: periodic averaging, gossip, staleness, sign compression and faulty workers."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 from lightning_sgd._claims.record import Claim, Finding, Query, at, over, tuned
 
 COMPENSATED = "Overlap, γ × 1.45"
-"""Overlap-Local-SGD with the step size that makes up for its pull."""
+"""Overlap-Local-SGD with the learning rate that compensates for the pullback."""
 
 
 def local(method: str, dealt: str) -> Query:
@@ -22,7 +22,7 @@ def overlap(method: str, shards: str, period: int, field: str = "loss") -> Query
 
 
 def ring(field: str, method: str) -> Query:
-    """Find a mean over the seeds, after the longer of the two trainings."""
+    """Find a mean over the seeds, after the longer of the two runs."""
     return over(fmean, field, method=method, num_steps=440)
 
 
@@ -32,17 +32,17 @@ def transient(method: str) -> Query:
 
 
 def vote(method: str, data: str, num_attackers: int = 0) -> Query:
-    """Find the test accuracy at the best step size."""
+    """Find the test accuracy at the best learning rate."""
     return tuned(max, median, "accuracy", method=method, data=data, num_attackers=num_attackers)
 
 
 def wrong_rank(dealt: str, attack: str, rule: str) -> Query:
-    """Find the test accuracy of real ranks, of which one is wrong."""
+    """Find the test accuracy of real ranks, of which one is faulty."""
     return over(fmean, "accuracy", dealt=dealt, attack=attack, rule=rule, num_wrong=1)
 
 
 def delayed(delay: int, share: float) -> Query:
-    """Find the error after the last epoch, for updates that write a share of their gradient."""
+    """Find the error after the last epoch, for updates that write a fraction of their gradient."""
 
     def compute(rows: list[dict[str, Any]]) -> float:
         same = [row for row in rows if (row["delay"], row["share"]) == (delay, share)]
@@ -54,31 +54,31 @@ def delayed(delay: int, share: float) -> Query:
 CLAIMS = (
     Claim(
         "local_sgd",
-        "Averages of the models every few steps give what averages of the gradients in every step give.",
+        "Averaging models every few steps matches averaging gradients at every step.",
         "local_sgd_digits",
         (
             Finding(
-                "loss {:.2f} times that of parallel SGD with an average every 8 steps",
+                "loss {:.2f} times that of parallel SGD when averaging every 8 steps",
                 local("Local SGD, H = 8", "evenly dealt") / local("parallel SGD", "evenly dealt"),
                 high=1.05,
                 otherwise="parallel SGD is better",
             ),
             Finding(
-                "{:.2f} times where ranks have other labels",
+                "{:.2f} times with data partitioned by label",
                 local("Local SGD, H = 8", "sorted by label")
                 / local("parallel SGD", "sorted by label"),
                 high=1.05,
-                otherwise="not where the data of the ranks differ",
+                otherwise="parallel SGD is better on non-IID data",
             ),
         ),
     ),
     Claim(
         "local_sgd",
-        "One average at the end loses nothing in least squares.",
+        "For least squares, averaging once at the end does not increase the risk.",
         "local_sgd_digits",
         (
             Finding(
-                "risk {:.2f} times that of one machine, with 8 of them",
+                "risk with 8 machines {:.2f} times that of one",
                 at("least_squares", "8") / at("least_squares", "1"),
                 high=1.05,
                 otherwise="one machine is better",
@@ -87,28 +87,28 @@ CLAIMS = (
     ),
     Claim(
         "local_sgd",
-        "An outer optimizer with momentum is better than plain averages (DiLoCo, Douillard et al., 2023).",
+        "An outer optimizer with momentum is better than plain averaging (DiLoCo, Douillard et al., 2023).",
         "outer_optimizers",
         (
             Finding(
-                "training loss {:.2f} times that of plain averages at the smallest step size",
+                "training loss {:.2f} times that of plain averaging at the smallest learning rate",
                 over(fmean, "train", task="digits", method="Nesterov", factor=1)
                 / over(fmean, "train", task="digits", method="Local SGD", factor=1),
                 high=0.9,
-                otherwise="plain averages are as good",
+                otherwise="plain averaging is as good",
             ),
             Finding(
-                "test loss {:.2f} times at the best step size of each",
+                "test loss {:.2f} times with both learning rates tuned",
                 tuned(min, fmean, "test", by="factor", task="digits", method="Nesterov")
                 / tuned(min, fmean, "test", by="factor", task="digits", method="Local SGD"),
                 high=0.95,
-                otherwise="plain averages with a larger step size are better",
+                otherwise="plain averaging with a higher learning rate is better",
             ),
         ),
     ),
     Claim(
         "overlap_local_sgd",
-        "Exchanges in the background of the next steps cost no accuracy.",
+        "Overlapping communication with computation costs no accuracy.",
         "overlap_local_sgd_digits",
         (
             Finding(
@@ -118,16 +118,16 @@ CLAIMS = (
                 otherwise="Local SGD is better",
             ),
             Finding(
-                "{:.2f} times where ranks have other labels",
+                "{:.2f} times with data partitioned by label",
                 overlap(COMPENSATED, "sorted", 2) / overlap("Local SGD", "sorted", 2),
                 high=1.05,
-                otherwise="Local SGD is better where the data of the ranks differ",
+                otherwise="Local SGD is better on non-IID data",
             ),
         ),
     ),
     Claim(
         "overlap_local_sgd",
-        "With long periods it is better than EASGD and CoCoD-SGD, which hide exchanges, too.",
+        "With long periods it is better than EASGD and CoCoD-SGD, which also overlap communication.",
         "overlap_local_sgd_ranks",
         (
             Finding(
@@ -137,7 +137,7 @@ CLAIMS = (
                 otherwise="EASGD is as good",
             ),
             Finding(
-                "{:.2f} times that of CoCoD-SGD, on four processes with other labels each",
+                "{:.2f} times that of CoCoD-SGD, on four ranks with data partitioned by label",
                 overlap(COMPENSATED, "sorted", 24) / overlap("CoCoD-SGD", "sorted", 24),
                 high=0.95,
                 otherwise="CoCoD-SGD is as good",
@@ -146,17 +146,17 @@ CLAIMS = (
     ),
     Claim(
         "gossip_pga",
-        "Averages of all ranks now and then shorten the time in which gossip is behind parallel SGD.",
+        "Periodic global averaging shortens the transient phase in which gossip SGD lags parallel SGD.",
         "gossip_pga_transient",
         (
             Finding(
-                "error {:.2f} times that of gossip with an average every 4 steps",
+                "error {:.2f} times that of gossip when averaging every 4 steps",
                 transient("Gossip-PGA, H = 4") / transient("gossip"),
                 high=0.9,
                 otherwise="gossip is as good",
             ),
             Finding(
-                "{:.2f} times that of Local SGD with one every 16",
+                "{:.2f} times that of Local SGD when both average every 16",
                 transient("Gossip-PGA, H = 16") / transient("Local SGD, H = 16"),
                 high=0.9,
                 otherwise="Local SGD is as good",
@@ -165,30 +165,30 @@ CLAIMS = (
     ),
     Claim(
         "gossip_pga",
-        "Ranks stay closer together than with gossip, and end with the accuracy of parallel SGD.",
+        "Ranks stay closer together than with gossip and reach the accuracy of parallel SGD.",
         "gossip_pga_ring",
         (
             Finding(
-                "test accuracy {:+.1f} points beside DDP",
+                "test accuracy {:+.1f} points vs. DDP",
                 100 * (ring("accuracy", "Gossip-PGA, H = 6") - ring("accuracy", "DDP")),
                 low=-1,
                 otherwise="DDP is better",
             ),
             Finding(
-                "five steps after an average {:.2f} times as far apart as with gossip",
+                "consensus distance {:.2f} times that of gossip, five steps after global averaging",
                 ring("before", "Gossip-PGA, H = 6") / ring("before", "gossip"),
                 high=0.9,
-                otherwise="a ring of four needs no averages to stay together",
+                otherwise="a ring of four ranks stays close without global averaging",
             ),
         ),
     ),
     Claim(
         "hogwild",
-        "With step sizes that fall like 1/t the error falls like 1/t, and stays below the bound.",
+        "With a 1/t learning rate schedule, the error decays as 1/t and stays below the bound.",
         "hogwild_steps",
         (
             Finding(
-                "ten times the steps bring {:.2f} times the error",
+                "{:.2f} times the error after ten times as many steps",
                 over(fmean, "errors", -1, schedule="theorem 2: 2/(μ(t + E))")
                 / over(fmean, "errors", -2, schedule="theorem 2: 2/(μ(t + E))"),
                 high=0.15,
@@ -199,13 +199,13 @@ CLAIMS = (
                 over(fmean, "errors", -1, schedule="theorem 2: 2/(μ(t + E))")
                 / over(fmean, "bounds", -1, schedule="theorem 2: 2/(μ(t + E))"),
                 high=1,
-                otherwise="the bound is broken",
+                otherwise="the bound is violated",
             ),
         ),
     ),
     Claim(
         "hogwild",
-        "Gradients that are up to 100 updates old cost next to nothing in the end.",
+        "Gradient staleness of up to 100 updates barely affects the final error.",
         "hogwild_steps",
         (
             Finding(
@@ -219,26 +219,26 @@ CLAIMS = (
     ),
     Claim(
         "hogwild",
-        "Processes may write only parts of their gradients.",
+        "Applying only a subset of each gradient's coordinates costs no accuracy.",
         "hogwild_delays",
         (
             Finding(
-                "error {:.2f} times with halves",
+                "with half of the coordinates, error {:.2f} times that of full updates",
                 delayed(10, 0.5) / delayed(10, 1.0),
                 high=1.15,
                 otherwise="it costs accuracy",
             ),
             Finding(
-                "{:.2f} times with quarters, for as many written numbers",
+                "{:.2f} times with a quarter, for the same number of writes",
                 delayed(10, 0.25) / delayed(10, 1.0),
                 high=1.15,
-                otherwise="quarters cost accuracy",
+                otherwise="applying only a quarter costs accuracy",
             ),
         ),
     ),
     Claim(
         "hogwild",
-        "Processes that update one model without locks end as accurate as one alone.",
+        "Lock-free updates from several processes match the accuracy of a single process.",
         "hogwild_processes",
         (
             Finding(
@@ -249,10 +249,10 @@ CLAIMS = (
                     - over(fmean, "accuracies", of="processes", num_processes=1)
                 ),
                 low=-1,
-                otherwise="one alone is better",
+                otherwise="a single process is better",
             ),
             Finding(
-                "{:.2%} of additions to the same 8 numbers are kept",
+                "{:.2%} of concurrent additions to the same 8 elements are preserved",
                 at("races", "8"),
                 low=0.99,
                 otherwise="many updates are lost",
@@ -261,7 +261,7 @@ CLAIMS = (
     ),
     Claim(
         "stochastic_sign",
-        "Where the data of workers differ, plain signs fail and stochastic signs do not.",
+        "On non-IID data, plain signs fail and stochastic signs do not.",
         "stochastic_sign_digits",
         (
             Finding(
@@ -284,93 +284,93 @@ CLAIMS = (
         "stochastic_sign_digits",
         (
             Finding(
-                "test accuracy {:+.1f} points by error feedback",
+                "test accuracy {:+.1f} points with error feedback",
                 100
                 * (
                     vote("stochastic signs, error feedback", "sorted")
                     - vote("stochastic signs", "sorted")
                 ),
                 low=0.5,
-                otherwise="it makes no difference here",
+                otherwise="no gain with our scaled-sign rule, which differs from the code attributed to the authors",
             ),
         ),
     ),
     Claim(
         "stochastic_sign",
-        "A vote of stochastic signs withstands wrong workers.",
+        "A majority vote of stochastic signs tolerates Byzantine workers.",
         "stochastic_sign_digits",
         (
             Finding(
-                "test accuracy {:.1%} with two wrong voters beside 21 right ones",
+                "test accuracy {:.1%} with 2 Byzantine and 21 honest workers",
                 vote("stochastic signs", "even", 2),
                 low=0.9,
-                otherwise="votes are narrow, and few can turn them round",
+                otherwise="vote margins are small, so a few attackers can flip them",
             ),
             Finding("{:.1%} with plain signs", vote("plain signs", "even", 2)),
         ),
     ),
     Claim(
         "byzantine",
-        "With a filter SGD converges fast to a small error, whatever three in ten workers send.",
+        "With the spectral filter, SGD converges quickly to a small error (tested with 30 % Byzantine workers).",
         "byzantine_regression",
         (
             Finding(
-                "distance {:.1f} times that without wrong workers",
+                "distance to the optimum {:.1f} times that without attackers",
                 over(fmean, "distances", -1, of="regression", rule="filter", batch_size=16)
                 / over(fmean, "distances", -1, of="regression", rule="honest mean"),
                 high=3,
-                otherwise="it stays far away",
+                otherwise="the error stays large",
             ),
             Finding(
                 "{:.0e} times with the mean",
                 over(fmean, "distances", -1, of="regression", rule="mean")
                 / over(fmean, "distances", -1, of="regression", rule="honest mean"),
                 low=100,
-                otherwise="the mean withstands them, too",
+                otherwise="the mean also tolerates the attack",
             ),
         ),
     ),
     Claim(
         "byzantine",
-        "Networks train well although a third of the workers attack.",
+        "Networks train well under attack (tested with a third of the workers, beyond the theorem's limit).",
         "byzantine_digits",
         (
             Finding(
                 "test accuracy at least {:.1%} with the filter under two adaptive attacks",
                 over(min, "accuracy", table="adaptive", rule="filter", momentum=0.9),
                 low=0.9,
-                otherwise="they do not",
+                otherwise="the attacks succeed",
             ),
             Finding(
                 "at most {:.1%} with the mean",
                 over(max, "accuracy", table="adaptive", rule="mean", momentum=0.9),
                 high=0.5,
-                otherwise="the mean withstands them, too",
+                otherwise="the mean also tolerates the attack",
             ),
         ),
     ),
     Claim(
         "byzantine",
-        "SGD withstands up to a quarter of wrong workers even if the data of workers differ.",
+        "Filtered SGD tolerates a Byzantine fraction strictly below a quarter, even on non-IID data.",
         "byzantine_ranks",
         (
             Finding(
-                "test accuracy {:.1%} under flipped signs, one of five ranks wrong",
+                "test accuracy {:.1%} under sign flipping by one of five ranks",
                 wrong_rank("dirichlet", "sign flip × 100", "filter"),
                 low=0.9,
-                otherwise="it does not",
+                otherwise="the attack succeeds",
             ),
             Finding(
-                "{:.1%} under an attack below the scatter of the ranks",
+                "{:.1%} under ALIE, which hides in the variance between ranks",
                 wrong_rank("dirichlet", "ALIE, z = 1.5", "filter"),
                 low=0.9,
-                otherwise="the filter does not see small attacks",
+                otherwise="the filter misses small perturbations",
             ),
             Finding(
-                "{:.1%} without any attack where each rank has labels of its own",
+                "{:.1%} with no attack and data partitioned by label",
                 wrong_rank("sorted", "none", "filter"),
                 low=0.9,
-                otherwise="ranks with labels of their own are taken for wrong ones",
+                otherwise="honest ranks with disjoint labels are filtered out",
             ),
         ),
     ),

@@ -43,16 +43,16 @@ class Query:
 
 
 def at(*path: str | int) -> Query:
-    """Find one number by the keys and places that lead to it."""
+    """Find one number by the keys and indices that lead to it."""
     return Query(lambda content: _numbers(content, path)[0])
 
 
 def over(statistic: Statistic, *path: str | int, of: str | None = None, **where: Any) -> Query:
-    """Make one number of many records.
+    """Reduce the matching records to one number.
 
     Args:
-        statistic: Of the numbers, such as ``fmean``, ``median`` or ``max``.
-        path: Keys and places that lead to the number in a record, or to a list of them, such as one for each seed.
+        statistic: Reduction, such as ``fmean``, ``median`` or ``max``.
+        path: Keys and indices that lead to the number in a record, or to a list of them, such as one for each seed.
         of: Key of the list of records, if the file holds more than that list.
         where: Values that the fields of a record must have; a tuple lists several.
     """
@@ -70,12 +70,12 @@ def tuned(
     by: str = "lr",
     **where: Any,
 ) -> Query:
-    """Make one number of many records as ``over`` does, for the best value of the field ``by``.
+    """Reduce the matching records to one number as ``over`` does, for the best value of the field ``by``.
 
     Args:
         choose: ``min`` or ``max``.
-        statistic: Of the numbers for each value.
-        path: Keys and places that lead to the number in a record.
+        statistic: Reduction applied per value of ``by``.
+        path: Keys and indices that lead to the number in a record.
         by: The field that is tuned.
         where: Values that the other fields must have.
     """
@@ -92,7 +92,7 @@ class Finding:
     """A number that a reproduction found, with the band in which it supports a claim.
 
     Attributes:
-        text: How it is shown, with a place for the number.
+        text: Format string for the number.
         query: Where it comes from.
         low: Lower end of the band.
         high: Upper end of the band.
@@ -113,7 +113,7 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class Judgement:
-    """What a claim comes to.
+    """The outcome of testing a claim.
 
     Attributes:
         verdict: The result.
@@ -134,7 +134,7 @@ class Claim:
         method: Key in the catalogue.
         text: The claim in one sentence.
         script: Name of the reproduction.
-        findings: The first with a band is what the paper reports; the others say how far it carries.
+        findings: The first with a band is what the paper reports; the others say how far it generalizes.
     """
 
     method: str
@@ -242,7 +242,7 @@ def _fits(value: object, wanted: object) -> bool:
 
 def _numbers(content: Any, path: Iterable[str | int]) -> list[float]:
     for place in path:
-        # A training that failed has no losses.
+        # A run that failed has no losses.
         content = math.inf if content == [] else content[place]
     values = content if isinstance(content, list) else [content]
     # ``None`` is a target that was never reached.

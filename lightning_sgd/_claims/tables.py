@@ -1,4 +1,4 @@
-"""Verdicts as one table: Markdown for the documentation, a page of its own, and lines for the terminal."""
+"""Verdicts as one table: Markdown for the documentation, standalone HTML, and terminal output."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ class Row(NamedTuple):
 
     @property
     def plain(self) -> list[str]:
-        """The cells without the marks of code."""
+        """The cells without backticks."""
         return [cell.replace("`", "") for cell in self.cells]
 
 

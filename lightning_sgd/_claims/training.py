@@ -1,4 +1,4 @@
-"""Claims about step sizes, batches, norms, averages, the choice of samples, robustness and tables."""
+"""Claims about learning rates, batch sizes, weight norms, averaging, sampling, robustness and tabular models."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ DEFAULT = "λ 0.3, β 0.5 (default)"
 
 
 def steps(draws: str) -> Query:
-    """Find the steps to a training loss of 0.02, at the step size that is best for all."""
+    """Find the steps to a training loss of 0.02, at the learning rate that is best for all."""
     return over(median, "reached", "0.02", method=draws, lr=1.0, noise=0.0)
 
 
@@ -30,82 +30,82 @@ def ablation(data: str, field: str, variant: str) -> Query:
 CLAIMS = (
     Claim(
         "tail_averaging",
-        "With a constant step size the mean of the last half of the weights has the smallest possible risk, and the "
-        "last weights have not.",
+        "At a constant learning rate, averaging the last half of the iterates attains the optimal risk; the last "
+        "iterate does not.",
         "tail_averaging_least_squares",
         (
             Finding(
-                "trained risk {:.2f} times the exact one",
+                "measured risk {:.2f} times the theoretical value",
                 over(fmean, "trained", name="batches of 8")
                 / over(fmean, "exact", name="batches of 8"),
                 low=0.95,
                 high=1.05,
-                otherwise="theory and training differ",
+                otherwise="the measurement disagrees with theory",
             ),
             Finding(
-                "{:.2f} times that of the last weights",
+                "{:.2f} times that of the last iterate",
                 over(fmean, "trained", name="batches of 8")
                 / over(fmean, "trained_last", name="batches of 8"),
                 high=0.5,
-                otherwise="the last weights are as good",
+                otherwise="the last iterate is as good",
             ),
         ),
     ),
     Claim(
         "tail_averaging",
-        "Averages of the last weights are better than the last weights in networks, too (Izmailov et al., 2018).",
+        "Tail averaging also outperforms the last iterate in neural networks (Izmailov et al., 2018).",
         "tail_averaging_digits",
         (
             Finding(
-                "test accuracy {:+.1f} points beside the last weights",
+                "test accuracy {:+.1f} points vs. the last iterate",
                 100
                 * (
                     tuned(max, fmean, "accuracies", weights="mean of the second half")
                     - tuned(max, fmean, "accuracies", weights="last weights")
                 ),
                 low=1,
-                otherwise="the last weights are as good",
+                otherwise="the last iterate is as good",
             ),
             Finding(
-                "{:+.1f} points beside a step size that falls to zero, each at its best",
+                "{:+.1f} points vs. learning rate decay to zero, both tuned",
                 100
                 * (
                     tuned(max, fmean, "accuracies", weights="mean of the second half")
                     - tuned(max, fmean, "accuracies", weights="rate falling to zero")
                 ),
                 low=1,
-                otherwise="a step size that falls does the same",
+                otherwise="learning rate decay is as good",
             ),
         ),
     ),
     Claim(
         "batch_size_doubling",
-        "Batches that double end with the smallest possible risk after far fewer steps.",
+        "Doubling the batch size attains the optimal risk in far fewer steps.",
         "tail_averaging_least_squares",
         (
             Finding(
-                "trained risk {:.2f} times the exact one",
+                "measured risk {:.2f} times the theoretical value",
                 over(fmean, "trained", name="batches of 6, doubled up to 384")
                 / over(fmean, "exact", name="batches of 6, doubled up to 384"),
                 low=0.85,
                 high=1.15,
-                otherwise="theory and training differ",
+                otherwise="the measurement disagrees with theory",
             ),
             Finding(
                 "{:.0f} steps instead of 4288",
                 over(max, "steps", name="batches of 6, doubled up to 384"),
                 high=429,
-                otherwise="steps are hardly fewer",
+                otherwise="few steps are saved",
             ),
         ),
     ),
     Claim(
         "batch_size_doubling",
-        "Growing batches do in a network what a falling step size does, in fewer steps (Smith et al., 2018).",
+        "In networks, increasing the batch size matches learning rate decay in fewer steps (Smith et al., 2018).",
         "batch_size_doubling_digits",
         (
             Finding(
-                "test accuracy {:+.1f} points beside the falling step size",
+                "test accuracy {:+.1f} points vs. learning rate decay",
                 100
                 * (
                     tuned(max, fmean, "accuracies", method="8 to 128")
@@ -119,10 +119,10 @@ CLAIMS = (
                 "{:.2f} times the steps",
                 over(max, "steps", method="8 to 128") / over(max, "steps", method="8, rate halved"),
                 high=0.5,
-                otherwise="steps are hardly fewer",
+                otherwise="few steps are saved",
             ),
             Finding(
-                "{:+.1f} points beside large batches from the beginning",
+                "{:+.1f} points vs. a constant large batch size",
                 100
                 * (
                     tuned(max, fmean, "accuracies", method="8 to 128")
@@ -133,38 +133,38 @@ CLAIMS = (
     ),
     Claim(
         "biased_sgd",
-        "The error stays below the bound whatever the gradients' error is, and planned steps are the best.",
+        "With biased gradients the error stays below the bound, and the planned learning rate schedule is best.",
         "biased_sgd_bits",
         (
             Finding(
                 "error at most {:.2f} of the bound",
                 Query(lambda rows: max(row["error"] / row["bound"] for row in rows)),
                 high=1.001,  # equal where the plan makes no step
-                otherwise="the bound is broken",
+                otherwise="the bound is violated",
             ),
             Finding(
-                "with 8 bits the best constant step ends {:.1f} times as far away",
+                "with 8 bits the best constant learning rate has {:.1f} times the error",
                 tuned(min, fmean, "error", by="schedule", bits=8, schedule=CONSTANT)
                 / over(fmean, "error", bits=8, schedule="planned"),
                 low=1,
-                otherwise="a constant step is better",
+                otherwise="a constant learning rate is better",
             ),
             Finding(
                 "with 4 bits {:.2f} times",
                 tuned(min, fmean, "error", by="schedule", bits=4, schedule=CONSTANT)
                 / over(fmean, "error", bits=4, schedule="planned"),
                 low=1,
-                otherwise="with few bits the plan stands still, and small constant steps are better",
+                otherwise="with few bits the planned learning rate is zero, and a small constant one is better",
             ),
         ),
     ),
     Claim(
         "priority_sampling",
-        "Training on samples by their priority is up to 1.6 times faster.",
+        "Priority sampling trains up to 1.6 times faster.",
         "priority_sampling_digits",
         (
             Finding(
-                "{:.2f} times fewer steps than with uniform draws",
+                "{:.2f} times fewer steps than with uniform sampling",
                 steps("uniform") / steps(DEFAULT),
                 low=1.2,
                 otherwise="it is not faster",
@@ -179,7 +179,7 @@ CLAIMS = (
     ),
     Claim(
         "priority_sampling",
-        "Unbiased importance sampling trains faster, because gradients vary less (Katharopoulos and Fleuret, 2018).",
+        "Unbiased importance sampling trains faster by reducing gradient variance (Katharopoulos and Fleuret, 2018).",
         "priority_sampling_digits",
         (
             Finding(
@@ -196,11 +196,11 @@ CLAIMS = (
         "adversarial_training_digits",
         (
             Finding(
-                "{:.1%} of the test images withstand the attack",
+                "robust test accuracy {:.1%}",
                 robust("robust", "madry", 256),
             ),
             Finding(
-                "{:+.1f} points beside standard training",
+                "{:+.1f} points vs. standard training",
                 100 * (robust("robust", "madry", 256) - robust("robust", "standard", 256)),
                 low=10,
                 otherwise="standard training is as robust",
@@ -209,11 +209,11 @@ CLAIMS = (
     ),
     Claim(
         "adversarial_training",
-        "A network that is wide enough comes to a robust training loss near zero.",
+        "A sufficiently wide network reaches a robust training loss near zero.",
         "adversarial_training_digits",
         (
             Finding(
-                "64 times the width brings {:.2f} times the loss",
+                "{:.2f} times the loss at 64 times the width",
                 robust("loss", "madry", 1024, "train") / robust("loss", "madry", 16, "train"),
                 high=0.5,
                 otherwise="width does not help",
@@ -222,13 +222,13 @@ CLAIMS = (
                 "down to {:.3f}",
                 robust("loss", "madry", 1024, "train"),
                 high=0.05,
-                otherwise="30 epochs do not bring it to zero",
+                otherwise="the loss is not near zero after 30 epochs",
             ),
         ),
     ),
     Claim(
         "grownet",
-        "Corrective steps, shared features and a learned boost rate each improve the result.",
+        "Corrective steps, stacked features and a learned boost rate each improve the result.",
         "grownet_ablation",
         (
             Finding(
@@ -238,26 +238,26 @@ CLAIMS = (
                 otherwise="corrective steps do not help",
             ),
             Finding(
-                "{:.2f} times without shared features",
+                "{:.2f} times without stacked features",
                 ablation("friedman1", "metric", "no stacking"),
                 low=1.02,
-                otherwise="shared features do not help on data of this size",
+                otherwise="stacked features do not help on data of this size",
             ),
             Finding(
-                "{:.2f} times with a constant rate",
+                "{:.2f} times with a constant boost rate",
                 ablation("friedman1", "metric", "constant rate 0.1"),
                 low=1.02,
-                otherwise="nor does a learned rate",
+                otherwise="a learned boost rate does not help",
             ),
         ),
     ),
     Claim(
         "grownet",
-        "GrowNet is better than boosted trees.",
+        "GrowNet is better than gradient-boosted trees.",
         "grownet_ablation",
         (
             Finding(
-                "area under the curve {:+.4f} beside trees on one set",
+                "AUC {:+.4f} vs. trees on one dataset",
                 over(fmean, "metric", data="hastie", variant="full")
                 - over(fmean, "metric", data="hastie", variant="HistGradientBoosting"),
                 low=0.001,
@@ -268,40 +268,40 @@ CLAIMS = (
                 over(fmean, "metric", data="friedman1", variant="full")
                 / over(fmean, "metric", data="friedman1", variant="HistGradientBoosting"),
                 high=0.98,
-                otherwise="trees are better on one of two sets",
+                otherwise="trees are better on one of two datasets",
             ),
         ),
     ),
     Claim(
         "weight_rescaling",
-        "Norms set to one are as good as weight decay, and need less tuning.",
+        "Rescaling weights to unit norm matches weight decay and needs less tuning.",
         "weight_rescaling_digits",
         (
             Finding(
-                "test accuracy {:+.1f} points beside tuned decay",
+                "test accuracy {:+.1f} points vs. tuned weight decay",
                 100
                 * (
                     over(fmean, "accuracy", method="unit")
                     - over(fmean, "accuracy", method="decay 0.02")
                 ),
                 low=-0.5,
-                otherwise="decay is better",
+                otherwise="weight decay is better",
             ),
             Finding(
-                "{:+.1f} points at four times the step size",
+                "{:+.1f} points at four times the learning rate",
                 100
                 * (
                     over(fmean, "accuracy", method="SGD 0.2, unit")
                     - over(fmean, "accuracy", method="SGD 0.2, decay 0.005")
                 ),
                 low=-0.5,
-                otherwise="the step size has to be tuned anew",
+                otherwise="the learning rate must be retuned",
             ),
         ),
     ),
     Claim(
         "weight_rescaling",
-        "SGD never changes the part of the weights that is orthogonal to the inputs.",
+        "SGD never changes the component of the weights that is orthogonal to the inputs.",
         "input_span_digits",
         (
             Finding(

@@ -64,7 +64,7 @@ def test_the_table_of_published_results(status, script, root, capsys):
     for file in ("claims.md", "claims.html"):
         text = (FOLDER / file).read_text()
         assert f"{accuracy} % with TRSGD" in text
-        assert "a smaller step size does the same" in text
+        assert "a lower learning rate does the same" in text
     assert "2 claims: 1 partly, 1 not reproduced." in capsys.readouterr().out
 
 
