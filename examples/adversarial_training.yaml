@@ -1,12 +1,12 @@
 # lightning-sgd fit --config examples/adversarial_training.yaml --test_after_fit true
 # lightning-sgd report runs/adversarial_training
 
-seed_everything: 0                  # weights; the data module has a seed of its own
+seed_everything: 0                  # seeds the weights; the data module has its own seed
 
 model:
   class_path: lightning_sgd.DigitsClassifier
   init_args:
-    hidden_sizes: [256]             # width pays here more than elsewhere
+    hidden_sizes: [256]             # adversarial training benefits from wide layers
 data:
   class_path: lightning_sgd.DigitsDataModule
   init_args:
@@ -19,13 +19,13 @@ optimizer:
 
 trainer:
   max_epochs: 15
-  accelerator: cpu                  # a GPU would wait for such a small network
+  accelerator: cpu                  # the model is too small to need a GPU
   log_every_n_steps: 10
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger
     init_args: {save_dir: runs, name: adversarial_training, version: ""}  # runs/adversarial_training/metrics.csv
   callbacks:
-    # These lines switch adversarial training on.
+    # Enable adversarial training.
     - class_path: lightning_sgd.AdversarialTraining
       init_args:
         attack:
@@ -34,8 +34,8 @@ trainer:
           steps: 7
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:
-        monitor: robust/val_loss    # the test takes the most robust epoch, which need not be the last
+        monitor: robust/val_loss    # test the most robust checkpoint
         mode: min
         filename: best
-        enable_version_counter: false  # the next run replaces best.ckpt
+        enable_version_counter: false  # the next run overwrites best.ckpt
     - class_path: lightning.pytorch.callbacks.RichProgressBar

@@ -1,7 +1,7 @@
 # lightning-sgd fit --config examples/batch_size_doubling.yaml --test_after_fit true
 # lightning-sgd report runs/batch_size_doubling
 
-seed_everything: 0                  # weights; the data module has a seed of its own
+seed_everything: 0                  # seeds the weights; the data module has its own seed
 
 model:
   class_path: lightning_sgd.DigitsClassifier
@@ -18,21 +18,21 @@ optimizer:
 
 trainer:
   max_epochs: 10
-  accelerator: cpu                  # a GPU would wait for such a small network
+  accelerator: cpu                  # the model is too small to need a GPU
   log_every_n_steps: 20
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger
     init_args: {save_dir: runs, name: batch_size_doubling, version: ""}  # runs/batch_size_doubling/metrics.csv
   callbacks:
-    # These lines switch it on; all of its settings may be left out.
+    # Enable batch size doubling; all arguments are optional.
     - class_path: lightning_sgd.BatchSizeDoubling
       init_args:
-        every_n_steps: 200          # or every_n_epochs, or a plan such as {0: 8, 500: 32}
-        max_batch_size: 128         # samples of a step, on all ranks together
+        every_n_steps: 200          # or every_n_epochs, or a schedule such as {0: 8, 500: 32}
+        max_batch_size: 128         # global batch size, summed over ranks
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:
-        monitor: val/accuracy       # the test takes the best epoch
+        monitor: val/accuracy       # test the best checkpoint
         mode: max
         filename: best
-        enable_version_counter: false  # the next run replaces best.ckpt
+        enable_version_counter: false  # the next run overwrites best.ckpt
     - class_path: lightning.pytorch.callbacks.RichProgressBar

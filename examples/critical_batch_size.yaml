@@ -1,7 +1,7 @@
 # lightning-sgd fit --config examples/critical_batch_size.yaml --test_after_fit true
 # lightning-sgd report runs/critical_batch_size
 
-seed_everything: 0                  # weights; the data module has a seed of its own
+seed_everything: 0                  # seeds the weights; the data module has its own seed
 
 model:
   class_path: lightning_sgd.DigitsClassifier
@@ -19,22 +19,22 @@ optimizer:
 
 trainer:
   max_epochs: 15
-  accelerator: cpu                  # a GPU would wait for such a small network
+  accelerator: cpu                  # the model is too small to need a GPU
   log_every_n_steps: 10
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger
     init_args: {save_dir: runs, name: critical_batch_size, version: ""}  # runs/critical_batch_size/metrics.csv
   callbacks:
-    # These lines switch the monitor on; all of its settings may be left out.
+    # Enable the monitor; all arguments are optional.
     - class_path: lightning_sgd.CriticalBatchSizeMonitor
       init_args:
         every_n_steps: 50           # or every_n_epochs
-        max_overhead: 0.2           # a step takes a millisecond here, so that looking is a large part
-        source: extra               # batches of its own; or microbatches, or ranks, for free
+        max_overhead: 0.2           # raised because a step takes only a millisecond here
+        source: extra               # runs extra batches; microbatches and ranks reuse training gradients
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:
-        monitor: val/accuracy       # the test takes the best epoch
+        monitor: val/accuracy       # test the best checkpoint
         mode: max
         filename: best
-        enable_version_counter: false  # the next run replaces best.ckpt
+        enable_version_counter: false  # the next run overwrites best.ckpt
     - class_path: lightning.pytorch.callbacks.RichProgressBar

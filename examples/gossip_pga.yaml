@@ -1,7 +1,7 @@
 # lightning-sgd fit --config examples/gossip_pga.yaml --test_after_fit true
 # lightning-sgd report runs/gossip_pga
 
-seed_everything: 0                  # weights; the data module has a seed of its own
+seed_everything: 0                  # seeds the weights; the data module has its own seed
 
 optimizer:
   class_path: lightning_sgd.MaSS    # any optimizer; each rank keeps its own momentum
@@ -16,17 +16,17 @@ model:
 data:
   class_path: lightning_sgd.DigitsDataModule
   init_args:
-    batch_size: 16                  # of each rank
+    batch_size: 16                  # per rank
 
 trainer:
   max_epochs: 15
-  accelerator: cpu                  # a GPU would wait for such a small network
-  devices: 2                        # ranks; with 4 or more the graph begins to matter
+  accelerator: cpu                  # the model is too small to need a GPU
+  devices: 2                        # ranks; the topology matters with 4 or more
   strategy:
     class_path: lightning_sgd.GossipPGAStrategy
     init_args:
       topology: one_peer_exponential  # or class_path: lightning_sgd.Torus, init_args: {rows: 4}
-      period: 6                     # steps between two averages of all ranks; null for gossip alone
+      period: 6                     # steps between global averages; null for gossip only
   log_every_n_steps: 10
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger
@@ -34,8 +34,8 @@ trainer:
   callbacks:
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:
-        monitor: val/accuracy       # the test takes the best epoch
+        monitor: val/accuracy       # test the best checkpoint
         mode: max
         filename: best
-        enable_version_counter: false  # the next run replaces best.ckpt
+        enable_version_counter: false  # the next run overwrites best.ckpt
     - class_path: lightning.pytorch.callbacks.RichProgressBar

@@ -1,7 +1,7 @@
 # lightning-sgd fit --config examples/gradient_gaussianity.yaml --test_after_fit true
 # lightning-sgd report runs/gradient_gaussianity
 
-seed_everything: 0                  # weights; the data module has a seed of its own
+seed_everything: 0                  # seeds the weights; the data module has its own seed
 
 model:
   class_path: lightning_sgd.DigitsClassifier
@@ -19,22 +19,22 @@ optimizer:
 
 trainer:
   max_epochs: 15
-  accelerator: cpu                  # a GPU would wait for such a small network
+  accelerator: cpu                  # the model is too small to need a GPU
   log_every_n_steps: 10
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger
     init_args: {save_dir: runs, name: gradient_gaussianity, version: ""}  # runs/gradient_gaussianity/metrics.csv
   callbacks:
-    # These lines switch the monitor on; all of its settings may be left out.
+    # Enable the monitor; all arguments are optional.
     - class_path: lightning_sgd.GaussianityMonitor
       init_args:
         every_n_steps: 60           # or every_n_epochs
-        num_batches: 128            # gradients per look, of batches of its own
-        max_overhead: null          # all of this training takes a second; by default 2 % of the time
+        num_batches: 128            # extra batches per measurement
+        max_overhead: null          # no limit for this short run; the default is 2 % of training time
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:
-        monitor: val/accuracy       # the test takes the best epoch
+        monitor: val/accuracy       # test the best checkpoint
         mode: max
         filename: best
-        enable_version_counter: false  # the next run replaces best.ckpt
+        enable_version_counter: false  # the next run overwrites best.ckpt
     - class_path: lightning.pytorch.callbacks.RichProgressBar

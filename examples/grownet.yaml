@@ -1,10 +1,10 @@
 # lightning-sgd fit --config examples/grownet.yaml --test_after_fit true
 # lightning-sgd report runs/grownet
 
-seed_everything: 0                  # model and data have seeds of their own
+seed_everything: 0                  # the model and data module have their own seeds
 
 model:
-  class_path: lightning_sgd.GrowNet # the table decides on the loss and on the numbers of inputs and outputs
+  class_path: lightning_sgd.GrowNet # the loss and the input and output sizes are inferred from the table
   init_args:
     num_learners: 12
     num_learner_epochs: 2           # a small table needs more than one pass
@@ -17,8 +17,8 @@ data:
     batch_size: 64
 
 trainer:
-  max_epochs: -1                    # the model stops by itself
-  accelerator: cpu                  # a GPU would wait for such small networks
+  max_epochs: -1                    # GrowNet decides when to stop
+  accelerator: cpu                  # the model is too small to need a GPU
   log_every_n_steps: 10
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger
@@ -26,7 +26,7 @@ trainer:
   callbacks:
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:
-        monitor: val/loss           # the test takes the best epoch; remove it for `val_fraction: 0`
+        monitor: val/loss           # test the best checkpoint; remove it for `val_fraction: 0`
         filename: best
-        enable_version_counter: false  # the next run replaces best.ckpt
+        enable_version_counter: false  # the next run overwrites best.ckpt
     - class_path: lightning.pytorch.callbacks.RichProgressBar

@@ -1,15 +1,15 @@
 # lightning-sgd fit --config examples/hogwild.yaml --test_after_fit true
 # lightning-sgd report runs/hogwild
 
-seed_everything: 0                  # weights; the data module has a seed of its own
+seed_everything: 0                  # seeds the weights; the data module has its own seed
 
 optimizer:
   class_path: torch.optim.SGD
   init_args:
-    lr: 1.0                         # only the ratio between parameter groups would count
+    lr: 1.0                         # set by the scheduler; only ratios between parameter groups matter
     weight_decay: 0.03
 
-# These lines switch the schedule on: 1/(2L) at the beginning, half of it after 4L/μ = 1613 steps.
+# The learning rate starts at 1/(2L) and is halved after 4L/μ = 1613 steps.
 lr_scheduler:
   class_path: lightning_sgd.DiminishingLR
   init_args:
@@ -27,7 +27,7 @@ data:
 
 trainer:
   max_epochs: 40
-  accelerator: cpu                  # a GPU would wait for such a small network
+  accelerator: cpu                  # the model is too small to need a GPU
   log_every_n_steps: 10
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger
@@ -35,8 +35,8 @@ trainer:
   callbacks:
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:
-        monitor: val/accuracy       # the test takes the best epoch
+        monitor: val/accuracy       # test the best checkpoint
         mode: max
         filename: best
-        enable_version_counter: false  # the next run replaces best.ckpt
+        enable_version_counter: false  # the next run overwrites best.ckpt
     - class_path: lightning.pytorch.callbacks.RichProgressBar

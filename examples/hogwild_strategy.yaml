@@ -1,12 +1,12 @@
 # lightning-sgd fit --config examples/hogwild_strategy.yaml --test_after_fit true
 # lightning-sgd report runs/hogwild_strategy
 
-seed_everything: 0                  # weights; the data module has a seed of its own
+seed_everything: 0                  # seeds the weights; the data module has its own seed
 
 optimizer:
   class_path: torch.optim.SGD
   init_args:
-    lr: 0.05                        # as for one process: each of them makes steps of this size
+    lr: 0.05                        # same as for a single process
 
 model:
   class_path: lightning_sgd.DigitsClassifier
@@ -15,16 +15,16 @@ model:
 data:
   class_path: lightning_sgd.DigitsDataModule
   init_args:
-    batch_size: 16                  # of each process
+    batch_size: 16                  # per process
 
 trainer:
   max_epochs: 15
-  accelerator: cpu                  # processes share memory only here
-  devices: 2                        # processes; each trains on its part of the data
+  accelerator: cpu                  # shared memory requires the CPU
+  devices: 2                        # processes; each trains on its own data shard
   strategy:
     class_path: lightning_sgd.HogwildStrategy
     init_args:
-      share_optimizer_state: false  # true for momentum and Adam that see the updates of all processes
+      share_optimizer_state: false  # true shares momentum and Adam state between processes
   log_every_n_steps: 10
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger
@@ -32,8 +32,8 @@ trainer:
   callbacks:
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:
-        monitor: val/accuracy       # the test takes the best epoch
+        monitor: val/accuracy       # test the best checkpoint
         mode: max
         filename: best
-        enable_version_counter: false  # the next run replaces best.ckpt
+        enable_version_counter: false  # the next run overwrites best.ckpt
     - class_path: lightning.pytorch.callbacks.RichProgressBar

@@ -1,20 +1,20 @@
 # lightning-sgd fit --config examples/mass.yaml --test_after_fit true
 # lightning-sgd report runs/mass
 
-seed_everything: 0                  # weights; the data module has a seed of its own
+seed_everything: 0                  # seeds the weights; the data module has its own seed
 
-# The four lines that switch MaSS on; alpha and kappa_tilde may be left out.
+# Use MaSS; alpha and kappa_tilde are optional.
 optimizer:
   class_path: lightning_sgd.MaSS
   init_args:
-    lr: 0.1                         # a third to a half of the largest that plain SGD bears is a good start
+    lr: 0.1                         # start at 1/3 to 1/2 of the highest stable learning rate of plain SGD
     alpha: 0.05                     # the authors' value, acceleration γ = 0.905
     kappa_tilde: 2.0                # 1 would be Nesterov, 1/alpha = 20 plain SGD
 
 model:
   class_path: lightning_sgd.DigitsClassifier
   init_args:
-    architecture: cnn               # fits the 1000 images exactly, where MaSS is at home
+    architecture: cnn               # fits the 1000 images exactly: the interpolation regime that MaSS assumes
     batch_norm: true
 data:
   class_path: lightning_sgd.DigitsDataModule
@@ -23,7 +23,7 @@ data:
 
 trainer:
   max_epochs: 15
-  accelerator: cpu                  # a GPU would wait for such a small network
+  accelerator: cpu                  # the model is too small to need a GPU
   log_every_n_steps: 10
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger
@@ -31,8 +31,8 @@ trainer:
   callbacks:
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:
-        monitor: val/accuracy       # the test takes the best epoch
+        monitor: val/accuracy       # test the best checkpoint
         mode: max
         filename: best
-        enable_version_counter: false  # the next run replaces best.ckpt
+        enable_version_counter: false  # the next run overwrites best.ckpt
     - class_path: lightning.pytorch.callbacks.RichProgressBar

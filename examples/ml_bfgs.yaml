@@ -1,15 +1,15 @@
 # lightning-sgd fit --config examples/ml_bfgs.yaml --test_after_fit true
 # lightning-sgd report runs/ml_bfgs
 
-seed_everything: 0                  # weights; the data module has a seed of its own
+seed_everything: 0                  # seeds the weights; the data module has its own seed
 
-# The lines that switch mL-BFGS on.
+# Use mL-BFGS.
 optimizer:
   class_path: lightning_sgd.MLBFGS
   init_args:
     lr: 0.1
-    curvature_every_n_steps: 20     # an epoch has 21 steps; 50 is for longer trainings
-# A falling step size is part of the authors' recipe.
+    curvature_every_n_steps: 20     # an epoch has 21 steps; 50 is for longer runs
+# Learning rate decay is part of the authors' recipe.
 lr_scheduler:
   class_path: torch.optim.lr_scheduler.CosineAnnealingLR
   init_args:
@@ -22,7 +22,7 @@ data:
 
 trainer:
   max_epochs: 15
-  accelerator: cpu                  # a GPU would wait for such a small network
+  accelerator: cpu                  # the model is too small to need a GPU
   log_every_n_steps: 10
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger
@@ -30,8 +30,8 @@ trainer:
   callbacks:
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:
-        monitor: val/accuracy       # the test takes the best epoch
+        monitor: val/accuracy       # test the best checkpoint
         mode: max
         filename: best
-        enable_version_counter: false  # the next run replaces best.ckpt
+        enable_version_counter: false  # the next run overwrites best.ckpt
     - class_path: lightning.pytorch.callbacks.RichProgressBar

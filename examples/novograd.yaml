@@ -1,15 +1,15 @@
 # lightning-sgd fit --config examples/novograd.yaml --test_after_fit true
 # lightning-sgd report runs/novograd
 
-seed_everything: 0                  # weights; the data module has a seed of its own
+seed_everything: 0                  # seeds the weights; the data module has its own seed
 
-# The lines that switch NovoGrad on; weight_decay may be left out.
+# Use NovoGrad; weight_decay is optional.
 optimizer:
   class_path: lightning_sgd.NovoGrad
   init_args:
-    lr: 0.03                        # layers move by up to 20 lr a step: not comparable with Adam's
+    lr: 0.03                        # layers move by up to 20 × lr per step: not comparable to Adam's lr
     weight_decay: 0.001
-# A falling step size is part of the authors' recipe: (1 - progress)^2, from epoch to epoch.
+# Learning rate decay is part of the authors' recipe: (1 - progress)^2, updated every epoch.
 lr_scheduler:
   class_path: torch.optim.lr_scheduler.PolynomialLR
   init_args:
@@ -28,7 +28,7 @@ data:
 
 trainer:
   max_epochs: 10
-  accelerator: cpu                  # a GPU would wait for such a small network
+  accelerator: cpu                  # the model is too small to need a GPU
   log_every_n_steps: 10
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger
@@ -36,8 +36,8 @@ trainer:
   callbacks:
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:
-        monitor: val/accuracy       # the test takes the best epoch
+        monitor: val/accuracy       # test the best checkpoint
         mode: max
         filename: best
-        enable_version_counter: false  # the next run replaces best.ckpt
+        enable_version_counter: false  # the next run overwrites best.ckpt
     - class_path: lightning.pytorch.callbacks.RichProgressBar

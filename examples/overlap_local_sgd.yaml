@@ -1,7 +1,7 @@
 # lightning-sgd fit --config examples/overlap_local_sgd.yaml --test_after_fit true
 # lightning-sgd report runs/overlap_local_sgd
 
-seed_everything: 0                  # weights; the data module has a seed of its own
+seed_everything: 0                  # seeds the weights; the data module has its own seed
 
 optimizer:
   class_path: lightning_sgd.MaSS    # any optimizer; each rank keeps its own momentum
@@ -16,19 +16,19 @@ model:
 data:
   class_path: lightning_sgd.DigitsDataModule
   init_args:
-    batch_size: 16                  # of each rank
+    batch_size: 16                  # per rank
 
 trainer:
   max_epochs: 15
-  accelerator: cpu                  # a GPU would wait for such a small network
-  devices: 2                        # ranks; the lines below would do nothing for 1
+  accelerator: cpu                  # the model is too small to need a GPU
+  devices: 2                        # ranks; the strategy has no effect with 1
   strategy:
     class_path: lightning_sgd.OverlapLocalSGDStrategy
     init_args:
-      period: 2                     # steps that an exchange has to go on in the background
+      period: 2                     # steps that overlap with each all-reduce
       pullback: 0.6
       anchor_momentum: 0.7
-      lr_compensation: true         # else a step counts for 0.69 of its size in the long run
+      lr_compensation: true         # otherwise the effective learning rate is 0.69 × lr
   log_every_n_steps: 10
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger
@@ -36,8 +36,8 @@ trainer:
   callbacks:
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:
-        monitor: val/accuracy       # the test takes the best epoch
+        monitor: val/accuracy       # test the best checkpoint
         mode: max
         filename: best
-        enable_version_counter: false  # the next run replaces best.ckpt
+        enable_version_counter: false  # the next run overwrites best.ckpt
     - class_path: lightning.pytorch.callbacks.RichProgressBar

@@ -1,7 +1,7 @@
 # lightning-sgd fit --config examples/priority_sampling.yaml --test_after_fit true
 # lightning-sgd report runs/priority_sampling
 
-seed_everything: 0                  # weights; the data module has a seed of its own
+seed_everything: 0                  # seeds the weights; the data module has its own seed
 
 model:
   class_path: lightning_sgd.DigitsClassifier
@@ -18,22 +18,22 @@ optimizer:
 
 trainer:
   max_epochs: 12
-  accelerator: cpu                  # a GPU would wait for such a small network
+  accelerator: cpu                  # the model is too small to need a GPU
   log_every_n_steps: 10
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger
     init_args: {save_dir: runs, name: priority_sampling, version: ""}  # runs/priority_sampling/metrics.csv
   callbacks:
-    # These lines switch priority sampling on; all of its settings may be left out.
+    # Enable priority sampling; all arguments are optional.
     - class_path: lightning_sgd.PrioritySampling
       init_args:
         beta: 0.5                   # 1.0 for an unbiased gradient; then uniform_mix: 0.5
-        uniform_mix: 0.3            # share of uniform draws
+        uniform_mix: 0.3            # fraction of samples drawn uniformly
         warmup_epochs: 1
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:
-        monitor: val/accuracy       # the test takes the best epoch
+        monitor: val/accuracy       # test the best checkpoint
         mode: max
         filename: best
-        enable_version_counter: false  # the next run replaces best.ckpt
+        enable_version_counter: false  # the next run overwrites best.ckpt
     - class_path: lightning.pytorch.callbacks.RichProgressBar

@@ -1,7 +1,7 @@
 # lightning-sgd fit --config examples/rank_collapse.yaml --test_after_fit true
 # lightning-sgd report runs/rank_collapse
 
-seed_everything: 0                  # weights; the data module has a seed of its own
+seed_everything: 0                  # seeds the weights; the data module has its own seed
 
 model:
   class_path: lightning_sgd.DigitsClassifier
@@ -13,31 +13,31 @@ data:
   class_path: lightning_sgd.DigitsDataModule
   init_args:
     batch_size: 16                  # small batches,
-    num_val: 289                    # leaves 63 full batches: statistics of half a batch disturb the last epoch
+    num_val: 289                    # leaves 63 full batches: a partial batch would skew the BatchNorm statistics
 optimizer:
   class_path: torch.optim.SGD
   init_args:
-    lr: 0.05                        # large steps
-    weight_decay: 5.0e-3            # and decay push towards low rank; compare with 0
+    lr: 0.05                        # a high learning rate
+    weight_decay: 5.0e-3            # and weight decay favor low rank; compare with 0
 
 trainer:
   max_epochs: 25
-  accelerator: cpu                  # a GPU would wait for such a small network
+  accelerator: cpu                  # the model is too small to need a GPU
   log_every_n_steps: 10
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger
     init_args: {save_dir: runs, name: rank_collapse, version: ""}  # runs/rank_collapse/metrics.csv
   callbacks:
-    # These lines switch the monitor on; all of its settings may be left out.
+    # Enable the monitor; all arguments are optional.
     - class_path: lightning_sgd.RankMonitor
       init_args:
         every_n_steps: 100          # or every_n_epochs
-        log_layers: true            # not only the mean over the matrices
-        max_overhead: 0.05          # look more rarely where looking would take more of the time
+        log_layers: true            # log each matrix as well as the mean
+        max_overhead: 0.05          # measure less often if the overhead exceeds 5 %
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:
-        monitor: val/accuracy       # the test takes the best epoch
+        monitor: val/accuracy       # test the best checkpoint
         mode: max
         filename: best
-        enable_version_counter: false  # the next run replaces best.ckpt
+        enable_version_counter: false  # the next run overwrites best.ckpt
     - class_path: lightning.pytorch.callbacks.RichProgressBar

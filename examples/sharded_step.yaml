@@ -1,10 +1,10 @@
 # lightning-sgd fit --config examples/sharded_step.yaml --test_after_fit true
 # lightning-sgd report runs/sharded_step
 
-seed_everything: 0                  # weights; the data module has a seed of its own
+seed_everything: 0                  # seeds the weights; the data module has its own seed
 
 optimizer:
-  class_path: lightning_sgd.MLBFGS  # 24 numbers for each weight, of which every rank keeps its share
+  class_path: lightning_sgd.MLBFGS  # 24 state values per parameter, sharded across ranks
   init_args:
     lr: 0.1
     curvature_every_n_steps: 20
@@ -18,11 +18,11 @@ model:
 data:
   class_path: lightning_sgd.DigitsDataModule
   init_args:
-    batch_size: 32                  # of each rank
+    batch_size: 32                  # per rank
 
 trainer:
   max_epochs: 15
-  accelerator: cpu                  # a GPU would wait for such a small network
+  accelerator: cpu                  # the model is too small to need a GPU
   devices: 2                        # ranks, each with half of the optimizer's state
   strategy:
     class_path: lightning_sgd.ShardedStepStrategy
@@ -33,8 +33,8 @@ trainer:
   callbacks:
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:
-        monitor: val/accuracy       # the test takes the best epoch
+        monitor: val/accuracy       # test the best checkpoint
         mode: max
         filename: best
-        enable_version_counter: false  # the next run replaces best.ckpt
+        enable_version_counter: false  # the next run overwrites best.ckpt
     - class_path: lightning.pytorch.callbacks.RichProgressBar

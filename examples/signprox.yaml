@@ -1,18 +1,18 @@
 # lightning-sgd fit --config examples/signprox.yaml --test_after_fit true
 # lightning-sgd report runs/signprox
 
-seed_everything: 0                  # weights; the data module has a seed of its own
+seed_everything: 0                  # seeds the weights; the data module has its own seed
 
-# The lines that switch SignProx on; momentum and clamp_at_zero may be left out.
+# Use SignProx; momentum and clamp_at_zero are optional.
 optimizer:
   class_path: lightning_sgd.SignProx
   init_args:
-    lr: 0.002                       # every weight moves by this much, or stays
+    lr: 0.002                       # every weight moves by lr or not at all
     regularizer: l1
-    strength: 0.0003                # weights whose gradient is smaller go to zero
-    momentum: 0.9                   # signs of an average, which mini-batches disturb less
-    clamp_at_zero: true             # and stay there
-# Steps do not shrink by themselves, so their length has to fall to zero.
+    strength: 0.0003                # weights with a gradient below this move to zero
+    momentum: 0.9                   # averages out mini-batch noise before taking the sign
+    clamp_at_zero: true             # stop at zero instead of crossing it
+# Sign updates have a fixed magnitude, so decay the learning rate to zero.
 lr_scheduler:
   class_path: torch.optim.lr_scheduler.PolynomialLR
   init_args:
@@ -30,7 +30,7 @@ data:
 
 trainer:
   max_epochs: 10
-  accelerator: cpu                  # a GPU would wait for such a small network
+  accelerator: cpu                  # the model is too small to need a GPU
   log_every_n_steps: 10
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger
@@ -38,8 +38,8 @@ trainer:
   callbacks:
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:
-        monitor: val/accuracy       # the test takes the best epoch
+        monitor: val/accuracy       # test the best checkpoint
         mode: max
         filename: best
-        enable_version_counter: false  # the next run replaces best.ckpt
+        enable_version_counter: false  # the next run overwrites best.ckpt
     - class_path: lightning.pytorch.callbacks.RichProgressBar

@@ -1,13 +1,13 @@
 # lightning-sgd fit --config examples/stochastic_sign.yaml --test_after_fit true
 # lightning-sgd report runs/stochastic_sign
 
-seed_everything: 0                  # weights; the data module has a seed of its own
+seed_everything: 0                  # seeds the weights; the data module has its own seed
 
 optimizer:
-  class_path: torch.optim.SGD       # it gets a sign for each weight
+  class_path: torch.optim.SGD       # receives the voted signs as its gradient
   init_args:
     lr: 0.01                        # so every weight moves by this much in each step
-# Steps do not shrink by themselves, so their length has to fall to zero.
+# Sign updates have a fixed magnitude, so decay the learning rate to zero.
 lr_scheduler:
   class_path: torch.optim.lr_scheduler.PolynomialLR
   init_args:
@@ -21,16 +21,16 @@ model:
 data:
   class_path: lightning_sgd.DigitsDataModule
   init_args:
-    batch_size: 16                  # of each rank
+    batch_size: 16                  # per rank
 
 trainer:
   max_epochs: 10
-  accelerator: cpu                  # a GPU would wait for such a small network
-  devices: 3                        # an odd number of votes is never equal
+  accelerator: cpu                  # the model is too small to need a GPU
+  devices: 3                        # an odd number of voters avoids ties
   strategy:
     class_path: lightning_sgd.StochasticSignStrategy
     init_args:
-      compressor: sto               # or lightning_sgd.StoSign with settings of its own
+      compressor: sto               # or lightning_sgd.StoSign with init_args
   log_every_n_steps: 10
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger
@@ -38,8 +38,8 @@ trainer:
   callbacks:
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:
-        monitor: val/accuracy       # the test takes the best epoch
+        monitor: val/accuracy       # test the best checkpoint
         mode: max
         filename: best
-        enable_version_counter: false  # the next run replaces best.ckpt
+        enable_version_counter: false  # the next run overwrites best.ckpt
     - class_path: lightning.pytorch.callbacks.RichProgressBar

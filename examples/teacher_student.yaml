@@ -1,7 +1,7 @@
 # lightning-sgd fit --config examples/teacher_student.yaml
 # lightning-sgd report runs/teacher_student
 
-seed_everything: 0                  # model and data have seeds of their own
+seed_everything: 0                  # the model and data module have their own seeds
 
 model:
   class_path: lightning_sgd.TeacherStudent
@@ -13,21 +13,21 @@ data:
   init_args:
     batch_size: 64                  # the exact loss needs no samples
 optimizer:
-  class_path: torch.optim.SGD       # put another one here, and compare
+  class_path: torch.optim.SGD       # swap in another optimizer to compare
   init_args:
     lr: 0.05
 
 trainer:
   max_epochs: 30
-  accelerator: cpu                  # a GPU would wait for such a small network
+  accelerator: cpu                  # the model is too small to need a GPU
   log_every_n_steps: 10
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger
     init_args: {save_dir: runs, name: teacher_student, version: ""}  # runs/teacher_student/metrics.csv
   callbacks:
-    # These lines switch the monitor on; all of its settings may be left out.
+    # Enable the monitor; all arguments are optional.
     - class_path: lightning_sgd.TeacherAlignmentMonitor
       init_args:
         every_n_steps: 50
-        max_overhead: 0.1           # a step takes less than a millisecond here, so that looking is a large part
+        max_overhead: 0.1           # raised because a step takes under a millisecond here
     - class_path: lightning.pytorch.callbacks.RichProgressBar

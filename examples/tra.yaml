@@ -1,9 +1,9 @@
 # lightning-sgd fit --config examples/tra.yaml --test_after_fit true
 # lightning-sgd report runs/tra
 
-seed_everything: 0                  # weights; the data module has a seed of its own
+seed_everything: 0                  # seeds the weights; the data module has its own seed
 
-# The lines that switch TRSGD on; lambda_w and inner_steps may be left out.
+# Use TRSGD; lambda_w and inner_steps are optional.
 optimizer:
   class_path: lightning_sgd.TRSGD
   init_args:
@@ -13,7 +13,7 @@ optimizer:
 lr_scheduler:
   class_path: torch.optim.lr_scheduler.MultiStepLR
   init_args:
-    milestones: [3, 5]              # epochs; the authors drop after a half and three quarters
+    milestones: [3, 5]              # epochs; the authors decay at 50 % and 75 % of training
     gamma: 0.1
 
 model:
@@ -27,7 +27,7 @@ data:
 
 trainer:
   max_epochs: 6
-  accelerator: cpu                  # a GPU would wait for such a small network
+  accelerator: cpu                  # the model is too small to need a GPU
   log_every_n_steps: 50
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger
@@ -35,8 +35,8 @@ trainer:
   callbacks:
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:
-        monitor: val/accuracy       # the test takes the best epoch
+        monitor: val/accuracy       # test the best checkpoint
         mode: max
         filename: best
-        enable_version_counter: false  # the next run replaces best.ckpt
+        enable_version_counter: false  # the next run overwrites best.ckpt
     - class_path: lightning.pytorch.callbacks.RichProgressBar
