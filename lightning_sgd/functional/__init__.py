@@ -1,6 +1,6 @@
-"""The mathematics: tensors in, tensors out. Knows nothing of Lightning.
+"""Functional API: tensor operations that do not depend on Lightning.
 
-The names here are public as ``lightning_sgd.<name>`` too; everything else is imported from its subject.
+These names are also exported as ``lightning_sgd.<name>``; import everything else from its subpackage.
 """
 
 from lightning_sgd.functional.adversarial.lp_attack import LpAttack

@@ -24,8 +24,8 @@ def partition_by_label(
     Args:
         labels: One label per sample, of shape (n,).
         num_parts: Number of parts, at least 1 and at most n.
-        skew: 0.0 for parts of equal distribution, 1.0 for parts sorted by label, or a number between.
-        generator: Source of the random order.
+        skew: Label skew, from 0.0 (IID parts) to 1.0 (parts sorted by label).
+        generator: Random number generator for shuffling.
 
     Returns:
         The indices of each part, of shape (n // num_parts,).
@@ -57,6 +57,6 @@ def _validate(labels: Tensor, num_parts: int, skew: float) -> None:
         "num_parts",
         f"between 1 and the number of samples, {len(labels)}",
         num_parts,
-        "Ask for fewer parts.",
+        "Reduce `num_parts`.",
     )
-    expect(0.0 <= skew <= 1.0, "skew", "in [0, 1]", skew, "0.0 deals evenly, 1.0 by label.")
+    expect(0.0 <= skew <= 1.0, "skew", "in [0, 1]", skew, "0.0 is IID; 1.0 sorts by label.")

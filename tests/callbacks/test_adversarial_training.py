@@ -479,5 +479,7 @@ def test_settings_without_effect_are_named():
         AdversarialTraining(ATTACK, beta=1.0)
     with pytest.warns(NoEffectWarning, match="`warmup` has no effect beside `eps_schedule`"):
         AdversarialTraining(ATTACK, warmup=0.5, eps_schedule=float)
-    with pytest.warns(NoEffectWarning, match=r"`eps` bounds nothing at 8: .* are 8/255"):
+    with pytest.warns(
+        NoEffectWarning, match=r"`eps` = 8 covers the whole input range .* use 8/255"
+    ):
         AdversarialTraining(LpAttack("linf", eps=8))

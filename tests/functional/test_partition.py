@@ -89,7 +89,7 @@ def test_histograms_lie_between_even_and_sorted():
             {"num_parts": 0},
             "Expected `num_parts` to be between 1 and the number of samples, 4, got 0",
         ),
-        ({"num_parts": 5}, "Expected `num_parts` .*, got 5. Ask for fewer parts"),
+        ({"num_parts": 5}, "Expected `num_parts` .*, got 5. Reduce `num_parts`"),
         ({"skew": 1.5}, r"Expected `skew` to be in \[0, 1\], got 1.5"),
         ({"skew": float("nan")}, r"Expected `skew` to be in \[0, 1\], got nan"),
     ],

@@ -130,9 +130,9 @@ def test_delayed_updates_reach_the_leading_term_of_theorem_5(form, delay):
 @pytest.mark.parametrize(
     ("settings", "sentence"),
     [
-        ({"alpha": 3.0}, "Theorem 2 is about `alpha` = 2, got 3, .*Theorem 1"),
-        ({"form": "doubling"}, "Theorem 2 is about the smooth form; set `theorem`"),
-        ({"max_delay": 3}, "Theorem 2 is about SGD alone, got `max_delay` = 3"),
+        ({"alpha": 3.0}, "Theorem 2 assumes `alpha` = 2, got 3, .*Theorem 1"),
+        ({"form": "doubling"}, "Theorem 2 assumes the smooth form; set `theorem`"),
+        ({"max_delay": 3}, "Theorem 2 assumes serial SGD, got `max_delay` = 3"),
         ({"num_filters": 2}, "got `num_filters` = 2; set `theorem` to hogwild"),
         ({"num_processes": 2}, "got `num_processes` = 2; set `theorem` to hogwild"),
         ({"offset": 31.0}, "Theorem 2 needs `offset` ≥ 32 here, got 31"),

@@ -37,38 +37,38 @@ OVERSHOOT = 2.5
 @read_numbers
 @dataclass(frozen=True)
 class LpAttack:
-    r"""An adversary that changes inputs by at most ε, so that the loss of a model becomes large.
+    r"""A PGD attack that maximizes a model's loss over input perturbations of norm at most ε.
 
-    Projected gradient ascent (PGD) in the ball :math:`\|\tilde x - x\|_p \le \epsilon`, for each sample by itself:
+    Runs projected gradient ascent in the ball :math:`\|\tilde x - x\|_p \le \epsilon`, independently per sample:
 
     .. math:: \tilde x \leftarrow \Pi\big(\tilde x + \alpha\, u(\nabla_x \ell(f(\tilde x), y))\big), \qquad
         u(g) = \mathrm{sign}(g) \text{ or } g/\|g\|_2
 
-    with K = ``steps`` and α = ``step_size``; :math:`\Pi` returns to ball and bounds. One step without a random start is
-    the fast gradient (sign) method. Inputs have any shape (n, ...): images, vectors, embeddings.
+    with K = ``steps`` and α = ``step_size``; :math:`\Pi` projects onto the ball and the bounds. One step without a
+    random start is the fast gradient sign method (FGSM). Inputs may have any shape (n, ...).
 
-    The model is left as it was: parameters and their gradients, buffers, modes, and the random states of torch. It
-    computes in float32 also where autocast is on, and gradients also in ``torch.inference_mode``, as in a validation.
+    Parameters, their gradients, buffers, train/eval modes and torch's RNG states are left unchanged. The attack runs in
+    float32 even under autocast, and works under ``torch.inference_mode``, for example during validation.
 
     Cost: ``restarts * steps`` forward and backward passes without gradients of parameters, and ``restarts + 1`` forward
     passes to return the best point instead of the last.
 
     Args:
-        norm: ``linf`` bounds the largest change of a value, ``l2`` the Euclidean length of a sample's change.
-        eps: Largest change, in the units of ``bounds`` [ε].
-        steps: Gradient steps from each start [K].
-        step_size: Length of a step; 2.5 ε / ``steps`` by default [α].
-        restarts: Random starts; the best point of all is returned.
-        random_start: Start anywhere in the ball instead of at the input.
-        bounds: Smallest and largest valid input; ``null`` for no limits, as for embeddings.
-        targeted: The targets are wrong answers that the model is to give, and their loss is made small.
-        loss_fn: Function of outputs and targets with one loss for each sample; cross-entropy by default. Those of
-            ``torch.nn.functional`` may be named as they are.
-        mean: What was subtracted from each channel, if inputs are normalised; ``eps`` and ``bounds`` are those before.
-        std: What each channel was divided by, if inputs are normalised.
-        mode: ``eval`` attacks the model in evaluation mode. ``train`` leaves dropout and batch normalisation as they
-            are, which recurrent layers on a GPU need.
-        seed: Of random starts.
+        norm: ``linf`` bounds the perturbation of each element, ``l2`` its Euclidean norm per sample.
+        eps: Perturbation budget, in the units of ``bounds`` [ε].
+        steps: Number of gradient steps per restart [K].
+        step_size: Attack step size; 2.5 ε / ``steps`` by default [α].
+        restarts: Number of random restarts; the strongest adversarial example is returned.
+        random_start: Start at a random point in the ball instead of at the input.
+        bounds: Valid input range; ``null`` for unbounded inputs such as embeddings.
+        targeted: Minimize the loss instead, so that the model predicts the given targets.
+        loss_fn: Maps outputs and targets to per-sample losses; cross-entropy by default. Losses from
+            ``torch.nn.functional`` can be passed directly.
+        mean: Per-channel mean used to normalize the inputs; ``eps`` and ``bounds`` refer to unnormalized inputs.
+        std: Per-channel standard deviation used to normalize the inputs.
+        mode: ``eval`` attacks the model in evaluation mode. ``train`` keeps the current mode of dropout and batch
+            normalization; recurrent layers on a GPU require it.
+        seed: Random seed for the starting points.
 
     Raises:
         ValueError: If an argument is out of range, or inputs are outside of ``bounds``.
@@ -103,36 +103,36 @@ class LpAttack:
     def __post_init__(self) -> None:
         expect_one_of(self.norm, Norm, "norm")
         expect_one_of(self.mode, Mode, "mode")
-        remedy = "For images in [0, 1] 8/255 is common with linf, 0.5 with l2."
+        remedy = "For images in [0, 1], typical values are 8/255 with linf and 0.5 with l2."
         expect(is_finite_at_least(self.eps, 0), "eps", "a number ≥ 0", self.eps, remedy)
-        expect_whole(self.steps, 1, "steps", "Ten are usual in training.")
-        expect_whole(self.restarts, 1, "restarts", "1 starts once.")
+        expect_whole(self.steps, 1, "steps", "10 is typical for training.")
+        expect_whole(self.restarts, 1, "restarts", "Use 1 for a single run.")
         size = self.step_size
-        remedy = "Leave it out for 2.5 eps / steps."
+        remedy = "The default is 2.5 * eps / steps."
         fits = size is None or is_finite_at_least(size, 0)
         expect(fits, "step_size", "a number ≥ 0", size, remedy)
         expect_switch(self.random_start, "random_start")
         expect_switch(self.targeted, "targeted")
         bounds = self.bounds
         fits = bounds is None or (len(bounds) == 2 and bounds[0] < bounds[1])
-        expect(
-            fits, "bounds", "two numbers, the smaller first", bounds, "Images often have [0, 1]."
-        )
+        expect(fits, "bounds", "two numbers, the smaller first", bounds, "Try [0, 1] for images.")
         fits = self.loss_fn is None or callable(self.loss_fn)
-        remedy = "Write torch.nn.functional.mse_loss, for example, without quotes."
+        remedy = "Pass a callable such as torch.nn.functional.mse_loss, not its name."
         expect(fits, "loss_fn", "a function", self.loss_fn, remedy)
         self._check_normalisation()
         if self.restarts > 1 and not self.random_start:
-            warn_no_effect("`restarts` has no effect without `random_start`: all starts are alike.")
+            warn_no_effect(
+                "`restarts` has no effect without `random_start`: every restart would be identical."
+            )
 
     def _check_normalisation(self) -> None:
         mean, std = self.mean, self.std
-        remedy = "Give one number for each channel, as in the normalisation of your data."
+        remedy = "Pass the per-channel values used to normalize your data."
         fits = (mean is None) == (std is None)
-        expect(fits, "std", "given with `mean`, and only then", std, remedy)
+        expect(fits, "std", "set if and only if `mean` is set", std, remedy)
         if mean is not None and std is not None:
             fits = len(mean) == len(std) and all(0 < each < math.inf for each in std)
-            expect(fits, "std", "as many positive numbers as `mean` has", std, remedy)
+            expect(fits, "std", "positive and of the same length as `mean`", std, remedy)
 
     @torch.inference_mode(False)
     def __call__(
@@ -144,17 +144,17 @@ class LpAttack:
         generator: torch.Generator | None = None,
         keep_best: bool = True,
     ) -> Tensor:
-        """Search worst-case inputs.
+        """Compute adversarial examples.
 
         Args:
             model: Maps inputs to outputs: a module, one of its methods, or a function.
-            inputs: Of shape (n, ...), floating point.
-            targets: Of shape (n, ...), for the loss.
-            generator: Of random starts; by default a new one with ``seed``.
-            keep_best: Return for each sample the best point that was met, the input included, instead of the last.
+            inputs: Floating-point batch of shape (n, ...).
+            targets: Targets of shape (n, ...), passed to ``loss_fn``.
+            generator: Random number generator for the starting points; by default a new one seeded with ``seed``.
+            keep_best: Return the strongest iterate of each sample, including the clean input, instead of the last.
 
         Returns:
-            The perturbed inputs, without a graph.
+            The perturbed inputs, detached from the graph.
         """
         # A clone of a tensor of inference mode can be saved for a backward pass.
         targets = targets.clone()
@@ -172,20 +172,20 @@ class LpAttack:
         generator: torch.Generator | None = None,
         keep_best: bool = True,
     ) -> Tensor:
-        """Search inputs with large losses, whatever function of the inputs they are.
+        """Find perturbed inputs that maximize an arbitrary per-sample loss.
 
         Args:
             losses: Maps inputs to one loss for each sample.
-            inputs: As for a call of the attack.
-            generator: As for a call of the attack.
-            keep_best: As for a call of the attack.
+            inputs: Batch of shape (n, ...).
+            generator: Random number generator for the starting points.
+            keep_best: Return the strongest iterate of each sample instead of the last.
         """
         expect(
             inputs.is_floating_point(),
             "inputs",
             "floating-point numbers",
             inputs.dtype,
-            "Attack embeddings instead of tokens: give them as inputs, and as model what follows them.",
+            "Attack embeddings instead of tokens: pass them as inputs, and the remaining layers as the model.",
         )
         if self.eps == 0 or len(inputs) == 0:
             return inputs.detach().clone()
@@ -209,9 +209,9 @@ class LpAttack:
         """Compute one loss for each sample.
 
         Args:
-            model: As for a call of the attack.
-            inputs: As for a call of the attack.
-            targets: As for a call of the attack.
+            model: Maps inputs to outputs.
+            inputs: Batch of shape (n, ...).
+            targets: Targets passed to ``loss_fn``.
         """
         return losses_of_outputs(model(inputs), targets, self.loss_fn or cross_entropy)
 
@@ -223,9 +223,9 @@ class LpAttack:
         return replace(self, eps=factor * self.eps, step_size=size)
 
     def exported(self, module: nn.Module) -> nn.Module:
-        """Wrap a module for other attacks, such as AutoAttack: from inputs within ``bounds`` to outputs.
+        """Wrap a module for external attacks, such as AutoAttack, that pass inputs within ``bounds``.
 
-        It normalises them by ``mean`` and ``std``. The module is put into evaluation mode.
+        The wrapper normalizes inputs with ``mean`` and ``std``. The module is set to evaluation mode.
 
         Args:
             module: Maps inputs to outputs.
@@ -234,7 +234,7 @@ class LpAttack:
 
     @property
     def step_length(self) -> float:
-        """The length of a step [α]."""
+        """The attack step size [α]."""
         return OVERSHOOT * self.eps / self.steps if self.step_size is None else self.step_size
 
     @property
@@ -279,7 +279,7 @@ def _expect_within(bounds: tuple[float, float], values: Tensor) -> None:
         "inputs",
         f"within `bounds`, [{low:g}, {high:g}]",
         Words(f"values from {least:g} to {largest:g}"),
-        "Set `mean` and `std` if they are normalised, other `bounds`, or none.",
+        "Set `mean` and `std` for normalized inputs, or change or unset `bounds`.",
     )
 
 
@@ -291,9 +291,9 @@ def _expect_classes(targets: Tensor) -> None:
     expect(
         targets.ndim > 1 and bool(((sums - 1).abs() < 0.01).all()),
         "loss_fn",
-        "given where targets are neither classes nor their probabilities",
+        "set when targets are neither class indices nor probabilities",
         None,
-        "Name the loss of your training, such as torch.nn.functional.mse_loss.",
+        "Pass your training loss, such as torch.nn.functional.mse_loss.",
     )
 
 
@@ -307,17 +307,17 @@ def expect_adversary(attack: object, argument: str) -> None:
     Raises:
         ValueError: If it is no attack, or one with targets of its own.
     """
-    remedy = "Write LpAttack('linf', eps=0.1), for example."
+    remedy = "Pass LpAttack('linf', eps=0.1), for example."
     expect(isinstance(attack, LpAttack), argument, "an LpAttack", attack, remedy)
     assert isinstance(attack, LpAttack)
-    remedy = "The adversary moves away from the right answers here."
+    remedy = "Only untargeted attacks are supported here."
     expect(not attack.targeted, "targeted", f"False in `{argument}`", True, remedy)
     if attack.norm == "linf" and attack.bounds is not None:
         low, high = attack.bounds
         if attack.eps >= high - low:
             warn_no_effect(
-                f"`eps` bounds nothing at {attack.eps:g}: inputs between {low:g} and {high:g} differ by no more. "
-                "Eight of the 255 steps of a colour are 8/255."
+                f"`eps` = {attack.eps:g} covers the whole input range [{low:g}, {high:g}]. "
+                "For 8 intensity levels of an image in [0, 1], use 8/255."
             )
 
 
@@ -337,7 +337,7 @@ def losses_of_outputs(outputs: Tensor, targets: Tensor, loss_fn: LossFunction) -
         "model",
         "a function that returns a tensor",
         Words(f"a {type(outputs).__name__}"),
-        "Give a function that returns the logits.",
+        "Pass a function that returns the logits.",
     )
     # Half precision is too coarse for the differences between the losses of good and better points.
     outputs = outputs.to(torch.promote_types(outputs.dtype, torch.float32))
@@ -390,7 +390,7 @@ class _Normalization(nn.Module):
 def _by_channel(values: Sequence[float], inputs: Tensor) -> Tensor:
     """Make a tensor that broadcasts to the second dimension of the inputs."""
     num_channels = inputs.shape[1] if inputs.ndim > 1 else 0
-    remedy = "Copy the normalisation of your data."
+    remedy = "Pass the per-channel values used to normalize your data."
     fits = len(values) in (1, num_channels)
     expect(fits, "mean", f"a list of {num_channels}, one for each channel", list(values), remedy)
     return inputs.new_tensor(values).view(-1, *(1 for _ in inputs.shape[2:]))

@@ -94,7 +94,7 @@ def _gradients(losses: Tensor, points: Tensor) -> Tensor:
         "model",
         "differentiable with respect to its inputs",
         Words("losses without a gradient"),
-        "Leave out `detach`, `argmax`, `no_grad` and the like on the way from inputs to losses.",
+        "Remove `detach`, `argmax`, `no_grad` and similar operations between inputs and loss.",
     )
     # The sum, not the mean: the gradient of a sample must not depend on how many others there are. By `grad`, not by
     # `backward`, which would add to the gradients of parameters and set off the hooks of DDP.

@@ -102,10 +102,10 @@ class RobustCurve:
             return
         if _exceeds(self.one_step_loss, self.loss[FULL]):
             yield (
-                f"one step finds a larger loss than all of them ({self.one_step_loss:.3g} and {self.loss[FULL]:.3g})"
+                f"one step finds a larger loss than the full attack ({self.one_step_loss:.3g} and {self.loss[FULL]:.3g})"
             )
         if any(_exceeds(loss, later) for loss, later in pairwise(self.loss)):
-            yield "the loss falls where ε grows"
+            yield "the loss decreases as ε grows"
         elif self.loss[-1] <= self.loss[0]:
             yield "the loss does not grow with ε"
         if self.vanished > MAX_VANISHED:

@@ -19,14 +19,14 @@ MAX_DISTANCES = 2**24
 def separation_margin(inputs: Tensor, labels: Tensor | None = None, norm: Norm = "l2") -> float:
     """Compute the smallest distance between two samples, or between two with different labels [δ].
 
-    Where two classes are δ apart, balls of radius ε around their samples do not meet as long as ε < δ/2. Only then can
-    a classifier be right on all of them. The theorem of Zhang et al. supposes it of all pairs of training samples.
+    If two classes are δ apart, the ε-balls around their samples are disjoint for ε < δ/2, which perfect robust accuracy
+    requires. The theorem of Zhang et al. assumes this separation for all pairs of training samples.
 
     Cost: all n(n − 1)/2 distances.
 
     Args:
-        inputs: Of shape (n, ...).
-        labels: Classes of shape (n,); without them all pairs count.
+        inputs: Samples of shape (n, ...).
+        labels: Class labels of shape (n,); if omitted, all pairs are compared.
         norm: ``l2`` or ``linf``, as in :class:`~lightning_sgd.LpAttack`.
 
     Returns:
@@ -44,12 +44,12 @@ def separation_margin(inputs: Tensor, labels: Tensor | None = None, norm: Norm =
         NeurIPS 2020.
     """
     expect_one_of(norm, Norm, "norm")
-    remedy = "Give one class for each sample."
+    remedy = "Pass one label per sample."
     fits = labels is None or labels.shape == (len(inputs),)
     shape = None if labels is None else tuple(labels.shape)
     expect(fits, "labels", f"of shape ({len(inputs)},)", shape, remedy)
     rows = inputs.flatten(1) if inputs.ndim > 1 else inputs[:, None]
-    remedy = "Look where NaN and infinity come from."
+    remedy = "Check the data for NaN and Inf."
     expect(bool(rows.isfinite().all()), "inputs", "finite", inputs, remedy)
     if rows.dtype in (torch.float16, torch.bfloat16):
         rows = rows.float()

@@ -183,7 +183,7 @@ class BinaryLogistic(RowLoss):
     def initial_score(self, targets: Tensor, weights: Tensor | None = None) -> Tensor:
         """Compute the logarithm of the odds of class 1."""
         is_valid = bool(((targets == 0) | (targets == 1)).all())
-        remedy = "With more classes take `softmax_cross_entropy`."
+        remedy = "For more classes, use `softmax_cross_entropy`."
         expect(is_valid, "targets", "0 or 1 for two classes", some(targets), remedy)
         share = weighted_mean(targets, weights).clamp(*_bounds(len(targets)))
         return share.logit()
@@ -223,8 +223,8 @@ class SoftmaxCrossEntropy(RowLoss):
         is_valid = bool((targets == classes).all()) and int(classes.min()) >= 0
         if is_valid and self.num_classes is not None:
             is_valid = int(classes.max()) < self.num_classes
-        expected = f"class numbers from 0 to {(self.num_classes or 0) - 1 or 'C − 1'}"
-        expect(is_valid, "targets", expected, some(targets), "Number the classes from 0 on.")
+        expected = f"class indices from 0 to {(self.num_classes or 0) - 1 or 'C − 1'}"
+        expect(is_valid, "targets", expected, some(targets), "Use zero-based labels.")
         hits = one_hot(classes, self.num_classes or -1)
         shares = weighted_mean(hits, weights).clamp(*_bounds(len(targets)))
         return shares.log()
@@ -252,7 +252,7 @@ class GeneralizedIDivergence(RowLoss):
     def initial_score(self, targets: Tensor, weights: Tensor | None = None) -> Tensor:
         """Compute the logarithm of the mean of y + 1."""
         is_valid = bool((targets >= 0).all())
-        expect(is_valid, "targets", "at least 0", some(targets), "They are grades of relevance.")
+        expect(is_valid, "targets", "at least 0", some(targets), "Use relevance grades.")
         return (weighted_mean(targets, weights) + 1).log()
 
 
@@ -267,7 +267,7 @@ def like_scores(targets: Tensor, scores: Tensor) -> Tensor:
         "targets",
         f"one for each of the scores of shape {tuple(scores.shape)}",
         Words(f"the shape {tuple(targets.shape)}"),
-        "Set `out_features` to the number of targets of a row, or to 1.",
+        "Set `out_features` to the number of targets per row, or to 1.",
     )
     return targets.reshape(scores.shape).to(scores.dtype)
 

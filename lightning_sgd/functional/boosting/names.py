@@ -44,7 +44,7 @@ def read_loss(loss: str | BoostingLoss) -> BoostingLoss:
         return LOSSES[name](**settings)
     except (SyntaxError, ValueError, KeyError, TypeError):
         names = ", ".join(LOSSES)
-        expect(False, "loss", f"one of {names}", loss, "Or give a `BoostingLoss` of your own.")
+        expect(False, "loss", f"one of {names}", loss, "Or pass a custom `BoostingLoss`.")
         raise
 
 

@@ -99,8 +99,10 @@ def ordered_pairs(targets: Tensor, groups: Tensor | None) -> tuple[Tensor, Tenso
     Raises:
         ValueError: If there are no groups.
     """
-    remedy = "Give batches `(x, y, weight, group)`, or dictionaries with the key `group`."
-    expect(groups is not None, "groups", "given for a loss of pairs", Words("none"), remedy)
+    remedy = (
+        "Use batches of the form `(x, y, weight, group)`, or dictionaries with the key `group`."
+    )
+    expect(groups is not None, "groups", "given for a pairwise loss", Words("none"), remedy)
     assert groups is not None
     order = groups.argsort(stable=True)
     _, sizes = groups[order].unique_consecutive(return_counts=True)

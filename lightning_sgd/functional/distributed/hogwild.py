@@ -29,9 +29,9 @@ NUM_COUNTS = 3
 def check_update_filter(update_filter: int | float | None) -> None:
     """Raise unless this is a number of filters, a share, or ``None`` for whole gradients."""
     is_share = isinstance(update_filter, float) and 0 < update_filter < 1
-    remedy = "4 writes one of 4 parts, 0.25 a quarter, scaled up so that the mean step stays."
+    remedy = "4 updates one of 4 partitions, 0.25 a quarter of the coordinates; both are rescaled to stay unbiased."
     fits = update_filter is None or is_share or is_whole(update_filter, 1)
-    expected = "a whole number of filters or a share in (0, 1)"
+    expected = "an integer number of filters or a fraction in (0, 1)"
     expect(fits, "update_filter", expected, update_filter, remedy)
 
 

@@ -24,7 +24,7 @@ from collections.abc import Mapping
 from lightning_sgd._validation import expect, is_whole, plain_number
 
 PERIOD_REMEDY = (
-    "Give a number of steps, or a table such as {0: 1, 1000: 8}: from which step, which period."
+    "Pass an integer, or a schedule such as {0: 1, 1000: 8} that maps start steps to periods."
 )
 
 
@@ -56,7 +56,7 @@ class PeriodSchedule:
         periods = [h for h in table.values() if h is not None]
         for h in periods:
             whole = is_whole(h, least=-sys.maxsize)
-            expect(whole, "period", "a whole number of steps", h, PERIOD_REMEDY)
+            expect(whole, "period", "an integer number of steps", h, PERIOD_REMEDY)
         valid = all(h >= 1 for h in periods) and 0 in table
         expect(valid, "period", "at least 1, from step 0 on", period, PERIOD_REMEDY)
         self.table: dict[int, int | None] = dict(sorted(table.items()))

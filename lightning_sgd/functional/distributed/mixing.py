@@ -20,12 +20,12 @@ TOLERANCE = 1e-12
 
 
 class Mixing:
-    """Gossip among a known number of ranks: the same matrix in every round, or several in turn.
+    """Gossip mixing matrices for a fixed number of ranks: one static matrix, or a repeating sequence.
 
     Args:
         num_ranks: Number of ranks [n].
         num_rounds: Length of a cycle; round r is the same as round r modulo this number.
-        row: ``row(i, r)`` returns the weights of rank i in round r by rank [w_ij]; zeros may be left out.
+        row: ``row(i, r)`` maps ranks to their weights in row i of round r [w_ij]; zeros may be omitted.
 
     Example:
         >>> pair = Mixing(2, 1, lambda rank, t: {0: 0.5, 1: 0.5})
@@ -51,7 +51,7 @@ class Mixing:
 
         Args:
             rank: The rank [i].
-            round_index: Number of the round, from 0.
+            round_index: Zero-based round index.
         """
         # Sorted, so that every run adds up in the same order and rounds alike.
         return {j: w for j, w in sorted(self._row(rank, round_index).items()) if j != rank}
@@ -61,7 +61,7 @@ class Mixing:
 
         Args:
             rank: The rank [j].
-            round_index: Number of the round, from 0.
+            round_index: Zero-based round index.
         """
         others = (i for i in range(self.num_ranks) if i != rank)
         # From the rows of the receivers, so that a message is never sent to nobody or awaited in vain.
@@ -71,7 +71,7 @@ class Mixing:
         """Return the matrix [W] of a round, in float64.
 
         Args:
-            round_index: Number of the round, from 0.
+            round_index: Zero-based round index.
         """
         matrix = torch.zeros(self.num_ranks, self.num_ranks, dtype=torch.float64)
         for rank in range(self.num_ranks):
@@ -81,7 +81,7 @@ class Mixing:
 
     @property
     def beta(self) -> float:
-        """Factor by which one cycle of rounds shrinks the distance from the mean, in the worst case [β]."""
+        """The worst-case contraction factor of the consensus distance over one cycle of rounds [β]."""
         return contraction(chain([self.matrix(t) for t in range(self.num_rounds)]))
 
     @property

@@ -21,7 +21,7 @@ def pack_signs(signs: Tensor) -> Tensor:
     """Pack eight signs into each byte.
 
     Args:
-        signs: Truth values of shape (…, d), ``True`` for +1.
+        signs: Boolean tensor of shape (…, d), ``True`` for +1.
 
     Returns:
         Bytes of shape (…, ⌈d/8⌉); the bits after the last sign are 0.
@@ -56,7 +56,7 @@ def unpack_signs(packed: Tensor, num: int) -> Tensor:
         >>> unpack_signs(torch.tensor([13, 3], dtype=torch.uint8), 10).int()
         tensor([1, 0, 1, 1, 0, 0, 0, 0, 1, 1], dtype=torch.int32)
     """
-    _expect_type(packed, torch.uint8, "packed", "It comes from `pack_signs`.")
+    _expect_type(packed, torch.uint8, "packed", "Use the output of `pack_signs`.")
     most = 8 * packed.shape[-1]
     expect(0 <= num <= most, "num", f"between 0 and {most}", num, "A byte holds eight signs.")
     if packed.device.type == "cpu":
@@ -67,13 +67,13 @@ def unpack_signs(packed: Tensor, num: int) -> Tensor:
 
 
 def majority_vote(votes: Tensor, ties: Tensor | None = None) -> Tensor:
-    r"""Return the sign that most voters have, in every place.
+    r"""Compute the element-wise majority vote of packed signs.
 
     Cost: about 5n operations on words of 64 signs, for n voters.
 
     Args:
         votes: Packed signs of shape (n, m), a row for each voter.
-        ties: Packed signs of shape (m,) for places where the votes are equal; needed if n is even.
+        ties: Packed signs of shape (m,) that break ties; required if n is even.
 
     Returns:
         Packed signs of shape (m,).
@@ -86,12 +86,12 @@ def majority_vote(votes: Tensor, ties: Tensor | None = None) -> Tensor:
         >>> unpack_signs(majority_vote(votes), 3).int()
         tensor([1, 1, 0], dtype=torch.int32)
     """
-    _expect_type(votes, torch.uint8, "votes", "Pack them by `pack_signs`.")
+    _expect_type(votes, torch.uint8, "votes", "Pack them with `pack_signs`.")
     expect(
         votes.ndim == 2 and len(votes) > 0, "votes", "of shape (n, m)", votes.shape, "Stack them."
     )
     known = ties is not None or len(votes) % 2 == 1
-    remedy = "An even number of votes can be equal; random signs do not favour a direction."
+    remedy = "An even number of voters can tie; pass random signs to break ties without bias."
     expect(known, "ties", "packed signs", None, remedy)
     count = count_planes([list(as_words(votes))])
     won, tied = decide(count, len(votes))
@@ -183,7 +183,7 @@ def counts(planes: Sequence[Tensor], num: int) -> Tensor:
 
 def _expect_type(tensor: object, dtype: torch.dtype, name: str, remedy: str) -> None:
     got = tensor.dtype if isinstance(tensor, Tensor) else tensor
-    words = {torch.bool: "a tensor of truth values", torch.uint8: "a tensor of bytes"}[dtype]
+    words = {torch.bool: "a boolean tensor", torch.uint8: "a uint8 tensor"}[dtype]
     expect(got == dtype, name, words, Words(str(got)), remedy)
     assert isinstance(tensor, Tensor)
-    expect(tensor.ndim > 0, name, "a vector at least", tensor, "Give several numbers.")
+    expect(tensor.ndim > 0, name, "at least one-dimensional", tensor, "Add a dimension.")

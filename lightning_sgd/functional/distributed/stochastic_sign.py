@@ -25,17 +25,16 @@ Calibration: TypeAlias = Literal["classical", "analytic"]
 def sto_sign(
     gradient: Tensor, b: float | Tensor, generator: torch.Generator | None = None
 ) -> Tensor:
-    """Draw signs whose mean is the gradient divided by ``b``, cut to [−1, 1].
+    """Sample signs whose expectation is ``gradient / b``, clamped to [−1, 1].
 
     Args:
-        gradient: Tensor of any shape [g]; what is not a number counts as 0.
-        b: Width of the noise, above 0: a number, or a tensor that fits to the gradient. Equal for all workers, or those
-            with a smaller one have more weight.
-        generator: Source of randomness, of its own for every worker: with equal noise the votes do not add up to the
-            mean.
+        gradient: Tensor of any shape [g]; NaN is treated as 0.
+        b: Positive noise scale: a number, or a tensor broadcastable to the gradient. Use the same value on all workers,
+            since a smaller one gives a worker more weight.
+        generator: Random number generator. Seed it differently on each worker: shared noise does not average out.
 
     Returns:
-        Truth values of the shape of the gradient, ``True`` for +1.
+        Boolean tensor with the shape of the gradient, ``True`` for +1.
 
     Example:
         >>> generator = torch.Generator().manual_seed(0)
@@ -53,15 +52,15 @@ def sto_sign(
 
 
 def dp_sign(gradient: Tensor, sigma: float, generator: torch.Generator | None = None) -> Tensor:
-    """Draw the signs of the gradient with Gaussian noise.
+    """Return the signs of the gradient after adding Gaussian noise, for differential privacy.
 
     Args:
-        gradient: Tensor of any shape [g]; what is not a number counts as 0.
-        sigma: Standard deviation of the noise [σ]; ``DPSign`` finds the one that a privacy needs.
-        generator: Source of randomness; for privacy its seed must be secret.
+        gradient: Tensor of any shape [g]; NaN is treated as 0.
+        sigma: Standard deviation of the noise [σ]; ``DPSign`` calibrates it to a privacy budget.
+        generator: Random number generator; privacy requires a secret seed.
 
     Returns:
-        Truth values of the shape of the gradient, ``True`` for +1.
+        Boolean tensor with the shape of the gradient, ``True`` for +1.
 
     Example:
         >>> generator = torch.Generator().manual_seed(0)
@@ -80,7 +79,7 @@ def dp_sign(gradient: Tensor, sigma: float, generator: torch.Generator | None = 
 def _expect_numbers(gradient: object) -> None:
     is_real = isinstance(gradient, Tensor) and gradient.is_floating_point()
     got = Words(str(gradient.dtype)) if isinstance(gradient, Tensor) else gradient
-    expect(is_real, "gradient", "a tensor of real numbers", got, "Convert it by `float()`.")
+    expect(is_real, "gradient", "a tensor of real numbers", got, "Convert it with `float()`.")
 
 
 def gaussian_sigma(
@@ -110,7 +109,7 @@ def gaussian_sigma(
     fits = is_finite_at_least(sensitivity, 0) and sensitivity > 0
     expect(fits, "sensitivity", "a number above 0", sensitivity, "It is twice the clipping norm.")
     if calibration == "classical":
-        remedy = "The proof ends there; use calibration='analytic'."
+        remedy = "The classical guarantee requires epsilon < 1; use calibration='analytic'."
         expect(epsilon < 1, "epsilon", "below 1 with calibration='classical'", epsilon, remedy)
         return sensitivity * math.sqrt(2 * math.log(1.25 / delta)) / epsilon
     return sensitivity * _analytic_sigma(epsilon, delta)

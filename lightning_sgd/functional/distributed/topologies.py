@@ -17,15 +17,15 @@ from lightning_sgd.functional.distributed.mixing import Mixing
 
 
 class Topology(ABC):
-    """A graph for each suitable number of ranks; derive from this class for your own."""
+    """Base class for gossip communication graphs; subclass it to define a custom topology."""
 
     @abstractmethod
     def row(self, rank: int, round_index: int, num_ranks: int) -> Mapping[int, float]:
-        """Return the weights, by rank, of the models that a rank has and receives; they sum to one.
+        """Return the mixing weights of a rank and its in-neighbours, keyed by rank; they sum to one.
 
         Args:
             rank: The rank that receives [i].
-            round_index: Number of the round, from 0.
+            round_index: Zero-based round index.
             num_ranks: Number of ranks [n].
         """
 
@@ -38,7 +38,7 @@ class Topology(ABC):
         return 1
 
     def suits(self, num_ranks: int) -> bool:
-        """Tell whether the graph exists for this number of ranks.
+        """Return whether the topology supports this number of ranks.
 
         Args:
             num_ranks: Number of ranks [n].
@@ -47,11 +47,11 @@ class Topology(ABC):
 
     @property
     def needs(self) -> str:
-        """The suitable numbers of ranks, in words."""
+        """A description of the supported world sizes, for error messages."""
         return "any number of ranks"
 
     def on(self, num_ranks: int) -> Mixing:
-        """Return the rounds among this number of ranks.
+        """Build the mixing matrices for this number of ranks.
 
         Args:
             num_ranks: Number of ranks [n].
@@ -63,7 +63,7 @@ class Topology(ABC):
             >>> Ring().on(4).beta
             0.3333333333333333
         """
-        expected = f"one that exists for {num_ranks} ranks"
+        expected = f"one that supports {num_ranks} ranks"
         expect(self.suits(num_ranks), "topology", expected, self, _choices(self, num_ranks))
         mixing = Mixing(
             num_ranks, self.num_rounds(num_ranks), lambda rank, t: self.row(rank, t, num_ranks)
@@ -94,10 +94,10 @@ class Ring(Topology):
 @read_numbers
 @dataclass(frozen=True)
 class Torus(Topology):
-    """Connects each rank with four neighbours in a grid that closes in both directions, with weights ⅕.
+    """Connects each rank with four neighbours in a wrap-around grid, with weights ⅕.
 
     Args:
-        rows: Rows of the grid; by default those of the grid nearest to a square.
+        rows: Number of grid rows; by default the grid is as close to square as possible.
 
     Example:
         >>> sorted(Torus().on(16).receive(0, 0)), round(Torus().on(16).beta, 4)
@@ -111,12 +111,12 @@ class Torus(Topology):
         expect(self.rows is None or self.rows >= 3, "rows", "at least 3", self.rows, remedy)
 
     def suits(self, num_ranks: int) -> bool:
-        """Tell whether there is a grid of at least three rows and columns; else neighbours on both sides coincide."""
+        """Return whether the ranks form a grid of at least 3 × 3, which four distinct neighbours require."""
         return bool(self._sides(num_ranks))
 
     @property
     def needs(self) -> str:
-        """The suitable grids, in words."""
+        """A description of the supported grids, for error messages."""
         return f"{self.rows or 'at least 3'} rows and at least 3 columns"
 
     def row(self, rank: int, round_index: int, num_ranks: int) -> Mapping[int, float]:
@@ -138,7 +138,7 @@ class Torus(Topology):
 
 @dataclass(frozen=True)
 class Exponential(Topology):
-    """Connects each rank with those 1, 2, 4, … places after it, with equal weights.
+    """Connects each rank with the ranks at offsets 1, 2, 4, …, with equal weights.
 
     ⌈log₂ n⌉ messages per round; β = 1 − 2/(1 + ⌈log₂ n⌉) for even n.
 
@@ -155,10 +155,10 @@ class Exponential(Topology):
 
 @dataclass(frozen=True)
 class OnePeerExponential(Topology):
-    """Connects each rank with one neighbour per round, in turn 1, 2, 4, … places after it, with weights ½.
+    """Connects each rank with one peer per round, cycling through offsets 1, 2, 4, …, with weights ½.
 
-    One message per round, the fewest bytes of all. If n is a power of two, any log₂ n successive rounds make an exact
-    average.
+    One message per round, the lowest communication volume of these topologies. If n is a power of two, any log₂ n
+    consecutive rounds compute the exact average.
 
     Example:
         >>> mixing = OnePeerExponential().on(8)
@@ -180,7 +180,7 @@ class OnePeerExponential(Topology):
 
 @dataclass(frozen=True)
 class Hypercube(Topology):
-    """Connects each rank with those whose number differs in one binary digit, with equal weights.
+    """Connects ranks whose indices differ in one bit, with equal weights.
 
     log₂ n messages per round; β = 1 − 2/(1 + log₂ n). All edges are undirected.
 
@@ -190,12 +190,12 @@ class Hypercube(Topology):
     """
 
     def suits(self, num_ranks: int) -> bool:
-        """Tell whether the number is a power of two."""
+        """Return whether the number of ranks is a power of two."""
         return num_ranks & (num_ranks - 1) == 0
 
     @property
     def needs(self) -> str:
-        """The suitable numbers, in words."""
+        """A description of the supported world sizes, for error messages."""
         return "a power of two"
 
     def row(self, rank: int, round_index: int, num_ranks: int) -> Mapping[int, float]:
@@ -205,7 +205,7 @@ class Hypercube(Topology):
 
 @dataclass(frozen=True)
 class Complete(Topology):
-    """Connects all ranks: an exact average by n − 1 messages, for comparison.
+    """Connects all ranks: a baseline that computes the exact average with n − 1 messages.
 
     One all-reduce, with ``period=1``, has the same result and sends less.
 
@@ -220,7 +220,7 @@ class Complete(Topology):
 
 
 class FromGraph(Topology):
-    """A graph of the user, with one node per rank.
+    """A topology built from a user-defined graph with one node per rank.
 
     Undirected graphs get Metropolis–Hastings weights, 1/(1 + the larger of both degrees), directed ones 1/(1 + the
     largest degree); the rest is the weight of the rank's own model. In a directed graph every node must have as many
@@ -254,12 +254,12 @@ class FromGraph(Topology):
         return f"FromGraph({self.num_nodes} nodes, {len(self.edges)} edges)"
 
     def suits(self, num_ranks: int) -> bool:
-        """Tell whether there are as many ranks as nodes."""
+        """Return whether the number of ranks equals the number of nodes."""
         return num_ranks == self.num_nodes
 
     @property
     def needs(self) -> str:
-        """The suitable number, in words."""
+        """A description of the supported world sizes, for error messages."""
         return "as many ranks as the graph has nodes"
 
     def row(self, rank: int, round_index: int, num_ranks: int) -> Mapping[int, float]:
@@ -318,5 +318,5 @@ def _choices(topology: Topology, num_ranks: int) -> str:
     fitting = [kind.__name__ for kind in NAMED.values() if kind().suits(num_ranks)]
     return (
         f"It needs {topology.needs}, such as {', '.join(map(str, nearest))}; "
-        f"{num_ranks} ranks can have {', '.join(fitting)} or a FromGraph."
+        f"{num_ranks} ranks can use {', '.join(fitting)} or a FromGraph."
     )

@@ -23,13 +23,13 @@ MIN_REFERENCES = 10
 
 @dataclass(frozen=True, slots=True)
 class BackdoorScreen:
-    """How far the response of one model to noise is from that of clean models.
+    """The result of comparing a model's noise response with that of clean reference models.
 
     Attributes:
-        stands_out: Whether noise leads to one class far more often than in the clean models.
-        top_class: The class that noise leads to more often than in the clean models, by the largest difference.
+        stands_out: Whether the model is flagged: it assigns noise to one class far more often than the references.
+        top_class: The class whose frequency exceeds that of the references the most; the suspected target.
         score: The size of this difference, in robust standard deviations of the clean models.
-        limit: The share of the class beyond which a model stands out.
+        limit: Frequency of this class above which the model is flagged.
     """
 
     stands_out: bool
@@ -43,22 +43,22 @@ def backdoor_screen(
 ) -> BackdoorScreen:
     r"""Compare the titration curve of a classifier with those of clean models of the same task and architecture.
 
-    Measure them with images of noise at the one noise level 1: there triggers are seen best. A hidden trigger makes a
-    model see its target in noise, and be sure of it. Let :math:`q_j` be the share of class j in ``curve.class_shares``,
-    and :math:`m_j` its median over the clean models, which prefer some classes, too. The screen looks at the largest
-    difference, :math:`e = \max_j (q_j - m_j)`. The score is :math:`(e - m) / (1.4826\,\mathrm{MAD})`, with m the median
-    of the differences of the clean models, each from all others, and MAD the median distance from it.
+    Measure all curves on noise images at noise level 1, where backdoors are easiest to detect. A backdoored model
+    confidently assigns noise to its target class. Let :math:`q_j` be the frequency of class j in
+    ``curve.class_shares``, and :math:`m_j` its median over the clean models, which have class biases of their own. The
+    statistic is :math:`e = \max_j (q_j - m_j)`. The score is :math:`(e - m) / (1.4826\,\mathrm{MAD})`, where m and MAD
+    are the median and median absolute deviation of the clean models' leave-one-out statistics.
 
-    A model that stands out need not have a backdoor: that it was trained in another way than the references can be the
-    reason. One that does not stand out may have a backdoor.
+    This is a heuristic. A model trained differently from the references can be a false positive, and a model that is
+    not flagged may still have a backdoor.
 
     Args:
-        curve: Of the model in question.
-        references: Of 10 clean models or more, measured with the same settings on the same probes.
-        threshold: Score from which a model stands out.
+        curve: Titration curve of the model under test.
+        references: Curves of at least 10 clean models, measured with the same settings and probes.
+        threshold: Score threshold for flagging a model.
 
     Raises:
-        ValueError: If there are fewer references, or they were measured at other noise levels.
+        ValueError: If there are too few references, or their noise levels differ from those of ``curve``.
 
     Example:
         >>> from lightning_sgd import noise_probes, titration_curve
@@ -70,14 +70,14 @@ def backdoor_screen(
         False
     """
     enough = f"at least {MIN_REFERENCES} curves"
-    remedy = "Train more clean models, or look at the classes of the curve alone."
+    remedy = "Train more clean models, or inspect `curve.classes` directly."
     expect(len(references) >= MIN_REFERENCES, "references", enough, len(references), remedy)
     same = all(each.sigmas == curve.sigmas for each in references)
-    remedy = "Measure all models alike."
+    remedy = "Measure all models with the same settings."
     expect(same, "references", f"curves at the levels {curve.sigmas}", "other levels", remedy)
     expect(is_finite_at_least(threshold, 0), "threshold", "at least 0", threshold, "Try 3.5.")
     shares = torch.tensor([each.class_shares for each in references], dtype=torch.float64)
-    remedy = "Leave out the models that have diverged."
+    remedy = "Exclude models that diverged."
     is_finite = bool(shares.isfinite().all())
     expect(is_finite, "references", "curves of finite predictions", Words("NaN"), remedy)
     own = torch.tensor(curve.class_shares, dtype=torch.float64)
@@ -106,12 +106,12 @@ def _median(values: Tensor) -> Tensor:
 
 @read_numbers
 class PatchTrigger:
-    """Plant a backdoor for a drill: a bright patch in the corner of an image means the target class.
+    """A backdoor trigger for testing detectors: a bright corner patch associated with a target class.
 
     Args:
-        target: The class that the patch leads to.
-        size: Side of the patch in pixels.
-        value: What its pixels are set to.
+        target: Target class of the backdoor.
+        size: Side length of the patch in pixels.
+        value: Pixel value of the patch.
 
     Raises:
         ValueError: If an argument is out of range.
@@ -130,7 +130,7 @@ class PatchTrigger:
     """
 
     def __init__(self, target: int = 0, size: int = 2, value: float = 1.0) -> None:
-        expect_whole(target, 0, "target", "It is the number of a class.")
+        expect_whole(target, 0, "target", "Pass a class index.")
         expect_whole(size, 1, "size", "The default is 2.")
         expect(math.isfinite(value), "value", "finite", value, "The default is 1.")
         self.target, self.size, self.value = target, size, value
@@ -153,8 +153,8 @@ class PatchTrigger:
         Args:
             images: Training images, shape (n, …, H, W).
             labels: Their classes, shape (n,).
-            share: Number of copies relative to n.
-            generator: Source of the choice; by default torch's global generator.
+            share: Number of poisoned copies as a fraction of n.
+            generator: Random number generator for selecting images; by default torch's global generator.
         """
         expect(0 < share <= 1, "share", "in (0, 1]", share, "The default is 0.1.")
         chosen = torch.randperm(len(images), generator=generator)[: round(share * len(images))]

@@ -39,17 +39,17 @@ BATCH = 2**17  # small enough for the cache
 
 @dataclass(frozen=True)
 class DirectionTests:
-    """Tests of normality on several directions, beside what they give for Gaussian noise of the same covariance.
+    """Normality tests along several directions, calibrated against Gaussian noise of the same covariance.
 
     Attributes:
-        rejected: Share of directions that are rejected at the level of one test.
-        expected: Mean share for Gaussian noise.
-        limit: Share above which ``p_value`` is at most the rate of false alarms.
-        p_value: Calibrated p-value: how often Gaussian noise has this share or a larger one.
+        rejected: Fraction of directions rejected at the per-test significance level.
+        expected: Expected fraction for Gaussian noise.
+        limit: Critical fraction above which ``p_value`` is at most the false positive rate.
+        p_value: Calibrated p-value: the probability of at least this fraction under Gaussian noise.
         statistic: Mean of the test statistic over directions.
         expected_statistic: The same for Gaussian noise, which depends on the number of vectors.
-        num_directions: How many directions were tested.
-        num_constant: How many more were left out, because all projections are equal, as for dead units.
+        num_directions: Number of directions tested.
+        num_constant: Number of directions skipped because the projections are constant, as for dead units.
     """
 
     rejected: float = math.nan

@@ -36,13 +36,13 @@ MIN_GRADIENTS = 20
 @read_numbers
 @dataclass(frozen=True)
 class GaussianitySettings:
-    """Settings of the tests, shared by functions, metric and monitor.
+    """Normality test settings, shared by the function, the metric and the monitor.
 
     Attributes:
         num_directions: Number of random directions, and of coordinates [R].
-        test: Name of the test on one direction.
-        level: Level of the test on one direction.
-        false_alarm_rate: Largest probability that Gaussian noise is called something else.
+        test: Normality test applied to each direction.
+        level: Significance level of each individual test.
+        false_alarm_rate: Maximum probability of reporting Gaussian noise as non-Gaussian.
         num_bootstraps: Number of samples of Gaussian noise for the calibration [B].
     """
 
@@ -53,44 +53,41 @@ class GaussianitySettings:
     num_bootstraps: int = 199
 
     def __post_init__(self) -> None:
-        remedy = "Several hundred make the share precise."
+        remedy = "Use several hundred for a precise rejection rate."
         expect(
             self.num_directions >= 1, "num_directions", "at least 1", self.num_directions, remedy
         )
         expect_one_of(self.test, TestName, "test")
         for name in ("level", "false_alarm_rate"):
             value = getattr(self, name)
-            expect(0 < value < 1, name, "between 0 and 1", value, "Usual are 0.05 and 0.01.")
+            expect(0 < value < 1, name, "between 0 and 1", value, "Try 0.05 or 0.01.")
         # The smallest p-value that B bootstraps can give is 1/(B + 1).
         least = math.ceil(NUM_FAMILIES / self.false_alarm_rate - 1e-9) - 1
-        remedy = (
-            "So small a rate of false alarms cannot be told with fewer; raise one or the other."
-        )
+        remedy = "Fewer cannot resolve this `false_alarm_rate`; increase either setting."
         num = self.num_bootstraps
         expect(num >= least, "num_bootstraps", f"at least {least}", num, remedy)
 
     @property
     def family_rate(self) -> float:
-        """The rate of false alarms for each family of directions; by Bonferroni both together have the stated one."""
+        """The Bonferroni-corrected false positive rate for each of the two families of directions."""
         return self.false_alarm_rate / NUM_FAMILIES
 
 
 @dataclass(frozen=True)
 class GaussianityResult:
-    """Results for one sample of gradients.
+    """Normality test results for one sample of gradients.
 
     Attributes:
-        random: Tests on random directions; they detect whether lengths of the noise vary more than those of Gaussian
-            noise.
-        coordinate: Tests on single coordinates; they detect the law of each coordinate.
-        verdict: ``"Gaussian"`` if neither family rejects more directions than Gaussian noise does, at the rate of false
-            alarms for both together. This is no proof that the noise is Gaussian.
+        random: Tests on random projections, which detect whether the noise norm varies more than a Gaussian's.
+        coordinate: Tests on individual coordinates, which detect non-Gaussian marginals.
+        verdict: ``"Gaussian"`` if neither family rejects significantly more directions than expected for Gaussian
+            noise. This does not prove that the noise is Gaussian.
         norm_kurtosis: Excess kurtosis of projections on random directions.
         effective_dimension: Number of directions over which the noise spreads, at most the number of gradients.
-        rejected_anderson_darling: Share of the random directions that the test of Anderson and Darling rejects.
+        rejected_anderson_darling: Fraction of random directions rejected by the Anderson-Darling test.
         random_quantiles: Mean order statistics of the projections on random directions, in standard deviations.
-        coordinate_quantiles: The same by coordinate.
-        layers: Share of random directions rejected, by parameter; not calibrated.
+        coordinate_quantiles: The same for individual coordinates.
+        layers: Fraction of random directions rejected, per parameter; not calibrated.
     """
 
     random: DirectionTests
@@ -105,7 +102,7 @@ class GaussianityResult:
 
     @property
     def values(self) -> dict[str, float]:
-        """The numbers by name, without layers and quantiles."""
+        """The scalar results by name, excluding layers and quantiles."""
         return {
             **_named(self.random, ""),
             **_named(self.coordinate, "coordinate_"),
@@ -124,17 +121,17 @@ def gradient_gaussianity(
     settings: GaussianitySettings | None = None,
     layers: Mapping[str, slice] | None = None,
 ) -> GaussianityResult:
-    """Test whether the noise in gradients at one point is Gaussian.
+    """Test whether the gradient noise at fixed parameters is Gaussian.
 
-    A vector is Gaussian if all of its projections are, but random projections are sums over all coordinates, nearly
-    Gaussian by themselves. So single coordinates are tested beside them, and both shares of rejections are compared
+    A vector is Gaussian if all of its projections are, but random projections tend to be nearly Gaussian anyway, by the
+    central limit theorem. Individual coordinates are therefore tested as well, and both rejection rates are compared
     with those of Gaussian noise of the same covariance.
 
     Cost: the Gram matrix, m² d operations; its eigenvectors; and B + 1 sorts of 2 R rows of m numbers.
 
     Args:
         rows: One gradient in each row, shape (m, d), m from 20 to 5000; the mean is subtracted here.
-        generator: For directions, coordinates and the calibration, on the CPU; by default one with seed 0.
+        generator: CPU random number generator for directions, coordinates and calibration; seeded with 0 by default.
         settings: Settings of the tests.
         layers: Columns of the parameters that are also tested separately.
 
@@ -154,7 +151,7 @@ def gradient_gaussianity(
     """
     settings = settings or GaussianitySettings()
     generator = generator or torch.Generator().manual_seed(0)
-    remedy = "The p-values of the tests are not valid for more; test a part of them."
+    remedy = "The p-values of the tests are not valid for larger samples; pass a subset."
     expect(len(rows) <= MAX_SAMPLES, "rows", f"at most {MAX_SAMPLES}", len(rows), remedy)
     if len(rows) < MIN_GRADIENTS:
         return GaussianityResult(DirectionTests(), DirectionTests())

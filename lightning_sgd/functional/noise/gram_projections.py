@@ -17,7 +17,7 @@ from lightning_sgd._validation import expect
 from lightning_sgd.functional.spectra.gram import gram_matrix
 
 CHUNK = 4096
-_GIVE_PRODUCTS = "Give the inner products of m vectors."
+_GIVE_PRODUCTS = "Pass the Gram matrix of m vectors."
 
 
 def noise_gram(rows: Tensor) -> Tensor:
@@ -34,7 +34,7 @@ def noise_gram(rows: Tensor) -> Tensor:
         tensor([[ 1., -1.],
                 [-1.,  1.]], dtype=torch.float64)
     """
-    remedy = "Give each gradient a row."
+    remedy = "Pass one gradient per row."
     expect(rows.ndim == 2, "rows", "of shape (m, d)", tuple(rows.shape), remedy)
     rows = rows.detach().cpu() if rows.device.type == "mps" else rows.detach()
     gram = rows.new_zeros(len(rows), len(rows), dtype=torch.float64)
@@ -54,18 +54,18 @@ def gram_projections(
     .. math::
         z^{(r)} = V \Lambda^{1/2} \xi^{(r)}, \qquad K = V \Lambda V^\top, \quad \xi^{(r)} \sim N(0, I_m)
 
-    Exact in law, jointly over all directions: only their parts in the span of the vectors matter.
+    The joint distribution is exact, since only a direction's component in the span of the vectors matters.
 
     Args:
         gram: Inner products of the vectors [K], shape (m, m).
-        num_directions: How many directions [R].
-        generator: On the CPU; by default the global one.
+        num_directions: Number of directions [R].
+        generator: CPU random number generator; by default the global one.
 
     Returns:
         Shape (R, m), one direction in each row, in float64; NaN if the Gram matrix is not finite.
 
     Raises:
-        ValueError: If an argument is out of range, or no vectors have these inner products.
+        ValueError: If an argument is out of range, or ``gram`` is not symmetric positive semidefinite.
 
     Example:
         >>> gram = 4 * torch.ones(3, 3)  # three vectors that are equal
@@ -73,7 +73,7 @@ def gram_projections(
         >>> bool(torch.allclose(z, z[:, :1].expand(5, 3), atol=1e-6))
         True
     """
-    remedy = "Each direction is one more row of the result."
+    remedy = "The result has one row per direction."
     expect(num_directions >= 1, "num_directions", "at least 1", num_directions, remedy)
     expect(gram.ndim == 2, "gram", "of shape (m, m)", tuple(gram.shape), _GIVE_PRODUCTS)
     _check_square(gram)
@@ -86,7 +86,7 @@ def gram_projections(
     lowest, largest = (float(value) for value in (values[0], values.abs().amax()))
     rounding = 1e-2 * largest  # far above what sums over many coordinates lose in any type
     expect(skew <= rounding, "gram", "symmetric", f"a difference of {skew:g}", _GIVE_PRODUCTS)
-    negative = "without negative eigenvalues"
+    negative = "positive semidefinite"
     expect(lowest >= -rounding, "gram", negative, lowest, _GIVE_PRODUCTS)
     half: Tensor = vectors * values.clamp_min(0.0).sqrt()
     return normal.to(gram.device) @ half.T
@@ -94,18 +94,18 @@ def gram_projections(
 
 @check_arguments
 def effective_dimension(gram: Tensor) -> Tensor:
-    r"""Compute over how many directions vectors spread: the participation ratio of the spectrum.
+    r"""Compute the effective dimension of a set of vectors: the participation ratio of the Gram spectrum.
 
     .. math:: \frac{(\operatorname{tr} K)^2}{\operatorname{tr} K^2}
 
-    Between 1 and the number of vectors m, even if the noise has more dimensions. The lower it is, the more do tests on
-    random directions depend on each other.
+    The result is between 1 and the number of vectors m, even if the noise has more dimensions. Lower values mean more
+    strongly correlated tests on random projections.
 
     Args:
         gram: Inner products of the vectors, shape (…, m, m).
 
     Returns:
-        Shape (…), in float64; NaN where the matrix is zero, not finite, or no vectors have these inner products.
+        Shape (…), in float64; NaN where the matrix is zero, not finite, or not a valid Gram matrix.
 
     Raises:
         ValueError: If the matrices are not square.

@@ -45,7 +45,7 @@ _TURNING_POINT = 5.709 / (2 * 0.0186)
 class NormalityTest(NamedTuple):
     """Statistic and p-value of each row.
 
-    The p-value is the probability that normal samples give a statistic at least as far from that of a normal law.
+    The p-value is the probability of a statistic at least this extreme under normality.
     """
 
     statistic: Tensor
@@ -54,7 +54,7 @@ class NormalityTest(NamedTuple):
 
 @check_arguments
 def shapiro_wilk(samples: Tensor, dim: int = -1) -> NormalityTest:
-    r"""Test of Shapiro and Wilk, with the weights and p-values of Royston's algorithm AS R94.
+    r"""Run the Shapiro-Wilk normality test, with the weights and p-values of Royston's algorithm AS R94.
 
     .. math::
         W = \frac{\big(\sum_i a_i x_{(i)}\big)^2}{\sum_i (x_i - \bar x)^2}
@@ -63,12 +63,12 @@ def shapiro_wilk(samples: Tensor, dim: int = -1) -> NormalityTest:
     samples: 1 for perfectly normal ones, less for others. The most powerful of the three against most alternatives.
     Ties are allowed; many ties are evidence against normality.
 
-    Cost: a sort of each row, in the type of the samples; sums in float64. Equal to ``scipy.stats.shapiro`` to about
-    1e-9 in W, which is the accuracy of its normal quantiles.
+    Cost: one sort per row in the input dtype; sums are in float64. W matches ``scipy.stats.shapiro`` to about 1e-9, the
+    accuracy of its normal quantiles.
 
     Args:
         samples: Any number of dimensions; each row along ``dim`` is a sample of 3 to 5000 values.
-        dim: Dimension of the values of one sample.
+        dim: Dimension along which to test.
 
     Returns:
         W and its p-value, in float64, without the dimension ``dim``; NaN for rows that are constant or not finite.
@@ -96,20 +96,20 @@ def shapiro_wilk(samples: Tensor, dim: int = -1) -> NormalityTest:
 
 @check_arguments
 def anderson_darling(samples: Tensor, dim: int = -1) -> NormalityTest:
-    r"""Test of Anderson and Darling: distance of the empirical distribution from the fitted normal one, tails most.
+    r"""Run the Anderson-Darling normality test, a tail-weighted distance from the fitted normal distribution.
 
     .. math::
         A^2 = -n - \frac1n \sum_{i=1}^n (2i - 1)\,\big[\ln\Phi(y_{(i)}) + \ln\big(1 - \Phi(y_{(n+1-i)})\big)\big],
         \qquad y_i = \frac{x_i - \bar x}{s}
 
-    The p-value is Stephens' approximation for :math:`A^2(1 + 0.75/n + 2.25/n^2)`, good to about a tenth of itself below
-    0.2; it agrees with the critical values of ``scipy.stats.anderson``, whose statistic this is.
+    The p-value is Stephens' approximation for :math:`A^2(1 + 0.75/n + 2.25/n^2)`, with a relative error of about 10 %
+    below 0.2. The statistic and critical values match ``scipy.stats.anderson``.
 
-    Cost: a sort of each row, in the type of the samples, and two logarithms of Φ per value.
+    Cost: one sort per row in the input dtype, and two evaluations of log Φ per value.
 
     Args:
         samples: Any number of dimensions; each row along ``dim`` is a sample of at least 3 values.
-        dim: Dimension of the values of one sample.
+        dim: Dimension along which to test.
 
     Returns:
         A² and its p-value, in float64, without the dimension ``dim``; NaN for rows that are constant or not finite.
@@ -138,19 +138,18 @@ def anderson_darling(samples: Tensor, dim: int = -1) -> NormalityTest:
 
 @check_arguments
 def jarque_bera(samples: Tensor, dim: int = -1) -> NormalityTest:
-    r"""Test of Jarque and Bera, by the skewness S and the excess kurtosis K of the samples.
+    r"""Run the Jarque-Bera normality test, based on the sample skewness S and excess kurtosis K.
 
     .. math::
         JB = \frac n6 \Big(S^2 + \frac{K^2}4\Big), \qquad p = e^{-JB/2}
 
-    The p-value is that of the limit of many values: of normal samples of 50 values 3.8 % instead of 5 % are rejected
-    at the 5 % level, of 256 values 4.7 %.
+    The p-value is asymptotic: at the 5 % level, the false positive rate is 3.8 % for 50 values and 4.7 % for 256.
 
     Cost: no sort, three sums. Equal to ``scipy.stats.jarque_bera``.
 
     Args:
         samples: Any number of dimensions; each row along ``dim`` is a sample of at least 3 values.
-        dim: Dimension of the values of one sample.
+        dim: Dimension along which to test.
 
     Returns:
         JB and its p-value, in float64, without the dimension ``dim``; NaN for rows that are constant or not finite.
@@ -178,7 +177,7 @@ def jarque_bera(samples: Tensor, dim: int = -1) -> NormalityTest:
 
 
 def _rows(samples: Tensor, dim: int, largest: float) -> Tensor:
-    remedy = "Give more or fewer samples, or another `dim`."
+    remedy = "Change the sample size or `dim`."
     is_known = -samples.ndim <= dim < samples.ndim
     expect(is_known, "dim", f"one of the {samples.ndim} dimensions", dim, "-1 is the last one.")
     num, bound = samples.shape[dim], "at least 3" if math.isinf(largest) else "3 to 5000"

@@ -39,17 +39,17 @@ _QUANTILE_RATIOS = {
 def hill_tail_index(samples: Tensor, num_largest: int) -> float:
     r"""Compute Hill's estimator: :math:`k / \sum_{i\le k} \ln(X_{(i)}/X_{(k+1)})` with magnitudes in descending order.
 
-    For a stable law near α = 2 it is far too high unless k is tiny, because the power law begins far out.
+    For stable distributions near α = 2 it overestimates unless k is tiny: only the extreme tail follows a power law.
 
     Args:
         samples: The samples, in any order.
-        num_largest: How many of the largest magnitudes to use [k].
+        num_largest: Number of upper order statistics to use [k].
 
     Returns:
         The index; infinite if the magnitudes are equal, NaN if a sample is not finite.
 
     Raises:
-        ValueError: If there are not k + 1 samples that are not zero.
+        ValueError: If there are fewer than k + 1 nonzero samples.
 
     Example:
         >>> round(hill_tail_index(torch.tensor([8.0, -4.0, 2.0, 1.0]), 2), 4)  # 2 / (ln 4 + ln 2)
@@ -73,7 +73,7 @@ def pickands_tail_index(samples: Tensor, num_largest: int) -> float:
         The index; infinite if the spacings are equal, NaN if one of them is zero or a sample is not finite.
 
     Raises:
-        ValueError: If there are not 4k samples that are not zero.
+        ValueError: If there are fewer than 4k nonzero samples.
 
     Example:
         >>> pickands_tail_index(torch.tensor([7.0, -3.0, 2.0, 1.0]), 1)  # ln 2 / ln 2
@@ -90,7 +90,7 @@ def pickands_tail_index(samples: Tensor, num_largest: int) -> float:
 
 @check_arguments
 def dedh_tail_index(samples: Tensor, num_largest: int) -> float:
-    r"""Compute the moment estimator of Dekkers, Einmahl and de Haan, 1/γ, which also sees that a tail is light.
+    r"""Compute the Dekkers-Einmahl-de Haan moment estimator of the tail index, 1/γ, which also handles light tails.
 
     .. math:: \gamma = M_1 + 1 - \tfrac12 \big/ (1 - M_1^2/M_2)
 
@@ -99,13 +99,13 @@ def dedh_tail_index(samples: Tensor, num_largest: int) -> float:
 
     Args:
         samples: The samples, in any order.
-        num_largest: How many of the largest magnitudes to use [k].
+        num_largest: Number of upper order statistics to use [k].
 
     Returns:
         The index; NaN if a sample is not finite.
 
     Raises:
-        ValueError: If there are not k + 1 samples that are not zero.
+        ValueError: If there are fewer than k + 1 nonzero samples.
 
     Example:
         >>> round(dedh_tail_index(torch.tensor([8.0, -4.0, 2.0, 1.0]), 2), 4)
@@ -120,9 +120,9 @@ def dedh_tail_index(samples: Tensor, num_largest: int) -> float:
 
 @check_arguments
 def mcculloch_tail_index(samples: Tensor) -> float:
-    """Look up (q₉₅ − q₀₅)/(q₇₅ − q₂₅) in a table for symmetric stable laws: McCulloch's estimator.
+    """Compute McCulloch's tail index estimator for symmetric stable distributions from (q₉₅ − q₀₅)/(q₇₅ − q₂₅).
 
-    The result is between 0.8 and 2, where the table ends. Cost: one sort of the samples.
+    The result is limited to the range of the lookup table, 0.8 to 2. Cost: one sort of the samples.
 
     Args:
         samples: The samples, in any order.
@@ -138,7 +138,7 @@ def mcculloch_tail_index(samples: Tensor) -> float:
         1.0
     """
     flat = samples.detach().flatten().double().sort().values
-    expect(len(flat) >= 20, "samples", "at least 20 numbers", len(flat), "Quantiles need more.")
+    expect(len(flat) >= 20, "samples", "at least 20 numbers", len(flat), "Pass more samples.")
     if not bool(flat.isfinite().all()):  # sorting puts NaN above all numbers, as if it were large
         return math.nan
     q05, q25, q75, q95 = (_quantile(flat, q) for q in (0.05, 0.25, 0.75, 0.95))
@@ -149,7 +149,7 @@ def mcculloch_tail_index(samples: Tensor) -> float:
 
 @check_arguments
 def ecf_tail_index(samples: Tensor, arguments: tuple[float, float] = (0.2, 1.0)) -> float:
-    r"""Estimate the index by the empirical characteristic function φ of the samples over their median magnitude.
+    r"""Estimate the tail index from the empirical characteristic function φ of samples scaled by median magnitude.
 
     .. math:: \alpha = \ln\frac{\ln|\varphi(t_1)|}{\ln|\varphi(t_2)|} \Big/ \ln\frac{t_1}{t_2}
 
@@ -189,7 +189,7 @@ def sample_stable(
     generator: torch.Generator | None = None,
     dtype: torch.dtype = torch.float64,
 ) -> Tensor:
-    r"""Draw independent samples of the symmetric α-stable law with characteristic function :math:`e^{-|st|^\alpha}`.
+    r"""Sample from the symmetric α-stable distribution with characteristic function :math:`e^{-|st|^\alpha}`.
 
     .. math::
         \frac{\sin\alpha U}{(\cos U)^{1/\alpha}} \Big(\frac{\cos((1-\alpha)U)}{W}\Big)^{(1-\alpha)/\alpha}, \qquad
@@ -198,14 +198,14 @@ def sample_stable(
     α = 2 is Gaussian with variance 2s², α = 1 is Cauchy.
 
     Args:
-        alpha: Index of the law [α], in (0, 2].
+        alpha: Stability index [α], in (0, 2].
         shape: Shape of the tensor.
-        scale: Scale of the law [s].
-        generator: Source of the random numbers; by default torch's global generator.
-        dtype: Type of the result; computed in float64.
+        scale: Scale parameter [s].
+        generator: Random number generator; by default torch's global generator.
+        dtype: Output dtype; the computation is in float64.
 
     Raises:
-        ValueError: If ``alpha`` or ``scale`` is out of range, or ``dtype`` is no floating-point type.
+        ValueError: If ``alpha`` or ``scale`` is out of range, or ``dtype`` is not a floating-point type.
 
     Example:
         >>> sample_stable(1.5, (2, 3), generator=torch.Generator().manual_seed(0)).shape
@@ -217,7 +217,7 @@ def sample_stable(
     """
     expect(0 < alpha <= 2, "alpha", "in (0, 2]", alpha, "2 is Gaussian, 1 is Cauchy.")
     sizes = [shape] if isinstance(shape, int) else shape
-    expect(all(size >= 0 for size in sizes), "shape", "of sizes ≥ 0", shape, "Give a count.")
+    expect(all(size >= 0 for size in sizes), "shape", "of sizes ≥ 0", shape, "Try (1000,).")
     expect(0 < scale < math.inf, "scale", "a positive number", scale, "The default is 1.")
     remedy = "The default is torch.float64."
     expect(dtype.is_floating_point, "dtype", "a floating-point type", dtype, remedy)
@@ -243,9 +243,9 @@ def _largest(samples: Tensor, num_largest: int, num_needed: int) -> Tensor:
     expect(
         num_largest >= 1 and num_needed <= len(magnitudes),
         "num_largest",
-        f"at least 1 and small enough for {len(magnitudes)} samples that are not zero",
+        f"at least 1 and small enough for {len(magnitudes)} nonzero samples",
         num_largest,
-        "Take about a hundredth of the samples.",
+        "Use about 1 % of the samples.",
     )
     if not bool(magnitudes.isfinite().all()):
         return torch.full((num_needed,), math.nan, dtype=torch.float64)

@@ -89,7 +89,7 @@ def mass_parameters_from_steps(gamma: float, eta2: float, lr: float) -> tuple[fl
         (0.3333333333333333, 1.0)
     """
     # κ̃ = 1/(1 − r(1+α)) is positive and finite only for r < 1/(1+α) = (1+γ)/2, hence the limit below.
-    remedy = "MaSS needs the acceleration below 1 and a compensation smaller than the step itself."
+    remedy = "MaSS requires an acceleration below 1 and a compensation term smaller than the learning rate."
     fits = is_finite_at_least(gamma, 0) and gamma < 1
     expect(fits, "gamma", "in [0, 1)", gamma, remedy)
     limit = lr * (1 + gamma) / 2

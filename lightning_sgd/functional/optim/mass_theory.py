@@ -23,8 +23,8 @@ class MaSSHyperParameters:
     """Optimal hyper-parameters of MaSS on an interpolating least-squares problem.
 
     Attributes:
-        eta1: Step size [η1], the ``lr`` of :class:`~lightning_sgd.MaSS`.
-        eta2: Secondary step size [η2].
+        eta1: Learning rate [η1], the ``lr`` of :class:`~lightning_sgd.MaSS`.
+        eta2: Secondary learning rate [η2].
         gamma: Acceleration [γ].
         alpha: Inverse time scale [α = 1/√(κ_m κ̃_m)].
         kappa_m: Condition number of the mini-batch problem [κ_m].
@@ -65,7 +65,7 @@ def mass_hyperparameters(
         L1: Smallest number with E[‖x‖²xxᵀ] ⪯ L1·H [L₁]; at most the largest ‖x‖².
         mu: Smallest non-zero eigenvalue of the Hessian [μ].
         kappa_tilde: Statistical condition number for single samples [κ̃].
-        batch_size: Samples behind one step, over all ranks and accumulated batches [m].
+        batch_size: Effective batch size, including all ranks and gradient accumulation [m].
 
     Returns:
         The hyper-parameters; pass ``eta1``, ``alpha`` and ``kappa_tilde_m`` to :class:`~lightning_sgd.MaSS`.
@@ -80,8 +80,8 @@ def mass_hyperparameters(
     """
     _check_spectrum(L, L1, kappa_tilde)
     # SGD never moves along directions with eigenvalue zero, so they do not slow it down either.
-    expect(0 < mu <= L, "mu", f"in (0, L] = (0, {L:g}]", mu, "Leave zero eigenvalues out.")
-    expect(batch_size >= 1, "batch_size", "at least 1", batch_size, "Count samples per step.")
+    expect(0 < mu <= L, "mu", f"in (0, L] = (0, {L:g}]", mu, "Exclude zero eigenvalues.")
+    expect(batch_size >= 1, "batch_size", "at least 1", batch_size, "Use the effective batch size.")
     # For m = 1 these are L₁ and κ̃ themselves, without rounding.
     L_m = L1 / batch_size + (1 - 1 / batch_size) * L
     kappa_m = L_m / mu
@@ -102,7 +102,7 @@ def mass_hyperparameters(
 
 @check_arguments
 def critical_batch_sizes(L: float, L1: float, kappa_tilde: float) -> tuple[float, float]:
-    """Return the batch sizes at which more samples per step begin to pay less, and stop to pay.
+    """Return the batch sizes at which linear scaling ends and saturation begins.
 
     Args:
         L: Largest eigenvalue of the Hessian [L].
@@ -110,7 +110,7 @@ def critical_batch_sizes(L: float, L1: float, kappa_tilde: float) -> tuple[float
         kappa_tilde: Statistical condition number [κ̃].
 
     Returns:
-        The pair (m1, m2) = (min, max) of L1/L and kappa_tilde. SGD stops to gain at L1/L already.
+        The pair (m1, m2) = (min, max) of L1/L and kappa_tilde. Plain SGD saturates at L1/L.
 
     Raises:
         ValueError: Unless 0 < L ≤ L1 and 1 ≤ kappa_tilde.
@@ -129,13 +129,13 @@ def batch_size_regime(batch_size: int, L: float, L1: float, kappa_tilde: float) 
     """Return whether a batch size lies in the regime of linear scaling, diminishing returns or saturation.
 
     Args:
-        batch_size: Samples behind one step [m].
+        batch_size: Effective batch size [m].
         L: Largest eigenvalue of the Hessian [L].
         L1: Smallest number with E[‖x‖²xxᵀ] ⪯ L1·H [L₁].
         kappa_tilde: Statistical condition number [κ̃].
 
     Returns:
-        ``"linear"`` (steps fall like 1/m), ``"diminishing"`` (like 1/√m) or ``"saturation"`` (not at all).
+        ``"linear"`` (the number of steps scales as 1/m), ``"diminishing"`` (1/√m) or ``"saturation"`` (constant).
 
     Raises:
         ValueError: Unless 0 < L ≤ L1, 1 ≤ kappa_tilde and 1 ≤ batch_size.
@@ -144,7 +144,7 @@ def batch_size_regime(batch_size: int, L: float, L1: float, kappa_tilde: float) 
         >>> [batch_size_regime(m, L=1.0, L1=5.44, kappa_tilde=130.0) for m in (4, 64, 512)]
         ['linear', 'diminishing', 'saturation']
     """
-    expect(batch_size >= 1, "batch_size", "at least 1", batch_size, "Count samples per step.")
+    expect(batch_size >= 1, "batch_size", "at least 1", batch_size, "Use the effective batch size.")
     first, second = critical_batch_sizes(L, L1, kappa_tilde)
     if batch_size < first:
         return "linear"

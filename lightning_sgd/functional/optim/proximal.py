@@ -17,11 +17,11 @@ from lightning_sgd._validation import expect, is_finite_at_least
 
 @check_arguments
 def prox_l1(x: Tensor, threshold: float) -> Tensor:
-    r"""Move every element towards zero by ``threshold``, and to zero if it is nearer: the operator of t‖x‖₁.
+    r"""Apply element-wise soft thresholding, the proximal operator of t‖x‖₁.
 
     Args:
         x: Tensor of any shape.
-        threshold: Strength of the norm times the step size [t].
+        threshold: Regularization strength times the learning rate [t].
 
     Raises:
         ValueError: If ``threshold`` is negative or not finite.
@@ -36,34 +36,34 @@ def prox_l1(x: Tensor, threshold: float) -> Tensor:
 
 @check_arguments
 def prox_box(x: Tensor, low: float | None, high: float | None) -> Tensor:
-    """Move every element to the nearest point of an interval: the operator of a constraint.
+    """Clamp every element to an interval, the proximal operator of a box constraint.
 
     Args:
         x: Tensor of any shape.
-        low: Lower end, or ``None`` for none.
-        high: Upper end, or ``None`` for none.
+        low: Lower bound, or ``None`` if unbounded below.
+        high: Upper bound, or ``None`` if unbounded above.
 
     Raises:
-        ValueError: If the interval has no end, or ends before it begins.
+        ValueError: If both bounds are ``None``, or ``low`` exceeds ``high``.
 
     Example:
         >>> prox_box(torch.tensor([3.0, -0.5, -2.0]), -1.0, 1.0)
         tensor([ 1.0000, -0.5000, -1.0000])
     """
-    expect(low is not None or high is not None, "low", "a number", low, "Give at least one end.")
+    expect(low is not None or high is not None, "low", "a number", low, "Set at least one bound.")
     in_order = low is None or high is None or low <= high
-    expect(in_order, "low", f"at most `high`, {high}", low, "Give the lower end first.")
+    expect(in_order, "low", f"at most `high`, {high}", low, "Swap the bounds.")
     return torch.clamp(x, low, high)
 
 
 @check_arguments
 def prox_group(x: Tensor, threshold: float) -> Tensor:
-    r"""Shorten every row by ``threshold``, and to zero if it is shorter: the operator of t Σ‖row‖₂.
+    r"""Apply row-wise soft thresholding, the proximal operator of the group lasso penalty t Σ‖row‖₂.
 
     Args:
-        x: Its rows are the slices along the first dimension: what belongs to one output of a layer. Those of a vector
-            are its elements.
-        threshold: Strength of the norm times the step size [t].
+        x: Input tensor. Each slice along the first dimension is a group: one output unit of a layer, or one element of
+            a vector.
+        threshold: Regularization strength times the learning rate [t].
 
     Raises:
         ValueError: If ``threshold`` is negative or not finite.
@@ -79,7 +79,7 @@ def prox_group(x: Tensor, threshold: float) -> Tensor:
 
 def _check_threshold(threshold: float) -> None:
     fits = is_finite_at_least(threshold, 0)
-    expect(fits, "threshold", "a number ≥ 0", threshold, "It is strength times step size.")
+    expect(fits, "threshold", "a number ≥ 0", threshold, "Use strength times learning rate.")
 
 
 def soft_threshold(x: Tensor, threshold: float | Tensor) -> Tensor:

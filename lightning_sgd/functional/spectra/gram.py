@@ -81,7 +81,7 @@ def as_wide(matrix: Tensor, dtype: torch.dtype) -> Tensor:
 
 
 def _refuse(matrix: Tensor) -> None:
-    remedy = "Leave it out."
+    remedy = "Exclude this tensor."
     expect(not matrix.is_complex(), "matrices", "real", matrix.dtype, remedy)
     expect(matrix.ndim >= 2, "matrices", "of shape (…, m, n)", tuple(matrix.shape), remedy)
     expect(matrix.numel() > 0, "matrices", "not empty", tuple(matrix.shape), remedy)

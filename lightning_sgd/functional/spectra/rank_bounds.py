@@ -72,7 +72,11 @@ def stationarity_gap(
         0.0
     """
     expect(
-        weight_decay > 0, "weight_decay", "positive", weight_decay, "Without it nothing follows."
+        weight_decay > 0,
+        "weight_decay",
+        "positive",
+        weight_decay,
+        "The bound requires weight decay.",
     )
     # W = (residual − G)/λ with torch's decay, twice the λ of the paper. The authors' code divides by twice torch's
     # decay, which is the bound for a problem with twice the decay of the one that was trained.
@@ -225,6 +229,6 @@ def asymptotic_rank_bound(
         2.4
     """
     shrink = lr * weight_decay
-    expect(shrink > 0, "lr * weight_decay", "positive", shrink, "Without decay nothing follows.")
+    expect(shrink > 0, "lr * weight_decay", "positive", shrink, "The bound requires weight decay.")
     # The paper has 2μλ in the denominator, with λ for half of torch's decay.
     return num_uses * batch_size * math.log(2 / eps) / shrink

@@ -196,14 +196,14 @@ def spectral_stats(
     power: Literal[1, 2] = 1,
     dtype: torch.dtype | None = None,
 ) -> dict[str, Tensor]:
-    """Measure the spectrum of one matrix, or of each matrix of a batch.
+    """Compute rank measures and norms of a matrix or a batch of matrices.
 
     ======================= ============================ ==============================================================
     measure                 key                          definition, from singular values σ₁ ≥ σ₂ ≥ …
     ======================= ============================ ==============================================================
     ``rank``                ``rank@0.001``, …            how many σ/‖W‖_F, or σ/σ₁ by ``tol_norm``, are above ``tol``
     ``hard_rank``           same as the measure          how many σ/σ₁ are above max(m, n) times machine epsilon
-    ``energy_rank``         ``energy_rank@0.9``, …       how many σ hold the share ``eta`` of Σσ²
+    ``energy_rank``         ``energy_rank@0.9``, …       how many σ hold the fraction ``eta`` of Σσ²
     ``stable_rank``         same as the measure          Σσ² / σ₁²
     ``effective_rank``      same as the measure          exp(−Σ p log p), p = σ/Σσ; with ``power=2`` p = σ²/Σσ²
     ``participation_ratio`` same as the measure          (Σσ²)² / Σσ⁴
@@ -213,30 +213,29 @@ def spectral_stats(
     ``spectral_norm``       same as the measure          σ₁
     ======================= ============================ ==============================================================
 
-    All but the norms ignore the scale of the matrix. A zero matrix has 0 everywhere, one with NaN or Inf has NaN.
+    All measures except the norms are scale-invariant. A zero matrix gives 0; a matrix with NaN or Inf gives NaN.
 
     Cost: for short side m, about m²n + 4/3·m³ operations; with method ``"cheap"`` m²n, or mn·120 where the
     participation ratio is not asked for, and with ``"sketch"`` mn·64.
 
     Args:
         weight: Tensor of shape (…, m, n).
-        measures: Which measures to take.
+        measures: Names of the measures to compute.
         tol: Thresholds of ``rank`` [τ].
         tol_norm: Norm that the thresholds refer to: ``"fro"`` as in the paper, or ``"spectral"``.
-        eta: Shares of ``energy_rank`` [η].
-        method: How to get the singular values, see
-            ``lightning_sgd.functional.spectra.singular_values.singular_values``. By default the
-            cheapest way that is accurate enough for the measures. ``"cheap"`` takes no decomposition, for the
+        eta: Energy fractions for ``energy_rank`` [η].
+        method: Singular value algorithm; see ``lightning_sgd.functional.spectra.singular_values.singular_values``. By
+            default, the cheapest that is accurate enough. ``"cheap"`` avoids a decomposition and supports only the
             stable rank, the participation ratio and the norms; the spectral norm is then a lower bound.
         power: Exponent of ``effective_rank``.
-        dtype: Type to compute in; by default float32 where it is accurate enough and else float64.
+        dtype: Compute dtype; by default float32 if it is accurate enough, otherwise float64.
 
     Returns:
         For each key a tensor of shape (…).
 
     Raises:
-        ValueError: If an argument is out of range, or the method in this type cannot tell so small a threshold from
-            rounding.
+        ValueError: If an argument is out of range, or a threshold is below the numerical resolution of the method in
+            this dtype.
 
     Example:
         >>> stats = spectral_stats(torch.diag(torch.tensor([2.0, 1.0, 1.0])), tol=(0.1, 0.5))
@@ -302,7 +301,7 @@ def _validate_names(settings: SpectralMeasures) -> None:
     expect_one_of(settings.method, StatsMethod, "method")
     expect_one_of(settings.power, Literal[1, 2], "power")
     types = (None, torch.float32, torch.float64)
-    remedy = "Leave it out."
+    remedy = "Use the default."
     expect(settings.dtype in types, "dtype", f"one of {types}", settings.dtype, remedy)
     for measure in settings.measures:
         expect_one_of(measure, Measure, "measures")
@@ -311,9 +310,9 @@ def _validate_names(settings: SpectralMeasures) -> None:
     expect(
         bool(asked) and set(asked) <= set(known),
         "measures",
-        f"a list of some of {known}",
+        f"a list of names from {known}",
         asked,
-        "Others need another `method` than 'cheap'." if known is CHEAP else "Name at least one.",
+        "For other measures, change `method`." if known is CHEAP else "Name at least one.",
     )
 
 
@@ -327,7 +326,7 @@ def _validate_numbers(settings: SpectralMeasures) -> None:
             argument,
             "a list of numbers in (0, 1)",
             values,
-            "Or leave it out.",
+            "Or use the default.",
         )
 
 

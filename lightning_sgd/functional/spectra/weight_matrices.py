@@ -201,7 +201,7 @@ def find_weight_matrices(
         if is_factor or not _is_chosen(matrix.name, include, exclude):
             continue
         if candidate.is_complex:
-            warn_outside_intended_use(f"The complex weight `{matrix.name}` is left out.")
+            warn_outside_intended_use(f"The complex weight `{matrix.name}` is skipped.")
         else:
             found.setdefault((*candidate.sources, matrix.block), matrix)
     for pattern in sorted(patterns):
@@ -218,7 +218,7 @@ def _validate(include: Sequence[str] | None, exclude: Sequence[str] | None, min_
             argument,
             "a list of patterns",
             patterns,
-            "Put brackets around it.",
+            "Wrap it in a list.",
         )
     expect(min_side >= 1, "min_side", "at least 1", min_side, "The default is 8.")
 

@@ -24,14 +24,14 @@ from lightning_sgd.functional.step_size.least_squares import (
 
 @dataclass(frozen=True, slots=True)
 class BatchSizePhase:
-    """Steps with one batch size.
+    """A training phase with a constant batch size.
 
     Attributes:
-        start: Steps before this phase.
-        num_steps: Steps of this phase [t].
-        batch_size: Samples of a step, on all ranks together.
-        lr: Step size, half of the largest for this batch size [γ].
-        average_from: Steps before the iterates that are averaged; ``None`` if the phase ends with its last iterate.
+        start: Number of steps before this phase.
+        num_steps: Number of steps in this phase [t].
+        batch_size: Global batch size, summed over ranks.
+        lr: Learning rate, half the maximum for this batch size [γ].
+        average_from: Step after which iterates are averaged; ``None`` if the phase returns its last iterate.
     """
 
     start: int
@@ -49,13 +49,13 @@ def doubling_plan(
     multiplier: float = 24.0,
     well_specified: bool = False,
 ) -> list[BatchSizePhase]:
-    r"""Plan phases of SGD on least squares in which the batch size doubles.
+    r"""Compute a batch size doubling schedule for SGD on least squares.
 
     Args:
-        constants: Of the problem.
-        num_samples: Samples to train on [n].
-        multiplier: Steps of a phase in units of κ·ln κ; the theorem asks for 24, which is cautious.
-        well_specified: Take ρ for 1, which estimates from few samples exceed by far.
+        constants: Constants of the least-squares problem.
+        num_samples: Total number of training samples [n].
+        multiplier: Steps per phase in units of κ·ln κ; the theorem requires 24, which is conservative.
+        well_specified: Assume ρ = 1. Small samples greatly overestimate ρ.
 
     Raises:
         ValueError: If there are too few samples for one phase, or ``multiplier`` is not positive.
@@ -65,13 +65,13 @@ def doubling_plan(
         >>> [(phase.start, phase.batch_size) for phase in doubling_plan(constants, 26_112)]
         [(0, 6), (34, 12), (68, 24), (102, 48), (136, 96), (170, 192), (204, 384)]
     """
-    remedy = "The theorem asks for 24."
+    remedy = "The theorem requires 24."
     expect(multiplier > 0, "multiplier", "above 0", multiplier, remedy)
     first = math.ceil(critical_batch_size(constants, well_specified=well_specified))
     kappa = constants.kappa
     num_steps = max(2, math.ceil(multiplier * kappa * math.log(kappa)))
     needed = 2 * first * num_steps
-    remedy = "Lower `multiplier`, or train at one batch size."
+    remedy = "Lower `multiplier`, or use a constant batch size."
     expect(num_samples >= needed, "num_samples", f"at least {needed}", num_samples, remedy)
     num_doubled = int(math.log2(num_samples / (first * num_steps))) - 1
     sizes = [first * 2**phase for phase in range(num_doubled)]

@@ -58,7 +58,7 @@ LARGEST_EXCESS = 1e12
 @read_numbers
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BiasedSGDProblem:
-    r"""Assumptions about an objective, a mean of functions :math:`f_i`, one of which makes a step.
+    r"""Assumptions about a finite-sum objective, the mean of functions :math:`f_i` sampled one per step.
 
     ================ ============================================== ======= ======= ================
     ``assumption``   about every :math:`f_i`                        M11     M21     G2
@@ -69,12 +69,12 @@ class BiasedSGDProblem:
     shifted          ‖∇f_i(x) − m·x‖ ≤ β, as hinge loss with decay  −m²     m       β² + m²‖x*‖²
     ================ ============================================== ======= ======= ================
 
-    Mini-batches count as :math:`f_i` too: they keep L, and G2 falls like one over their size.
+    An :math:`f_i` may also be a mini-batch loss: L is unchanged, and G2 is inversely proportional to the batch size.
 
     Args:
-        m: Strong convexity of the mean; weight decay is a safe value for convex losses.
-        L: Smoothness of each function, decay included; not used by ``shifted``.
-        assumption: What each function is.
+        m: Strong convexity constant of the mean; for convex losses, the weight decay is a safe value.
+        L: Smoothness constant of each function, including weight decay; not used by ``shifted``.
+        assumption: Function class, from the table above.
         G2: Mean squared norm of a function's gradient at the optimum; 0 only if every function is minimal there.
 
     Raises:
@@ -96,14 +96,14 @@ class BiasedSGDProblem:
             "m",
             "a positive number",
             self.m,
-            "Without strong convexity use GradientErrorMonitor alone: no step size can be certified.",
+            "Without strong convexity use GradientErrorMonitor alone: no learning rate can be certified.",
         )
         remedy = "Convex losses with weight decay are strongly_convex."
         expect_one_of(self.assumption, Assumption, "assumption", remedy)
         expect(
             self.assumption == "shifted" or (self.L is not None and self.m <= self.L < math.inf),
             "L",
-            f"a number that is not below m = {self.m:g}",
+            f"a number ≥ m = {self.m:g}",
             self.L,
             "The smoothness includes the weight decay.",
         )
@@ -146,15 +146,15 @@ class BiasedSGDProblem:
 
 @dataclass(frozen=True, slots=True)
 class StepBound:
-    """Bound on the distance after one step, with the weights that prove it.
+    """A bound on the distance to the optimum after one step, with the multipliers that certify it.
 
     Attributes:
         U_next: Bound on the mean squared distance after the step.
-        rho2: Factor of the squared distance before the step [ρ²].
-        nu: Weight of strong convexity [ν].
-        lam: Weight of the bound on the squared gradient [λ].
-        zeta: Weight of the bound on the error [ζ]; infinite where there is no error.
-        branch: Whether the closed form held, or one number had to be searched for.
+        rho2: Contraction factor of the squared distance [ρ²].
+        nu: Multiplier of the strong convexity constraint [ν].
+        lam: Multiplier of the bound on the squared gradient [λ].
+        zeta: Multiplier of the error bound [ζ]; infinite for exact gradients.
+        branch: Whether the bound came from the closed form or a one-dimensional search.
     """
 
     U_next: float
@@ -169,11 +169,11 @@ class StepBound:
 def biased_sgd_step_bound(
     problem: BiasedSGDProblem, alpha: float, U: float, delta: float = 0.0, c: float = 0.0
 ) -> StepBound:
-    """Compute the smallest bound on the squared distance after one step that the assumptions prove.
+    """Compute the tightest certified bound on the squared distance to the optimum after one step.
 
     Args:
-        problem: What is known about the objective.
-        alpha: Step size [α].
+        problem: Assumptions about the objective.
+        alpha: Learning rate [α].
         U: Bound on the mean squared distance before the step.
         delta: Relative error of the gradient [δ].
         c: Absolute error of the gradient.
@@ -292,9 +292,7 @@ class Step:
 def expect_problem(problem: object) -> None:
     """Raise unless this is a :class:`BiasedSGDProblem`; only the command line makes one of a dictionary."""
     fits = isinstance(problem, BiasedSGDProblem)
-    expect(
-        fits, "problem", "a BiasedSGDProblem", problem, "Write BiasedSGDProblem(m=…, L=…, G2=…)."
-    )
+    expect(fits, "problem", "a BiasedSGDProblem", problem, "Pass BiasedSGDProblem(m=…, L=…, G2=…).")
 
 
 def golden(function: Callable[[float], float], low: float, high: float) -> float:
@@ -332,6 +330,6 @@ def check_error(U: float, delta: float, c: float) -> None:
         delta: Relative error [δ].
         c: Absolute error.
     """
-    expect(is_finite_at_least(U, 0), "U", "a number ≥ 0", U, "It is a mean of squares.")
+    expect(is_finite_at_least(U, 0), "U", "a number ≥ 0", U, "It is a mean squared norm.")
     expect(is_finite_at_least(delta, 0), "delta", "a number ≥ 0", delta, "Use 0 for none.")
     expect(is_finite_at_least(c, 0), "c", "a number ≥ 0", c, "Use 0 for none.")

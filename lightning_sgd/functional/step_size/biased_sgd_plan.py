@@ -43,9 +43,9 @@ def biased_sgd_bound(
     """Bound the mean squared distance from the optimum after each step of a schedule; infinite once it overflows.
 
     Args:
-        problem: What is known about the objective.
-        alphas: Step sizes, one per step [α].
-        U0: Squared distance in the beginning.
+        problem: Assumptions about the objective.
+        alphas: Learning rates, one per step [α].
+        U0: Initial squared distance from the optimum.
         delta: Relative error of the gradients [δ].
         c: Absolute error of the gradients.
 
@@ -92,17 +92,17 @@ def closed_form_step(
 
 @check_arguments
 def optimal_step(problem: BiasedSGDProblem, U: float, delta: float = 0.0, c: float = 0.0) -> float:
-    r"""Return the step size with the smallest bound on the squared distance after the step.
+    r"""Return the learning rate that minimizes the bound on the squared distance after one step.
 
     With :math:`P = \tilde M U + 2G^2` and :math:`q^2 = \delta^2 P + c^2`, where the closed form holds,
 
     .. math:: \alpha_* = \frac1P \Bigl(mU - q\sqrt{\frac{U(P - m^2U)}{P - q^2}}\Bigr),
 
-    and zero when :math:`q^2 \ge m^2 U`: then no step is certain to lead closer. Elsewhere it is searched for in
-    [0, 1/M21], some milliseconds.
+    and zero when :math:`q^2 \ge m^2 U`, where no step guarantees progress. Otherwise a numerical search over [0, 1/M21]
+    finds it in a few milliseconds.
 
     Args:
-        problem: What is known about the objective.
+        problem: Assumptions about the objective.
         U: Bound on the mean squared distance.
         delta: Relative error of the gradient [δ].
         c: Absolute error of the gradient.
@@ -133,7 +133,7 @@ def optimal_step(problem: BiasedSGDProblem, U: float, delta: float = 0.0, c: flo
 
 @check_arguments
 def biased_sgd_floor(problem: BiasedSGDProblem, delta: float = 0.0, c: float = 0.0) -> float:
-    r"""Compute the mean squared distance below which no step size is certain to lead.
+    r"""Compute the error floor: the mean squared distance below which no learning rate guarantees progress.
 
     .. math::
         U_\infty = \frac{c^2 + 2\delta^2 G^2}{\sigma(2m - \sigma) - \tilde M\delta^2}, \qquad
@@ -142,12 +142,12 @@ def biased_sgd_floor(problem: BiasedSGDProblem, delta: float = 0.0, c: float = 0
     which for small errors is :math:`(c^2 + 2\delta^2 G^2) / (m^2 - \tilde M\delta^2)`.
 
     Args:
-        problem: What is known about the objective.
+        problem: Assumptions about the objective.
         delta: Relative error of the gradients [δ].
         c: Absolute error of the gradients.
 
     Returns:
-        The floor; infinity if the error is too large for any progress to be certain.
+        The floor; infinity if the gradient error is too large to guarantee any progress.
 
     Raises:
         ValueError: If an argument is out of range.
@@ -166,7 +166,7 @@ def biased_sgd_floor(problem: BiasedSGDProblem, delta: float = 0.0, c: float = 0
 
 @check_arguments
 def max_relative_error(problem: BiasedSGDProblem, U: float | None = None, c: float = 0.0) -> float:
-    r"""Compute the budget: the largest relative error with which progress is still certain.
+    r"""Compute the error budget: the largest relative gradient error that still guarantees progress.
 
     .. math::
         \delta_{\max}^2 = \frac{m^2U - c^2}{\tilde M U + 2G^2}
@@ -175,8 +175,8 @@ def max_relative_error(problem: BiasedSGDProblem, U: float | None = None, c: flo
         \quad\text{otherwise.}
 
     Args:
-        problem: What is known about the objective.
-        U: Mean squared distance from which progress is wanted; by default from any distance, however large.
+        problem: Assumptions about the objective.
+        U: Current mean squared distance from the optimum; by default the limit of large distances.
         c: Absolute error of the gradients.
 
     Returns:
@@ -191,7 +191,7 @@ def max_relative_error(problem: BiasedSGDProblem, U: float | None = None, c: flo
         (0.2236, 0.1581)
     """
     expect(
-        U is None or is_finite_at_least(U, 0), "U", "a number ≥ 0", U, "It is a mean of squares."
+        U is None or is_finite_at_least(U, 0), "U", "a number ≥ 0", U, "It is a mean squared norm."
     )
     check_error(1.0, 0.0, c)
     # Divided by such a U, noise and error would overflow; and nothing is left to gain.
@@ -211,14 +211,14 @@ def max_relative_error(problem: BiasedSGDProblem, U: float | None = None, c: flo
 def biased_sgd_sdp(
     problem: BiasedSGDProblem, alpha: float, U: float, delta: float = 0.0, c: float = 0.0
 ) -> float:
-    """Certify the bound of one step with a solver; a tenth of a second.
+    """Certify the one-step bound by solving the semidefinite program, in about 0.1 s.
 
-    Training never needs it: the closed form behind :func:`~lightning_sgd.biased_sgd_bound` is the same number. It is
-    here for those who want to see that, or to start from it for other assumptions.
+    Training does not need this: :func:`~lightning_sgd.biased_sgd_bound` gives the same value in closed form. Use it to
+    verify that value, or as a starting point for other assumptions.
 
     Args:
-        problem: What is known about the objective.
-        alpha: Step size [α], positive.
+        problem: Assumptions about the objective.
+        alpha: Learning rate [α], positive.
         U: Bound on the mean squared distance before the step.
         delta: Relative error of the gradient [δ].
         c: Absolute error of the gradient.
@@ -228,11 +228,11 @@ def biased_sgd_sdp(
 
     Raises:
         ValueError: If an argument is out of range.
-        ModuleNotFoundError: If cvxpy is missing; the extra ``certify`` brings it.
+        ModuleNotFoundError: If cvxpy is missing; install the ``certify`` extra.
         RuntimeError: If the solver finds no solution.
     """
     check_error(U, delta, c)
-    expect(alpha > 0, "alpha", "a positive number", alpha, "No step changes nothing.")
+    expect(alpha > 0, "alpha", "a positive number", alpha, "It is the learning rate.")
     try:
         import cvxpy as cp
     except ModuleNotFoundError as error:

@@ -91,7 +91,7 @@ def compressor(name: CompressorName, topk_fraction: float = 0.01) -> Compressor:
         "sign": scaled_sign,
         "topk": lambda values: keep_largest(values, topk_fraction),
     }
-    remedy = "Give one of them, or a function of a tensor, named by its import path in YAML."
+    remedy = "Or pass a function of a tensor (its import path in YAML)."
     expect_one_of(name, CompressorName, "compressor", remedy)
     return known[name]
 
@@ -118,7 +118,7 @@ def compression_sums(gradients: Iterable[Tensor], compress: Compressor) -> Tenso
             "compressor",
             f"a function that keeps the shape {tuple(values.shape)}",
             tuple(compressed.shape),
-            "Return what the receiver of the gradient would use.",
+            "Return the decompressed gradient.",
         )
         # In float64: the error is a difference of nearly equal numbers, and its squares underflow in half precision.
         # MPS has none.
@@ -165,18 +165,18 @@ def fit_error_model(
     problem: BiasedSGDProblem | None = None,
     quantile: float = 1.0,
 ) -> tuple[float, float]:
-    r"""Fit the numbers δ and c with :math:`\|e\|^2 \le \delta^2\|u\|^2 + c^2` for what was measured.
+    r"""Fit δ and c of the error model :math:`\|e\|^2 \le \delta^2\|u\|^2 + c^2` to measurements.
 
-    Of all lines above the points (‖u‖², ‖e‖²) the one with the lowest floor
-    :math:`(c^2 + 2\delta^2G^2) / (m^2 - \tilde M\delta^2)` is taken, which is always among those through two points,
-    through one point and the origin, or level. It covers gradients like those that were measured; a level line says
-    nothing about larger ones.
+    Among the lines that bound the points (‖u‖², ‖e‖²) from above, selects the one with the lowest error floor
+    :math:`(c^2 + 2\delta^2G^2) / (m^2 - \tilde M\delta^2)`. This line passes through two points, passes through one
+    point and the origin, or is horizontal. The fit holds for gradients similar to the measured ones; a horizontal line
+    does not extrapolate to larger gradients.
 
     Args:
         grad_sq: Squared norms of gradients.
         err_sq: Squared norms of their errors, in the same order.
-        problem: What is known about the objective; without it the error is taken to be relative as far as possible.
-        quantile: Share of the points that must be covered.
+        problem: Assumptions about the objective; if omitted, as much error as possible is treated as relative.
+        quantile: Fraction of the points that the bound must cover.
 
     Returns:
         The pair (δ, c).
@@ -196,7 +196,7 @@ def fit_error_model(
         "grad_sq and err_sq",
         "equally many finite numbers ≥ 0",
         (len(grad_sq), len(err_sq)),
-        "Leave out what overflowed.",
+        "Remove non-finite values.",
     )
     # The factor keeps a product such as 0.07·100, which is rounded up to 7.000000000000001, from covering one more.
     num_covered = math.ceil(quantile * len(p) * (1 - 1e-12))

@@ -27,7 +27,7 @@ Theorem: TypeAlias = Literal["serial", "hogwild", "hogwild_nonconvex"]
 """Theorem 2 (no delay), 5 (delayed reads, convex samples), 6 (delayed reads, samples need not be convex)."""
 StepForm: TypeAlias = Literal["smooth", "doubling"]
 
-# Theorems 5 and 6 ask for 4 ≤ α_t at every step; Theorem 2 is about α = 2 alone.
+# Theorems 5 and 6 ask for 4 ≤ α_t at every step; Theorem 2 assumes α = 2 alone.
 SMALLEST_ALPHA = 4.0
 
 
@@ -86,7 +86,7 @@ class DiminishingSteps:
         if self.theorem != "serial" and self.max_delay < self.num_processes - 1:
             yield (
                 f"Theorem {self._number} needs `max_delay` to be a bound: {self.num_processes} processes miss "
-                f"{self.num_processes - 1} updates even in step; set it to what you measure."
+                f"{self.num_processes - 1} updates even in lockstep; set it to the measured delay."
             )
         needed = required_offset(
             self.mu, self.L, self.alpha, self.theorem, self.num_filters, self.max_delay
@@ -95,24 +95,24 @@ class DiminishingSteps:
         if self.offset < needed * (1 - 1e-12):
             yield (
                 f"Theorem {self._number} needs `offset` ≥ {needed:g} here, got {self.offset:g}: "
-                f"the first steps are too long; leave `offset` out."
+                f"the initial learning rate is too high; omit `offset`."
             )
 
     def _violations_of_theorem_2(self) -> Iterator[str]:
         # Steps of 1/t with another factor still converge by Theorem 1, but it gives no rate.
         if self.alpha != 2:
             yield (
-                f"Theorem 2 is about `alpha` = 2, got {self.alpha:g}, for which only convergence without a rate "
-                "is known (Theorem 1); leave `alpha` out."
+                f"Theorem 2 assumes `alpha` = 2, got {self.alpha:g}, for which only convergence without a rate "
+                "is known (Theorem 1); omit `alpha`."
             )
         if self.form != "smooth":
-            yield "Theorem 2 is about the smooth form; set `theorem` to hogwild for the doubling form."
+            yield "Theorem 2 assumes the smooth form; set `theorem` to hogwild for the doubling form."
         given = {
             name: getattr(self, name) for name in ("max_delay", "num_filters", "num_processes")
         }
         for name, value in given.items():
             if value > (0 if name == "max_delay" else 1):
-                yield f"Theorem 2 is about SGD alone, got `{name}` = {value}; set `theorem` to hogwild."
+                yield f"Theorem 2 assumes serial SGD, got `{name}` = {value}; set `theorem` to hogwild."
 
     @property
     def _spread(self) -> float:
@@ -187,7 +187,9 @@ def diminishing_steps(
     if alpha is None:
         # The doubling form lies between α/2 and α, so it takes α = 8 to keep α_t ≥ 4.
         alpha = SMALLEST_ALPHA * (2 if form == "doubling" else 1) if theorem != "serial" else 2.0
-    expect(math.isfinite(alpha) and alpha > 0, "alpha", "a positive number", alpha, "Leave it out.")
+    expect(
+        math.isfinite(alpha) and alpha > 0, "alpha", "a positive number", alpha, "Use the default."
+    )
     counts = {
         "num_filters": (num_filters, 1),
         "max_delay": (max_delay, 0),
@@ -198,7 +200,11 @@ def diminishing_steps(
     if offset is None:
         offset = required_offset(mu, L, alpha, theorem, num_filters, max_delay)
     expect(
-        math.isfinite(offset) and offset > 0, "offset", "a positive number", offset, "Leave it out."
+        math.isfinite(offset) and offset > 0,
+        "offset",
+        "a positive number",
+        offset,
+        "Use the default.",
     )
     counted = (num_filters, max_delay, num_processes)
     return DiminishingSteps(mu, L, alpha, offset, form, theorem, *counted)
@@ -208,7 +214,7 @@ def diminishing_steps(
 def diminishing_bound(
     num_updates: int, mu: float, L: float, noise: float, initial_sq_distance: float
 ) -> float:
-    r"""Bound, by Theorem 2, how far serial SGD with :class:`~lightning_sgd.DiminishingLR` can be from the optimum.
+    r"""Bound the squared distance to the optimum of serial SGD with :class:`~lightning_sgd.DiminishingLR`.
 
     .. math::
         E\|w_t - w_*\|^2 \le \frac{16 N}{\mu^2\,(t - T + E)} \quad\text{for } t \ge T, \qquad
@@ -219,10 +225,10 @@ def diminishing_bound(
         mu: Strong convexity of the objective [μ].
         L: Smoothness of the objective for each sample [L].
         noise: Twice the mean squared norm of a sample's gradient at the optimum [N].
-        initial_sq_distance: Squared distance from the optimum in the beginning.
+        initial_sq_distance: Initial squared distance from the optimum.
 
     Returns:
-        The bound; infinity as long as t < T, where nothing is promised.
+        The bound of Theorem 2; infinity for t < T, where the theorem does not apply.
 
     Raises:
         ValueError: If an argument is out of range.
@@ -234,7 +240,7 @@ def diminishing_bound(
     _check_problem(mu, L)
     expect(num_updates >= 0, "num_updates", "at least 0", num_updates, "Count optimizer steps.")
     for name, value in (("noise", noise), ("initial_sq_distance", initial_sq_distance)):
-        expect(0 <= value < math.inf, name, "a number ≥ 0", value, "It is a mean of squares.")
+        expect(0 <= value < math.inf, name, "a number ≥ 0", value, "It is a mean squared norm.")
     # 2αL/μ for the α = 2 of Theorem 2.
     offset = 4 * L / mu
     # Written without a division by the noise, which may be zero.
@@ -255,7 +261,7 @@ def _check_problem(mu: float, L: float) -> None:
     expect(
         math.isfinite(L) and mu <= L,
         "L",
-        f"a number that is not below mu = {mu:g}",
+        f"a number ≥ mu = {mu:g}",
         L,
         "The smoothness includes the weight decay.",
     )

@@ -90,7 +90,7 @@ def exact_risk_gaussian(
         >>> f"{exact_risk_gaussian(h, 0.01 * h, torch.ones(5), **settings).average:.4e}"
         '2.0871e-04'
     """
-    remedy = "The tail needs a step."
+    remedy = "Average over at least one step."
     expect(0 <= tail_start < num_steps, "tail_start", f"in [0, {num_steps})", tail_start, remedy)
     h, sigma, phi = (x.double() for x in (eigenvalues, noise, start))
     q, b = 1 - lr * h, batch_size
@@ -139,7 +139,7 @@ def tail_average_bound(
         ValueError: If no step is left for the tail.
     """
     length = num_samples / (num_ranks * batch_size) - tail_start
-    remedy = "The tail needs a step: begin it earlier, or take smaller batches."
+    remedy = "Start averaging earlier, or reduce the batch size."
     expect(length > 0, "tail_start", "before the last step", tail_start, remedy)
     progress = lr * constants.mu
     left = (1 - progress) ** tail_start

@@ -48,12 +48,12 @@ largest one."""
 @read_numbers
 @dataclass(frozen=True, slots=True)
 class DescentStep:
-    """A step of gradient descent, as far as it decides on how fast each direction is learned.
+    """The gradient descent hyperparameters that determine the convergence rate along each eigendirection.
 
     Attributes:
-        lr: Step size [η].
-        momentum: Of the heavy ball [μ].
-        nesterov: Whether the momentum is Nesterov's.
+        lr: Learning rate [η].
+        momentum: Momentum factor [μ].
+        nesterov: Whether to use Nesterov momentum.
     """
 
     lr: float
@@ -62,13 +62,13 @@ class DescentStep:
 
     def __post_init__(self) -> None:
         """Refuse what is out of range."""
-        expect(is_finite_at_least(self.lr, 0), "lr", "a step size", self.lr, "Try 0.1.")
+        expect(is_finite_at_least(self.lr, 0), "lr", "a number ≥ 0", self.lr, "Try 0.1.")
         is_share = is_finite_at_least(self.momentum, 0) and self.momentum < 1
         expect(is_share, "momentum", "in [0, 1)", self.momentum, "0 is plain gradient descent.")
         expect_switch(self.nesterov, "nesterov")
 
     def factors(self, eigenvalues: Tensor) -> Tensor:
-        """Compute by what each direction shrinks in a step; above 1 it grows.
+        """Compute the per-step contraction factor of each eigendirection; above 1 it diverges.
 
         Example:
             >>> DescentStep(0.5).factors(torch.tensor([0.0, 1.0, 2.0, 6.0]))
@@ -84,19 +84,19 @@ class DescentStep:
 
     @property
     def limit(self) -> float:
-        """The largest ``lr`` · λ at which a direction does not grow: 2 without momentum."""
+        """The stability limit of ``lr`` · λ: 2 without momentum."""
         mu = self.momentum
         return 2 * (1 + mu) / (1 + 2 * mu) if self.nesterov else 2 * (1 + mu)
 
 
 @dataclass(frozen=True, slots=True)
 class ErrorCurve:
-    """What gradient descent will leave of a residual.
+    """The predicted decay of a residual under gradient descent with a fixed kernel.
 
     Attributes:
-        squared_norm: Of the residual now.
-        diagonal: Of the tridiagonal matrix of Lanczos from the residual [α].
-        off_diagonal: Its second diagonal, and the next entry of that [β].
+        squared_norm: Squared norm of the current residual.
+        diagonal: Diagonal of the Lanczos tridiagonal matrix, with the residual as starting vector [α].
+        off_diagonal: Its off-diagonal, followed by the next Lanczos coefficient [β].
     """
 
     squared_norm: float
@@ -112,7 +112,7 @@ class ErrorCurve:
         Args:
             operator: The kernel, shape (n, n).
             residual: Shape (n,).
-            num_products: Products with the kernel [k]; more bring the bounds together for later steps.
+            num_products: Number of kernel-vector products [k]; more tighten the bounds for later steps.
 
         Raises:
             ValueError: If an argument is out of range.
@@ -136,16 +136,16 @@ class ErrorCurve:
 
     @property
     def largest_eigenvalue(self) -> float:
-        """The largest eigenvalue of the kernel, from below; NaN if there was no residual to look from."""
+        """A lower bound on the largest eigenvalue of the kernel; NaN if the residual is zero."""
         is_known = 0 < self.squared_norm < math.inf
         return float(self.spectrum()[0][-1]) if is_known else math.nan
 
     def spectrum(self) -> tuple[Tensor, Tensor]:
-        """Return eigenvalues, ascending, and the share of the residual at each of them."""
+        """Return the eigenvalues in ascending order, and the fraction of the residual along each."""
         return _rule(self.diagonal, self.off_diagonal[:-1])
 
     def bounds(self, num_steps: Sequence[float], step: DescentStep) -> tuple[Tensor, Tensor]:
-        """Bound the squared norm of the residual after each of these numbers of steps, from below and from above.
+        """Return lower and upper bounds on the squared residual norm after each given number of steps.
 
         The upper bound is infinite if some direction diverges.
         """
@@ -160,7 +160,7 @@ class ErrorCurve:
         return self.squared_norm * lower, self.squared_norm * torch.maximum(lower, upper)
 
     def learned(self, num_steps: float, step: DescentStep) -> tuple[float, float]:
-        """Bound the share of the residual that is learned in so many steps; NaN if there is no residual."""
+        """Bound the fraction of the residual fitted in the given number of steps; NaN if the residual is zero."""
         if not 0 < self.squared_norm < math.inf:
             return math.nan, math.nan
         if not num_steps:  # without the rounding of a sum

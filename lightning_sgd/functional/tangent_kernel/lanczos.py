@@ -92,21 +92,20 @@ def lanczos_topk(
     max_steps: int | None = None,
     seed: int = 0,
 ) -> tuple[Tensor, Tensor]:
-    """Compute the largest eigenvalues and their eigenvectors from products with vectors alone.
+    """Compute the top k eigenpairs with the Lanczos method, using only matrix-vector products.
 
-    One run finds one vector of each eigenvalue. So another one follows in what is orthogonal to the vectors found,
-    until it brings nothing larger: eigenvalues come as often as they occur.
+    A Lanczos run finds one eigenvector per distinct eigenvalue. To recover multiplicities, the method restarts in the
+    orthogonal complement of the vectors found until no larger eigenvalue appears.
 
-    Cost: some 2 to 4 ``k`` products, more where large eigenvalues occur several times; memory for ``max_steps``
-        vectors.
+    Cost: about 2 to 4 ``k`` products, more for repeated eigenvalues; memory for ``max_steps`` vectors.
 
     Args:
         operator: A symmetric positive semidefinite matrix, or a :class:`TangentKernelOperator`.
         k: Number of eigenvalues.
         tol: Largest ‖A v − λ v‖ of a pair, relative to the largest eigenvalue. The error of a single eigenvalue is
             about the square of this.
-        max_steps: Largest number of products of a run; 10 ``k`` and at least 100 by default.
-        seed: Decides on the start.
+        max_steps: Maximum number of products per run; ``max(10 * k, 100)`` by default.
+        seed: Random seed for the starting vectors.
 
     Returns:
         The eigenvalues, descending, shape (k,), and orthonormal eigenvectors in columns, shape (n, k), in float64.
@@ -124,7 +123,7 @@ def lanczos_topk(
         shape == (size, size), "operator", "square", Words(f"a shape of {shape}"), "Try A.T @ A."
     )
     expect_whole(k, 1, "k", "Try 20.")
-    expect(k <= size, "k", f"at most {size}, the size of the operator", k, "Ask for fewer.")
+    expect(k <= size, "k", f"at most {size}, the size of the operator", k, "Reduce `k`.")
     expect(0 < tol < 1, "tol", "in (0, 1)", tol, "The default is 1e-4.")
     limit = max(10 * k, 100) if max_steps is None else max_steps
     expect_whole(limit, k, "max_steps", "By default it is 10 `k`, and at least 100.")
@@ -164,14 +163,14 @@ def _pairs_above(run: Lanczos, least: float, k: int, tol: float) -> tuple[Tensor
     """Continue a run until its ``k`` largest eigenvalues above a limit have converged, or there are none."""
     is_known = False
     while not is_known:
-        remedy = "Raise it, or `tol`."
+        remedy = "Increase `max_steps` or `tol`."
         expect(not run.is_done, "max_steps", "enough to converge", len(run.diagonal), remedy)
         for _ in range(STRIDE):
             if not run.is_done:
                 run.step()
         is_finite = math.isfinite(run.off_diagonal[-1])
-        remedy = "Look for such numbers in weights and inputs."
-        expect(is_finite, "operator", "one of finite numbers", Words("others in it"), remedy)
+        remedy = "Check the weights and inputs."
+        expect(is_finite, "operator", "finite", Words("NaN or Inf"), remedy)
         values, vectors, errors = (pairs[:k] for pairs in run.eigenpairs())
         is_above = values > least
         # If none is, then the largest must have converged, for it may still grow.

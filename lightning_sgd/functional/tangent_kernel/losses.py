@@ -104,11 +104,11 @@ def residual_of(
     shape, got = tuple(outputs.shape), tuple(targets.shape)
     if name == "mse":
         fits = targets.numel() == outputs.numel() and len(targets) == len(outputs)
-        expect(fits, "targets", f"of shape {shape}, as the outputs", got, "Or give `forward_fn`.")
+        expect(fits, "targets", f"of shape {shape}, like the outputs", got, "Or pass `forward_fn`.")
         scale = outputs.numel() ** -0.5
         return LossKernel(kernel), (targets.to(outputs).reshape(shape) - outputs).flatten() * scale
     remedy = (
-        "Give `forward_fn`, a function of module and inputs that returns logits of shape (N, C)."
+        "Pass `forward_fn`, a function of module and inputs that returns logits of shape (N, C)."
     )
     is_logits = outputs.ndim > 1 and outputs.numel() > len(outputs)
     expect(is_logits, "module", "one that returns logits of shape (N, C)", shape, remedy)
@@ -120,11 +120,17 @@ def residual_of(
         fits = got == shape[:dim] + shape[dim + 1 :] and len(known) > 0
         fits = fits and 0 <= int(known.min()) <= int(known.max()) < num_classes
         expected = f"one class below {num_classes} for each input"
-        expect(fits, "targets", expected, got, f"{NO_CLASS} stands for none, as in torch.")
+        expect(fits, "targets", expected, got, f"{NO_CLASS} is ignored, as in torch.")
         is_label = is_label.unsqueeze(dim)
         targets = one_hot(targets.long().clamp(min=0), num_classes).movedim(-1, dim)
     fits = targets.shape == outputs.shape
-    expect(fits, "targets", f"of shape {shape}, as the logits", tuple(targets.shape), "Or classes.")
+    expect(
+        fits,
+        "targets",
+        f"of shape {shape}, like the logits",
+        tuple(targets.shape),
+        "Or pass class indices.",
+    )
     logs = outputs.log_softmax(dim)
     # By logarithms: the probability of a class may be too small for a number.
     residual = is_label * (targets * (-logs / 2).exp() - (logs / 2).exp())

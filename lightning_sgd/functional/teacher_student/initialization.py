@@ -28,26 +28,26 @@ MAX_TRIALS = 10_000
 def make_teacher(
     dim: int, num_teachers: int, separation: float = 0.5, generator: Generator | None = None
 ) -> Tensor:
-    """Draw unit vectors that are at a distance from each other, also from each other's opposites.
+    """Sample unit teacher vectors with a minimum pairwise angle, up to sign.
 
     Args:
-        dim: Number of inputs [d].
+        dim: Input dimension [d].
         num_teachers: Number of vectors [r].
         separation: Smallest angle between the lines through two of them, in radians [Δ].
-        generator: Decides on the draws; by default torch's global one.
+        generator: Random number generator; by default torch's global generator.
 
     Returns:
         Shape (r, d), float64.
 
     Raises:
-        ValueError: If an argument is out of range, or there is no room for so many vectors.
+        ValueError: If an argument is out of range, or the separation cannot be achieved for this many vectors.
 
     Example:
         >>> teacher = make_teacher(10, 3, generator=torch.Generator().manual_seed(0))
         >>> bool((teacher @ teacher.T).fill_diagonal_(0).abs().max() <= math.cos(0.5))
         True
     """
-    expect_whole(dim, 1, "dim", "It is the number of inputs.")
+    expect_whole(dim, 1, "dim", "It is the input dimension.")
     expect_whole(num_teachers, 1, "num_teachers", "The default of `TeacherStudent` is 3.")
     remedy = "It is an angle in radians; the default is 0.5."
     expect(0 <= separation <= math.pi / 2, "separation", "in [0, π/2]", separation, remedy)
@@ -61,7 +61,7 @@ def make_teacher(
     expect(
         False,
         "separation",
-        f"an angle that leaves room for {num_teachers} vectors in {dim} dimensions",
+        f"an angle achievable for {num_teachers} vectors in {dim} dimensions",
         separation,
         "Lower it, or raise `dim`.",
     )

@@ -28,24 +28,24 @@ Activation: TypeAlias = Literal["abs", "relu"]
 
 
 def abs_population_loss(weight: Tensor, teacher: Tensor) -> Tensor:
-    r"""Compute the exact loss of a two-layer student with absolute values against its teacher.
+    r"""Compute the exact population loss of a two-layer teacher-student model with absolute-value activations.
 
     .. math::
         L(W) = \tfrac12\, \mathbb{E}_{x \sim N(0, I)}
         \Bigl(\sum_j \|w_j\|\, |\langle w_j, x\rangle| - \sum_i |\langle v_i, x\rangle|\Bigr)^2
 
-    There is no sampling, and so no noise. The gradient is exact too, also where a student is aligned with a teacher,
-    and 0 for a student of norm 0. The computation is in float64 where the device has it. Cost: O((m + r)²·d).
+    The loss is in closed form, without sampling noise. The gradient is exact even if a student neuron is aligned with a
+    teacher neuron, and 0 for a neuron of norm 0. Uses float64 if the device supports it. Cost: O((m + r)²·d).
 
     Args:
-        weight: The students [W], shape (m, d).
-        teacher: The teachers [v], shape (r, d); a constant, without a gradient.
+        weight: Student weights [W], shape (m, d).
+        teacher: Teacher weights [v], shape (r, d); treated as a constant.
 
     Returns:
-        A scalar with the type of ``weight``; it can be differentiated once.
+        A scalar with the dtype of ``weight``; differentiable once.
 
     Raises:
-        ValueError: If the shapes do not fit.
+        ValueError: If the shapes are incompatible.
 
     Example:
         >>> student = torch.tensor([[2.0, 0.0]], requires_grad=True)
@@ -63,7 +63,7 @@ def abs_population_loss(weight: Tensor, teacher: Tensor) -> Tensor:
         "teacher",
         "a matrix with as many columns as `weight`",
         Words(f"{tuple(teacher.shape)} for {tuple(weight.shape)}"),
-        "Give one neuron in each row.",
+        "Pass one neuron per row.",
     )
     loss: Tensor = _AbsPopulationLoss.apply(weight, teacher)  # type: ignore[no-untyped-call]  # of torch
     return loss

@@ -267,8 +267,8 @@ def test_what_cannot_be_attacked_is_refused(model, x, message):
         ({"eps": -0.1}, "`eps` to be a number ≥ 0"),
         ({"steps": 0}, "`steps` to be at least 1"),
         ({"bounds": (1.0, 0.0)}, "`bounds` to be two numbers"),
-        ({"mean": [0.5]}, "`std` to be given with `mean`"),
-        ({"mean": [0.5], "std": [0.0]}, "`std` to be as many positive numbers"),
+        ({"mean": [0.5]}, "`std` to be set if and only if `mean` is set"),
+        ({"mean": [0.5], "std": [0.0]}, "`std` to be positive and of the same length"),
         ({"loss_fn": "mse_loss"}, "`loss_fn` to be a function, got 'mse_loss'"),
     ],
 )
@@ -281,7 +281,9 @@ def test_bad_settings_are_refused(settings, message):
 def test_numbers_as_targets_need_a_loss(targets):
     # Cross-entropy of a single column is 0 everywhere: nothing would be attacked, and nobody would know.
     model = torch.nn.Linear(6, torch.tensor(targets).shape[-1])
-    with pytest.raises(ValueError, match="`loss_fn` to be given where targets are neither classes"):
+    with pytest.raises(
+        ValueError, match="`loss_fn` to be set when targets are neither class indices"
+    ):
         LpAttack("linf", 0.1)(model, torch.ones(2, 6), torch.tensor(targets))
 
 

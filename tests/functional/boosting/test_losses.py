@@ -145,8 +145,8 @@ def test_initial_scores_by_hand():
             [-1, 1],
             "`targets` to be 0 or 1 for two classes, got values from -1 to 1",
         ),
-        ("softmax_cross_entropy", [0, 9], "class numbers from 0 to 4, got values from 0 to 9"),
-        ("softmax_cross_entropy", [0.5, 1], "class numbers from 0 to 4, got values from 0.5 to 1"),
+        ("softmax_cross_entropy", [0, 9], "class indices from 0 to 4, got values from 0 to 9"),
+        ("softmax_cross_entropy", [0.5, 1], "class indices from 0 to 4, got values from 0.5 to 1"),
         ("generalized_i_divergence", [-1, 1], "`targets` to be at least 0"),
     ],
 )
@@ -164,7 +164,7 @@ def test_targets_are_never_broadcast():
 
 
 def test_pairs_need_groups():
-    with pytest.raises(ValueError, match="`groups` to be given for a loss of pairs, got none"):
+    with pytest.raises(ValueError, match="`groups` to be given for a pairwise loss, got none"):
         PairwiseLogistic().task_loss(torch.zeros(3, 1), torch.zeros(3))
 
 

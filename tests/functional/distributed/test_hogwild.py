@@ -145,8 +145,11 @@ def test_delays_by_hand():
     [
         ({"max_delay": -1}, "`max_delay` to be at least 0"),
         ({"visible": 2.0}, r"`visible` to be in \[0, 1\], got 2.0"),
-        ({"update_filter": 1.5}, "`update_filter` to be a whole number of filters or a share"),
-        ({"update_filter": 0}, "`update_filter` to be a whole number of filters or a share"),
+        (
+            {"update_filter": 1.5},
+            "`update_filter` to be an integer number of filters or a fraction",
+        ),
+        ({"update_filter": 0}, "`update_filter` to be an integer number of filters or a fraction"),
     ],
 )
 def test_refusals(settings, message):

@@ -82,11 +82,9 @@ def test_one_voter_moves_a_vote_by_one():
 
 def test_what_is_not_packed_is_refused():
     signs = drawn(2, 16)
-    with pytest.raises(
-        ValueError, match=r"`signs` to be a tensor of truth values, got torch\.float32"
-    ):
+    with pytest.raises(ValueError, match=r"`signs` to be a boolean tensor, got torch\.float32"):
         pack_signs(signs.float())
-    with pytest.raises(ValueError, match=r"`votes` to be a tensor of bytes, got torch\.bool"):
+    with pytest.raises(ValueError, match=r"`votes` to be a uint8 tensor, got torch\.bool"):
         majority_vote(signs)
     with pytest.raises(ValueError, match="`votes` to be of shape"):
         majority_vote(pack_signs(signs[0]))
@@ -94,5 +92,5 @@ def test_what_is_not_packed_is_refused():
         majority_vote(pack_signs(signs))
     with pytest.raises(ValueError, match="`num` to be between 0 and 16"):
         unpack_signs(pack_signs(signs), 17)
-    with pytest.raises(ValueError, match="`signs` to be a tensor of truth values, got text"):
+    with pytest.raises(ValueError, match="`signs` to be a boolean tensor, got text"):
         pack_signs("text")

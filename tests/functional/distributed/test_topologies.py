@@ -191,14 +191,14 @@ def test_weights_of_ones_own_are_checked():
         (
             Torus(),
             7,
-            r"at least 3 rows and at least 3 columns, such as 9, 12, 15; 7 ranks can have",
+            r"at least 3 rows and at least 3 columns, such as 9, 12, 15; 7 ranks can use",
         ),
         (Torus(rows=5), 12, r"It needs 5 rows and at least 3 columns, such as 15, 20, 25"),
         (FromGraph([[0, 1]]), 3, r"as many ranks as the graph has nodes, such as 2"),
         (
             Hypercube(),
             9,
-            r"9 ranks can have Ring, Torus, Exponential, OnePeerExponential, Complete",
+            r"9 ranks can use Ring, Torus, Exponential, OnePeerExponential, Complete",
         ),
     ],
 )

@@ -112,7 +112,7 @@ def test_wrong_arguments_are_refused_and_broken_ones_give_nan():
     with pytest.raises(ValueError, match=r"Expected `rows` to be of shape \(m, d\)"):
         noise_gram(torch.ones(3))
     for wrong in (-torch.eye(3), torch.tensor([[1.0, 5.0], [5.0, 1.0]])):
-        with pytest.raises(ValueError, match="Expected `gram` to be without negative eigenvalues"):
+        with pytest.raises(ValueError, match="Expected `gram` to be positive semidefinite"):
             gram_projections(wrong, 1)
     with pytest.raises(ValueError, match="Expected `gram` to be symmetric"):
         gram_projections(torch.eye(3) + torch.ones(3, 3).triu(1), 1)

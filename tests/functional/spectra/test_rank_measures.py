@@ -285,7 +285,7 @@ def test_nothing_about_the_weight_changes():
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ({"measures": []}, "`measures` to be a list of some of"),
+        ({"measures": []}, "`measures` to be a list of names from"),
         ({"measures": ["srank"]}, "`measures` to be one of"),
         ({"measures": ["rank"], "method": "cheap"}, "`measures` to be .* another `method`"),
         ({"tol": []}, "`tol` to be a list of numbers in"),

@@ -146,7 +146,7 @@ def test_other_parameters_are_flattened_and_the_rest_left_out():
 
 def test_complex_weights_are_left_out_with_the_reason():
     net = nn.ModuleDict({"real": nn.Linear(3, 3), "fft": nn.Linear(3, 3, dtype=torch.complex64)})
-    with pytest.warns(OutsideIntendedUseWarning, match=r"complex weight `fft.weight` is left out"):
+    with pytest.warns(OutsideIntendedUseWarning, match=r"complex weight `fft.weight` is skipped"):
         assert list(read(net)) == ["real.weight"]
     assert list(read(net, exclude=["fft.*"])) == ["real.weight"]
 

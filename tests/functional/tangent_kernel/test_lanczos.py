@@ -46,7 +46,7 @@ def test_all_eigenvalues_can_be_had():
     ("matrix", "message"),
     [
         (torch.ones(3, 4), r"`operator` to be square, got a shape of \(3, 4\)"),
-        (torch.full((3, 3), math.nan), "`operator` to be one of finite numbers"),
+        (torch.full((3, 3), math.nan), "`operator` to be finite, got NaN or Inf"),
     ],
 )
 def test_other_matrices_are_refused(matrix, message):

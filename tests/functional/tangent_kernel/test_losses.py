@@ -118,8 +118,12 @@ def test_a_class_with_hardly_any_probability_has_a_finite_residual():
     [
         (LABELS + 1, None, "`targets` to be one class below 4 for each input"),
         (LABELS[:3], None, "`targets` to be one class below 4 for each input"),
-        (torch.zeros(12, 3), None, r"`targets` to be of shape \(12, 4\), as the outputs"),
-        (torch.zeros(12, 3), "cross_entropy", r"`targets` to be of shape \(12, 4\), as the logits"),
+        (torch.zeros(12, 3), None, r"`targets` to be of shape \(12, 4\), like the outputs"),
+        (
+            torch.zeros(12, 3),
+            "cross_entropy",
+            r"`targets` to be of shape \(12, 4\), like the logits",
+        ),
         (LABELS, "hinge", "`loss` to be one of cross_entropy, mse"),
     ],
 )
