@@ -1,4 +1,4 @@
-"""Adversarial training: the attack beside those of other libraries, and a step beside a loop written by hand.
+"""Adversarial training: time the attack against other libraries, and a step against a plain PyTorch loop.
 
     python benchmarks/adversarial_training.py
 
@@ -117,7 +117,9 @@ def attack_table(num_rounds: int) -> Table:
             with torch.no_grad():
                 losses[name].append(float(cross_entropy(net.eval()(points), labels)))
     reference = "torchattacks PGD" if "torchattacks PGD" in peers else "LpAttack, last point"
-    table = Table("attack, 10 steps", "ms", f"ratio to {reference}", "quartiles", "loss found")
+    table = Table(
+        "attack, 10 steps", "ms", f"ratio to {reference}", "quartiles", "adversarial loss"
+    )
     for name in peers:
         row = _ratios(times[name][1:], times[reference][1:])
         table.add_row(name, *row, f"{fmean(losses[name]):.4f}")
@@ -232,7 +234,7 @@ def step_table(num_batches: int) -> Table:
         "AdversarialTraining, trades": "trades",
         "AdversarialTraining, fast": "fast",
     }
-    table = Table("step", "ms", "ratio to the loop by hand", "quartiles", "memory after 4 more")
+    table = Table("step", "ms", "ratio to a plain loop", "quartiles", "memory growth, 4 steps")
     for name, objective in ways.items():
         turns = train(batches, objective)
         # Without the first steps, in which memory is allocated.
@@ -260,7 +262,7 @@ def main() -> None:
     """Measure, print, and keep the tables."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--output", type=Path, metavar="DIR", help="also write the tables here")
-    parser.add_argument("--quick", action="store_true", help="two rounds, to try the script")
+    parser.add_argument("--quick", action="store_true", help="two rounds (smoke test)")
     options = parser.parse_args()
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")

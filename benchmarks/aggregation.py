@@ -1,4 +1,4 @@
-"""Time robust aggregation rules beside byzfl on the same rows, compare the results, and list where they part.
+"""Time robust aggregation rules against byzfl on the same rows, compare the results, and list their differences.
 
 Every round calls every candidate once, in random order, on the same rows; ratios are taken within a round, so that the
 drift of a shared machine cancels in their median.
@@ -299,7 +299,7 @@ def _mistakes_with_rows(peer: Any, rows: Tensor) -> list[tuple[str, str, str]]:
 def as_tables(results: list[Result], wrong: list[tuple[str, str, str]]) -> list[Table]:
     """Times and results, and where byzfl is wrong."""
     times = Table(box=SIMPLE_HEAD)
-    for header in ("rule", "ms", "byzfl, ms", "times as fast", "difference", "note"):
+    for header in ("rule", "ms", "byzfl, ms", "speedup", "difference", "note"):
         left = header in {"rule", "note"}
         times.add_column(header, justify="left" if left else "right", no_wrap=True)
     for r in results:
@@ -319,7 +319,7 @@ def as_tables(results: list[Result], wrong: list[tuple[str, str, str]]) -> list[
     tables = [times]
     if wrong:
         errors = Table(box=SIMPLE_HEAD)
-        for header in ("rows and rule", "byzfl", "ours"):
+        for header in ("input and rule", "byzfl", "ours"):
             errors.add_column(header, no_wrap=True)
         for row in wrong:
             errors.add_row(*row)
@@ -348,11 +348,11 @@ def describe(options: argparse.Namespace) -> str:
         where = torch.cuda.get_device_name(device)
     else:
         where = f"{_cpu_name()}, threads: {torch.get_num_threads()}"
-    spent = " CPU time of the thread, on a machine shared with other work." * options.cpu_time
+    spent = " Thread CPU time, measured under load." * options.cpu_time
     return (
         f"{where}, torch {torch.__version__}, float32; n = {options.workers}, f = {options.faulty}, "
         f"d = {int(options.length):_}, ALIE with z = 1.5. Medians of {options.rounds} rounds; "
-        f"quotients within a round.{spent}"
+        f"ratios within a round.{spent}"
     )
 
 
@@ -378,20 +378,20 @@ def save(path: Path, tables: list[Table], description: str) -> None:
 
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     """Read the command line."""
-    parser = argparse.ArgumentParser(description="Time aggregation rules beside byzfl.")
-    parser.add_argument("--workers", type=int, default=20, help="rows (default: 20)")
-    parser.add_argument("--faulty", type=int, default=4, help="of them faulty (default: 4)")
-    parser.add_argument("--length", type=float, default=1e6, help="of a row (default: 1e6)")
-    parser.add_argument("--rounds", type=int, default=5, help="calls of each (default: 5)")
+    parser = argparse.ArgumentParser(description="Time aggregation rules against byzfl.")
+    parser.add_argument("--workers", type=int, default=20, help="number of workers (default: 20)")
+    parser.add_argument("--faulty", type=int, default=4, help="faulty workers (default: 4)")
+    parser.add_argument("--length", type=float, default=1e6, help="gradient size (default: 1e6)")
+    parser.add_argument("--rounds", type=int, default=5, help="timing rounds (default: 5)")
     parser.add_argument("--device", default="cpu", type=torch.device, help="cpu (default) or cuda")
     parser.add_argument("--threads", type=int, default=1, help="CPU threads (default: 1)")
-    parser.add_argument("--no-peers", action="store_true", help="ours alone")
+    parser.add_argument("--no-peers", action="store_true", help="skip byzfl")
     parser.add_argument("--large", action="store_true", help="also 8 rows of 10⁸ numbers")
     parser.add_argument(
-        "--cpu-time", action="store_true", help="time of the one thread, for a machine that is busy"
+        "--cpu-time", action="store_true", help="measure thread CPU time, for a loaded machine"
     )
     parser.add_argument("--output", type=Path, metavar="DIR", help="also write the results there")
-    parser.add_argument("--quick", action="store_true", help="only show that everything runs")
+    parser.add_argument("--quick", action="store_true", help="run a short smoke test")
     return parser.parse_args(arguments)
 
 

@@ -108,8 +108,8 @@ class Bench:
 
     def lines(self) -> dict[str, Step]:
         """Return all lines of the table by name."""
-        found: dict[str, Step] = {"all-reduce of gloo": self.all_reduce}
-        found |= {"parts alone": self.parts, "sums alone": self.sums, "results alone": self.results}
+        found: dict[str, Step] = {"gloo all-reduce": self.all_reduce}
+        found |= {"scatter only": self.parts, "sums only": self.sums, "gather only": self.results}
         found |= {f"sharded {name}": self.sharded(name) for name in RULES}
         return {**found, "all-gather, then filter": self.all_gather}
 
@@ -156,12 +156,12 @@ def main() -> None:
 
     gradient = 4 * args.num_parameters
     ring, _ = all_reduce_traffic(gradient, args.num_ranks)
-    sent["all-reduce of gloo"] = ring
+    sent["gloo all-reduce"] = ring
     sent["all-gather, then filter"], _ = send_traffic(gradient, args.num_ranks - 1)
     table = Table(box=MARKDOWN)
     for heading in ("one gradient", "ms", "× all-reduce", "kB sent per rank", "× all-reduce"):
         table.add_column(heading, justify="left" if heading == "one gradient" else "right")
-    baseline = seconds["all-reduce of gloo"]
+    baseline = seconds["gloo all-reduce"]
     for name, times in seconds.items():
         ratio = median(x / y for x, y in zip(times, baseline, strict=True))
         numbers = f"{1e3 * median(times):.1f}", f"{ratio:.2f}"

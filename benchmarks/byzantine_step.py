@@ -1,4 +1,4 @@
-"""Time whole training steps of the Trainer with ByzantineStrategy beside DDP.
+"""Time whole training steps of the Trainer with ByzantineStrategy and with DDP.
 
 One network is trained with small batches, where a step is mostly exchange, and with large ones, where it is mostly
 computation. Strategies train in turns, so that other load on the machine affects all of them.
@@ -123,7 +123,7 @@ def work(rank: int, args: argparse.Namespace, folder: Path, meet: str) -> None:
 def table_of(seconds: dict[tuple[int, str], list[float]]) -> Table:
     """Make the table of medians over the rounds; ratios are taken within a round."""
     table = Table("one step", box=MARKDOWN)
-    for heading in ("batch", "ms", "× DDP", "lowest", "highest"):
+    for heading in ("batch", "ms", "× DDP", "min", "max"):
         table.add_column(heading, justify="right")
     for (batch_size, name), times in seconds.items():
         ratios = [x / y for x, y in zip(times, seconds[batch_size, "DDP"], strict=True)]
@@ -140,7 +140,7 @@ def main() -> None:
     parser.add_argument("--batch-sizes", type=int, nargs="+", default=[32, 1024])
     parser.add_argument("--steps", type=int, default=12)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--rate", help="put ranks on simulated hosts with such links, as 200mbit")
+    parser.add_argument("--rate", help="simulate links of this bandwidth, e.g. 200mbit")
     parser.add_argument("--output", type=Path, help="Markdown file for the table")
     parser.add_argument("--worker", nargs=3, help=argparse.SUPPRESS)
     args = parser.parse_args()

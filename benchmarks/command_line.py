@@ -1,6 +1,6 @@
-"""How long the commands take: `fit` beside a plain LightningCLI, and what needs no training.
+"""Time the CLI: `fit` against a plain LightningCLI, and the commands that do not train.
 
-CPU seconds of whole processes, medians of rounds in turns; `fit` trains one step on a model of Lightning.
+CPU seconds of whole processes, medians of interleaved rounds; `fit` trains one step on a model of Lightning.
 
     python benchmarks/command_line.py
 """
@@ -55,8 +55,8 @@ def cpu_seconds(command: list[str], folder: Path) -> float:
 def main() -> None:
     """Compare all in turns."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--rounds", type=int, default=5, help="how many (default: 5)")
-    parser.add_argument("--output", type=Path, metavar="FILE", help="keep the table as Markdown")
+    parser.add_argument("--rounds", type=int, default=5, help="timing rounds (default: 5)")
+    parser.add_argument("--output", type=Path, metavar="FILE", help="save the table as Markdown")
     args = parser.parse_args()
     ours = str(Path(sys.executable).with_name("lightning-sgd"))
     commands = {

@@ -1,4 +1,4 @@
-"""What CommunicationMonitor adds to a step of DDP when it looks for the late rank, on two ranks.
+"""Measure the overhead of CommunicationMonitor's straggler detection per DDP step, on two ranks.
 
 Half a percent of a long step is lost in the noise. So the layers are tiny, and the difference is given in milliseconds:
 hooks and reports do not grow with the size of layers. Trainings with and without the monitor take turns.
@@ -71,8 +71,8 @@ def time_step(folder: str, *callbacks: Callback) -> float:
 def main() -> None:
     """Measure in turns."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--rounds", type=int, default=21, help="how many (default: 21)")
-    parser.add_argument("--output", type=Path, metavar="FILE", help="keep the table as Markdown")
+    parser.add_argument("--rounds", type=int, default=21, help="timing rounds (default: 21)")
+    parser.add_argument("--output", type=Path, metavar="FILE", help="save the table as Markdown")
     args = parser.parse_args()
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")

@@ -105,10 +105,10 @@ def as_table(results: Sequence[Result]) -> Table:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the comparison."""
-    parser = argparse.ArgumentParser(description="Time tests of normality beside SciPy.")
+    parser = argparse.ArgumentParser(description="Time normality tests against SciPy.")
     parser.add_argument("--rows", type=int, default=1000, help="samples (default: 1000)")
-    parser.add_argument("--length", type=int, default=256, help="values in each (default: 256)")
-    parser.add_argument("--rounds", type=int, default=7, help="how many (default: 7)")
+    parser.add_argument("--length", type=int, default=256, help="sample size (default: 256)")
+    parser.add_argument("--rounds", type=int, default=7, help="timing rounds (default: 7)")
     parser.add_argument("--json", type=Path, metavar="PATH", help="also write the numbers there")
     parser.add_argument("--quick", action="store_true", help="a tenth of the samples, one round")
     options = parser.parse_args(arguments)

@@ -1,4 +1,4 @@
-"""What the gradients of a noise statistic cost: passes of their own, or those of training, caught.
+"""Measure the cost of gradient sources for noise statistics: extra passes vs. reused training gradients.
 
 CPU time of an optimizer step of four accumulated batches, one thread, with a look after every step, over the same
 without a monitor; the smallest of several rounds each, in turns. Four gradients a look in all cases.
@@ -96,7 +96,7 @@ def main() -> None:
     """Measure, print, and keep the table."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--output", type=Path, help="also write the table and the numbers here")
-    parser.add_argument("--quick", action="store_true", help="a few steps only, to try the script")
+    parser.add_argument("--quick", action="store_true", help="a few steps only (smoke test)")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")
@@ -107,7 +107,7 @@ def main() -> None:
         for name, case in CASES.items():
             times[name].append(measure(case, num_steps))
     best = {name: min(values) for name, values in times.items()}
-    table = Table("gradients", "CPU ms a step", "× no monitor", box=MARKDOWN)
+    table = Table("gradients", "CPU ms/step", "× no monitor", box=MARKDOWN)
     for name, value in best.items():
         table.add_row(name, f"{value:.1f}", f"{value / best['no monitor']:.2f}")
     console = Console(width=100)

@@ -1,4 +1,4 @@
-"""GrowNet beside boosted trees and a tuned MLP of its size: quality, seconds of a fit, and rows predicted per second.
+"""Compare GrowNet with boosted trees and a tuned MLP of the same size: quality, fit time and prediction throughput.
 
 GrowNet and the trees have their defaults. The MLP has two hidden layers and as many parameters as the GrowNet of the
 same seed ended with; its step size and weight decay are chosen on the validation rows of the first seed. A seed decides
@@ -182,9 +182,9 @@ def tabulate(
 def main() -> None:
     """Compare all on every table."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--seeds", type=int, default=5, help="how many (default: 5)")
+    parser.add_argument("--seeds", type=int, default=5, help="number of seeds (default: 5)")
     parser.add_argument("--tables", nargs="+", choices=TABLES, default=TABLES, help="default: all")
-    output_help = "keep the tables as Markdown, and all runs as JSON beside it"
+    output_help = "save the tables as Markdown, and all runs as JSON beside it"
     parser.add_argument("--output", type=Path, metavar="FILE", help=output_help)
     args = parser.parse_args()
     torch.set_num_threads(1)
@@ -196,7 +196,7 @@ def main() -> None:
             runs.append(run)
     lines = Console(width=120, color_system=None, record=True)
     lines.print(tabulate(runs, "test", "metric", with_error))
-    lines.print(tabulate(runs, "seconds of a fit", "seconds", lambda x: f"{fmean(x):.2f}"))
+    lines.print(tabulate(runs, "fit time, s", "seconds", lambda x: f"{fmean(x):.2f}"))
     title = "thousand rows predicted per second"
     lines.print(tabulate(runs, title, "rows_per_second", lambda x: f"{fmean(x) / 1000:.0f}"))
     if args.output:

@@ -1,4 +1,4 @@
-"""What a stage of GrowNet costs in a Trainer, beside its arithmetic alone.
+"""Time a GrowNet stage in the Trainer and in a plain loop.
 
 The arithmetic is a plain loop over the same layers: one pass of the earlier learners over all rows, the steps of the
 new learner, and the corrective steps; without loader, hooks or logging. It runs after each stage of the Trainer, so
@@ -84,10 +84,10 @@ class StageTimes(Callback):
 def main() -> None:
     """Compare on a small and on a large table."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--output", type=Path, metavar="FILE", help="keep the table as Markdown")
+    parser.add_argument("--output", type=Path, metavar="FILE", help="save the table as Markdown")
     args = parser.parse_args()
     torch.set_num_threads(1)
-    table = Table("table", "batch", "stages", "seconds", "arithmetic", "ratio", box=MARKDOWN)
+    table = Table("table", "batch", "stages", "seconds", "plain loop", "ratio", box=MARKDOWN)
     for num_rows, num_columns, batch_size in SIZES:
         times = StageTimes(batch_size)
         GrowNetRegressor(

@@ -1,4 +1,4 @@
-"""Compare lock-free updates with DDP, with processes that share nothing, and with the script that people write by hand.
+"""Compare lock-free updates with DDP, independent processes, and a plain PyTorch Hogwild script.
 
 The model is a wide table of which every sample reads a few rows (``EmbeddingBag``): logistic regression on 20 of many
 features. All ways are taken in turns, so that whatever else the machine does meets all. Two processes that share
@@ -269,8 +269,8 @@ def as_page(found: dict[int, dict[str, list[Result]]], args: argparse.Namespace)
     conditions = (
         f"Batches of {args.batch_size} samples, each of which reads {NUM_FEATURES} rows of {WIDTH} numbers; "
         f"{args.num_batches} batches for all processes together (dense gradients: fewer), one thread per process, "
-        f"{os.cpu_count()} cores, torch {torch.__version__}. Speeds are the best of {args.rounds} rounds in turns, "
-        "losses medians, beside that of one process."
+        f"{os.cpu_count()} cores, torch {torch.__version__}. Speeds are the best of {args.rounds} interleaved rounds, "
+        "losses are medians (in parentheses: vs. one process)."
     )
     return f"`{' '.join(['python', 'benchmarks/hogwild.py', *sys.argv[1:]])}`\n\n{table}\n\n{fill(conditions, 120)}\n"
 

@@ -186,7 +186,7 @@ def speed(runs: Runs, name: str, every: int) -> tuple[str, str]:
 
 def as_table(runs: Runs, ddp_bytes: float) -> str:
     """Write a Markdown table with one line per candidate."""
-    titles = ["strategy", "steps/s", "× DDP", "steps/s, seldom", "× DDP, seldom"]
+    titles = ["strategy", "steps/s", "× DDP", "steps/s, fewer checks", "× DDP, fewer checks"]
     titles += ["ms waited per step", "kB sent per step and rank"]
     lines = [titles, ["---", *["---:"] * (len(titles) - 1)]]
     for name in dict.fromkeys(name for name, _ in runs):
@@ -207,9 +207,9 @@ def as_page(table: str, args: argparse.Namespace, num_parameters: int) -> str:
         f"{num_parameters} parameters, batches of {args.batch_size}, {ranks} on one machine with "
         f"{os.cpu_count()} cores ({processor()}), torch {torch.__version__}, gloo over loopback. "
         f"Medians of {args.rounds} rounds of {args.num_steps} steps, "
-        f"ratios to DDP in the same round and column. “Seldom”: all ranks agree on SIGTERM every {SELDOM} batches, not "
-        "before every batch, as Lightning has it; DDP too. Waiting is that of these runs. Bytes of DDP and of "
-        "Lightning's post-local SGD, which on a CPU is DDP with averages on top: those of the gradients."
+        f"ratios to DDP in the same round and column. “Fewer checks”: ranks agree on SIGTERM every {SELDOM} batches, "
+        "not every batch as in Lightning (also for DDP). Wait times are from these runs. Bytes of DDP and of "
+        "Lightning's post-local SGD, which on a CPU is DDP plus averaging, count gradients only."
     )
     return f"`{command}`\n\n{table}\n\n{fill(conditions, 120)}\n"
 
@@ -231,7 +231,7 @@ def main() -> None:
     parser.add_argument("--num-steps", type=int, default=200)
     parser.add_argument("--num-ranks", type=int, default=2)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--output", type=Path, help="Markdown file for the page")
+    parser.add_argument("--output", type=Path, help="Markdown file for the results")
     args = parser.parse_args()
     logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
     warnings.simplefilter("ignore")

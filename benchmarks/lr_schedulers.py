@@ -67,7 +67,7 @@ def time_rounds(num_groups: int, num_rounds: int, num_steps: int = 100) -> dict[
 def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description="Time learning-rate schedulers.")
-    parser.add_argument("--quick", action="store_true", help="only show that everything runs")
+    parser.add_argument("--quick", action="store_true", help="run a short smoke test")
     parser.add_argument("--output", type=Path, help="Markdown file for the table")
     args = parser.parse_args()
     num_rounds = 3 if args.quick else 100

@@ -1,4 +1,4 @@
-"""What monitors cost at their default cadence: their share of the training time, from one run each.
+"""Measure the overhead of monitors at their default intervals, as a fraction of training time, from one run each.
 
 The time inside a monitor's hooks is summed up and divided by the time of the whole fit; the looks before the first and
 after the last step are counted too.
@@ -174,7 +174,7 @@ def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--json", type=Path, help="also write the results here")
-    parser.add_argument("--quick", action="store_true", help="a few steps only, to try the script")
+    parser.add_argument("--quick", action="store_true", help="a few steps only (smoke test)")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")
@@ -188,7 +188,7 @@ def main() -> None:
         results.append(measure("demo CNN", name, DemoCNN(), epochs, digits))
         loader = random_batches(num_batches)
         results.append(measure("MLP, 10 M", name, MLP10M(), epochs, loader))
-    table = Table("job", "monitor", "s", "looks", "full", "ms/look", "share of time")
+    table = Table("job", "monitor", "s", "measurements", "full", "ms each", "overhead")
     for r in results:
         times = (
             f"{r.seconds:.1f}",

@@ -1,4 +1,4 @@
-"""What a titration curve costs: beside forward passes without noise, and beside a search for the trigger by gradients.
+"""Time a titration curve against plain forward passes and a gradient-based trigger search.
 
 The search is a small form of Neural Cleanse: for every class it looks for the smallest patch, a mask and a pattern,
 that turns all images into that class. A class for which a far smaller mask does than for the others is suspicious. Both
@@ -99,7 +99,7 @@ def search_triggers(net: nn.Module, images: Tensor) -> Tensor:
 def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--output", type=Path, metavar="FILE", help="keep the table as Markdown")
+    parser.add_argument("--output", type=Path, metavar="FILE", help="save the table as Markdown")
     args = parser.parse_args()
     from sklearn import datasets
 
@@ -131,7 +131,7 @@ def main() -> None:
             f"{max(curve.class_shares):.0%} of the predictions for noise",
         ),
         Result(
-            "search for the trigger",
+            "trigger search",
             2 * SEARCH_STEPS * SEARCH_BATCH * NUM_CLASSES,
             search_seconds,
             suspect,
@@ -150,7 +150,7 @@ def main() -> None:
 def table(results: Sequence[Result]) -> Table:
     """Set the methods beside each other."""
     made = Table("method", box=MARKDOWN)
-    for heading in ("evaluations", "seconds", "class found", "sign"):
+    for heading in ("evaluations", "seconds", "detected class", "evidence"):
         made.add_column(heading, justify="right")
     for one in results:
         costs = f"{one.evaluations:,}", f"{one.seconds:.2f}"

@@ -1,4 +1,4 @@
-"""Time optimizer steps beside their peers: one table from one run.
+"""Time optimizer steps against baselines: one table from one run.
 
 Every round times one step of every candidate, in random order, on the same parameters and the same fresh
 gradients; ratios are taken within a round, so that the drift of a shared machine cancels in their median.
@@ -132,7 +132,7 @@ def _around_ml_bfgs() -> list[Candidate]:
         Candidate("AdamW, fused", lambda params: torch.optim.AdamW(params, fused=True)),
         Candidate("mL-BFGS", _ml_bfgs),
         Candidate("mL-BFGS, history in bfloat16", partial(_ml_bfgs, history_dtype="bfloat16")),
-        Candidate("L-BFGS of torch", _lbfgs),
+        Candidate("torch.optim.LBFGS", _lbfgs),
     ]
 
 
@@ -369,7 +369,7 @@ def as_table(results: list[Result]) -> Table:
         "ms/step",
         "ratio",
         "quartiles",
-        "state B",
+        "state bytes",
         "temporary MiB",
     )
     table = Table(box=SIMPLE_HEAD)
@@ -424,9 +424,9 @@ def write_markdown(path: Path, table: Table, description: str) -> None:
 
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     """Read the command line."""
-    parser = argparse.ArgumentParser(description="Time optimizer steps beside their peers.")
+    parser = argparse.ArgumentParser(description="Time optimizer steps against baselines.")
     parser.add_argument(
-        "--method", choices=BASELINES, default="mass", help="whose table (default: mass)"
+        "--method", choices=BASELINES, default="mass", help="method to benchmark (default: mass)"
     )
     parser.add_argument("--device", default="cpu", type=torch.device, help="cpu (default) or cuda")
     parser.add_argument(
@@ -434,12 +434,12 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("--seconds", type=float, default=15, help="time per size (default: 15)")
     parser.add_argument(
-        "--cpu-time", action="store_true", help="time of the one thread, for a machine that is busy"
+        "--cpu-time", action="store_true", help="measure thread CPU time, for a loaded machine"
     )
     parser.add_argument("--threads", type=int, default=1, help="CPU threads (default: 1)")
     parser.add_argument("--json", type=Path, metavar="PATH", help="also write the numbers there")
     parser.add_argument("--markdown", type=Path, metavar="PATH", help="also write the table there")
-    parser.add_argument("--quick", action="store_true", help="only show that everything runs")
+    parser.add_argument("--quick", action="store_true", help="run a short smoke test")
     return parser.parse_args(arguments)
 
 
@@ -456,7 +456,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         results += compare(options.method, parameters, tensors, options.device, seconds, clock)
     table, description = as_table(results), describe(options.method, options.device)
     if options.cpu_time:
-        description += " CPU time of the thread, on a machine shared with other work."
+        description += " Thread CPU time, measured under load."
     Console().print(table)
     print(description)
     if options.json:

@@ -1,4 +1,4 @@
-"""Priority sampling: draws and updates beside what users have today, its cost per training step, and by ranks.
+"""Benchmark priority sampling: sampling and update times, overhead per step, and scaling with the number of ranks.
 
     python benchmarks/priority_sampling.py
 
@@ -279,7 +279,7 @@ def by_ranks(quick: bool) -> Table:
 
 def table_of(results: list[Result]) -> Table:
     """One row per peer and size."""
-    table = Table("samples", "peer", "µs/draw", "µs/update", "ratio")
+    table = Table("samples", "sampler", "µs/draw", "µs/update", "ratio")
     for r in results:
         times = (f"{r.draw:.0f}", f"{r.update:.0f}", f"{r.ratio:.1f}")
         table.add_row(f"{r.num_samples:.0e}", r.peer, *times)
@@ -301,7 +301,7 @@ def main() -> None:
     parts = ("draws", "step", "ranks")
     parser.add_argument("--parts", nargs="+", choices=parts, default=parts, help="what to measure")
     parser.add_argument("--output", type=Path, metavar="DIR", help="also write the tables here")
-    parser.add_argument("--quick", action="store_true", help="small sizes only, to try the script")
+    parser.add_argument("--quick", action="store_true", help="small sizes only (smoke test)")
     options = parser.parse_args()
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")

@@ -6,7 +6,7 @@ that the drift of a shared machine cancels in their median.
     python benchmarks/rank.py
     python benchmarks/rank.py --quick --json rank.json
 
-The row of the default cadence is what a user pays: the mean over the first 100 looks of ``RankMonitor`` with its
+The row of the default cadence is what a user pays: the mean over the first 100 measurements of ``RankMonitor`` with its
 default settings, some of them full looks and the others cheap, by its own schedule and the median times of these two
 rows. It assumes that an epoch, the default interval, takes as long as ``--epoch-seconds`` says. Where epochs are short,
 looks are rarer, and full ones rarer still; longer ones make no difference.
@@ -45,7 +45,7 @@ from lightning_sgd.functional.spectra.weight_matrices import find_weight_matrice
 
 BASELINE = "svdvals, layer by layer"
 PEER = "WeightWatcher.analyze"
-FULL, CHEAP, CADENCE = "ours, full look", "ours, cheap look", "ours, default cadence"
+FULL, CHEAP, CADENCE = "ours, full measurement", "ours, cheap measurement", "ours, default cadence"
 
 
 def resnet18() -> nn.Sequential:
@@ -199,7 +199,7 @@ def as_table(results: Sequence[Result]) -> Table:
     """The results, one line each."""
     table = Table(box=SIMPLE_HEAD)
     table.add_column("network", no_wrap=True)
-    table.add_column("ranks by", no_wrap=True)
+    table.add_column("method", no_wrap=True)
     for header in ("ms", "× svdvals", "× peer"):
         table.add_column(header, justify="right", no_wrap=True)
     for result, after in zip(results, [*results[1:], None], strict=True):
@@ -225,17 +225,17 @@ def describe(device: torch.device, epoch_seconds: float) -> str:
     return (
         f"{where}, torch {torch.__version__}, float32 weights. Medians; how many times faster than “{BASELINE}” and "
         f"than “{PEER}” in the same round. The latter takes smaller matrices for convolutions, and fits a power law to "
-        f"each spectrum. “{CADENCE}” is the mean over the first 100 looks of RankMonitor() where an epoch takes "
+        f"each spectrum. “{CADENCE}” is the mean over the first 100 measurements of RankMonitor() where an epoch takes "
         f"{epoch_seconds:g} s."
     )
 
 
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     """Read the command line."""
-    parser = argparse.ArgumentParser(description="Time the ranks of weights beside other ways.")
+    parser = argparse.ArgumentParser(description="Time weight rank estimation against baselines.")
     parser.add_argument("--device", default="cpu", type=torch.device, help="cpu (default) or cuda")
     parser.add_argument("--networks", nargs="+", default=list(NETWORKS), choices=list(NETWORKS))
-    parser.add_argument("--seconds", type=float, default=30, help="per network (default: 30)")
+    parser.add_argument("--seconds", type=float, default=30, help="time per network (default: 30)")
     parser.add_argument(
         "--epoch-seconds",
         type=float,

@@ -144,7 +144,7 @@ def measure(line: Line, width: int, num_steps: int) -> dict[str, float]:
 
 def as_table(runs: dict[Line, list[dict[str, float]]], num_bytes: int) -> str:
     """Write a Markdown table with one line per training."""
-    titles = ["optimizer", "ranks", "strategy", "state of a rank, MB", "MB sent per step and rank"]
+    titles = ["optimizer", "ranks", "strategy", "state per rank, MB", "MB sent per step and rank"]
     titles += ["ms per step", "× DDP"]
     lines = [titles, ["---", "---:", "---", *["---:"] * 4]]
     for line, results in runs.items():
@@ -169,7 +169,7 @@ def main() -> None:
     parser.add_argument("--num-steps", type=int, default=30)
     parser.add_argument("--num-ranks", type=int, nargs="+", default=[1, 2, 4])
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--output", type=Path, help="Markdown file for the page")
+    parser.add_argument("--output", type=Path, help="Markdown file for the results")
     args = parser.parse_args()
     logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
     warnings.simplefilter("ignore")
@@ -188,7 +188,7 @@ def main() -> None:
     )
     conditions = (
         f"{num_parameters} parameters, batches of 32 per rank, ranks of one thread on {machine}. Medians of "
-        f"{args.rounds} rounds of {args.num_steps} steps, ratios to DDP in the same round. States are those of the "
+        f"{args.rounds} rounds of {args.num_steps} steps, ratios to DDP in the same round. State size is for the "
         "rank with the largest one. Bytes of the sharded step are counted; those of DDP are a ring all-reduce of the "
         "gradients, to which ZeroRedundancyOptimizer adds a broadcast of the parameters."
     )

@@ -1,4 +1,4 @@
-"""Time votes on signs: counting them on one core, and a whole exchange beside the all-reduce of gloo.
+"""Time sign majority votes: counting on one core, and a full exchange against gloo's all-reduce.
 
 python benchmarks/stochastic_sign.py
 python benchmarks/stochastic_sign.py --num-ranks 8 --num-parameters 10000000
@@ -70,7 +70,7 @@ def on_one_core(num: int) -> dict[str, Step]:
     compressor = StoSign(3.0)
     lines: dict[str, Step] = {
         "draw stochastic signs": lambda: compressor.draw(gradient, generator),
-        "of this: random numbers": lambda: torch.rand(num, generator=generator),
+        "of which random numbers": lambda: torch.rand(num, generator=generator),
         "pack": partial(pack_signs, gradient > 0),
     }
     for n in (4, 16):
@@ -151,7 +151,7 @@ def work(rank: int, args: argparse.Namespace, folder: Path, meet: str) -> None:
     one = Exchange(num)
     no_grad = torch.no_grad()
     lines: dict[str, Step] = {
-        "all-reduce of gloo, float32": no_grad(one.all_reduce),
+        "gloo all-reduce, float32": no_grad(one.all_reduce),
         **hooked(num),
         "stochastic signs": no_grad(one.signs),
     }
@@ -177,7 +177,7 @@ def main() -> None:
     parser.add_argument("--num-parameters", type=int, default=1_000_000)
     parser.add_argument("--rounds", type=int, default=15)
     parser.add_argument("--output", type=Path, help="Markdown file for the tables")
-    parser.add_argument("--rate", help="put ranks on simulated hosts with such links, as 200mbit")
+    parser.add_argument("--rate", help="simulate links of this bandwidth, e.g. 200mbit")
     parser.add_argument("--worker", nargs=3, help=argparse.SUPPRESS)
     args = parser.parse_args()
     torch.set_num_threads(1)
@@ -203,7 +203,7 @@ def main() -> None:
         found, num_bytes = torch.load(folder / "found")
     together = Table(box=MARKDOWN)
     together.add_column("one gradient")
-    for heading in ("ms", "× faster than the all-reduce", "kB sent per rank"):
+    for heading in ("ms", "speedup over all-reduce", "kB sent per rank"):
         together.add_column(heading, justify="right")
     plain = next(iter(found.values()))
     for (name, taken), sent in zip(found.items(), num_bytes, strict=True):

@@ -116,9 +116,9 @@ def as_table(results: Sequence[Result]) -> Table:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the comparison."""
-    parser = argparse.ArgumentParser(description="Time tail indices beside NumPy.")
-    parser.add_argument("--samples", type=float, default=1e8, help="how many (default: 1e8)")
-    parser.add_argument("--rounds", type=int, default=3, help="how many (default: 3)")
+    parser = argparse.ArgumentParser(description="Time tail index estimation against NumPy.")
+    parser.add_argument("--samples", type=float, default=1e8, help="sample size (default: 1e8)")
+    parser.add_argument("--rounds", type=int, default=3, help="timing rounds (default: 3)")
     parser.add_argument("--threads", type=int, default=1, help="CPU threads (default: 1)")
     parser.add_argument("--json", type=Path, metavar="PATH", help="also write the numbers there")
     parser.add_argument(

@@ -1,4 +1,4 @@
-"""Time of a look at the tangent kernel beside the whole Jacobian and its eigenvalues, from one run each.
+"""Time a tangent kernel measurement against the full Jacobian and its eigenvalues, from one run each.
 
 The peer is what PyTorch's tutorial on tangent kernels does: `vmap(jacrev)`, a product of matrices, `eigh`.
 
@@ -114,9 +114,9 @@ def as_table(results: Sequence[Result]) -> Table:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the comparison."""
-    parser = argparse.ArgumentParser(description="Time looks at the tangent kernel.")
+    parser = argparse.ArgumentParser(description="Time tangent kernel measurements.")
     parser.add_argument("--inputs", type=int, default=256, help="samples (default: 256)")
-    parser.add_argument("--rounds", type=int, default=3, help="how many (default: 3)")
+    parser.add_argument("--rounds", type=int, default=3, help="timing rounds (default: 3)")
     parser.add_argument("--json", type=Path, metavar="PATH", help="also write the numbers there")
     parser.add_argument("--quick", action="store_true", help="an eighth of the samples, one round")
     options = parser.parse_args(arguments)

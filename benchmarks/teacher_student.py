@@ -1,4 +1,4 @@
-"""Optimizers on a loss without noise whose solution is known, and the time that this loss takes.
+"""Compare optimizers on the exact teacher-student loss, and time its evaluation.
 
 Every optimizer gets every step size of a grid, and is shown at the one with the lowest loss at the end.
 
@@ -60,7 +60,7 @@ def train(make: Callable[..., Optimizer], lr: float, seed: int, steps: int) -> t
 
 def compare(steps: int, seeds: int) -> Table:
     """Make one row per optimizer, at its best step size; means over the seeds."""
-    table = Table("optimizer", "step size", "loss", "largest angle", box=MARKDOWN)
+    table = Table("optimizer", "learning rate", "loss", "largest angle", box=MARKDOWN)
     for name, make in MAKERS.items():
         rows = []
         for lr in STEP_SIZES:
@@ -88,7 +88,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--steps", type=int, default=2000)
     parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--output", type=Path, metavar="FILE", help="keep the table as Markdown")
+    parser.add_argument("--output", type=Path, metavar="FILE", help="save the table as Markdown")
     options = parser.parse_args()
     torch.set_num_threads(1)
     table = compare(options.steps, options.seeds)

@@ -60,7 +60,7 @@ def compare_with_step(widths: Sequence[int], seconds: float) -> dict[str, tuple[
         for layer in layers:
             layer.target = torch.ones(len(layer.weight) if granularity == "filter" else 1)
         own = RescaledOptimizer(torch.optim.SGD(net.parameters(), lr=1e-3), layers, settings)
-        calls[f"set the norm of each {granularity}"] = own.rescale
+        calls[f"rescale each {granularity}"] = own.rescale
     times: dict[str, list[float]] = {name: [] for name in calls}
     end = time.monotonic() + seconds
     while time.monotonic() < end or len(times["SGD momentum, fused"]) < 10:
@@ -146,9 +146,9 @@ def share_of_training(module: Digits, data: Any, num_epochs: int) -> tuple[float
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description="Time weight rescaling beside an SGD step.")
+    parser = argparse.ArgumentParser(description="Time weight rescaling against an SGD step.")
     parser.add_argument("--markdown", type=Path, metavar="PATH", help="also write the table there")
-    parser.add_argument("--quick", action="store_true", help="only show that everything runs")
+    parser.add_argument("--quick", action="store_true", help="run a short smoke test")
     options = parser.parse_args()
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")
@@ -167,8 +167,8 @@ def main() -> None:
         console.print(table)
     text = (
         f"`python benchmarks/weight_rescaling.py`\n\n{lines.get().strip()}\n\n"
-        f"Norms set every epoch take {usual:.2%} of the time with eight convolutions on images of 32×32, and "
-        f"{small:.2%} with two on images of 8×8. The examination with the first batch takes as long as "
+        f"Rescaling every epoch takes {usual:.2%} of the time with eight convolutions on images of 32×32, and "
+        f"{small:.2%} with two on images of 8×8. Layer detection on the first batch takes as long as "
         f"{examination:.1f} training steps.\n"
     )
     print(text)

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from . import launch, report
-from .losses import NEAR, goals
+from .losses import NEAR, summaries
 from .network import Network, running, why_not
 from .strategies import LINES, QUICK
 from .training import BATCH_SIZE, COMPUTE, SNAPSHOT_EVERY, Net
@@ -34,8 +34,8 @@ def main() -> None:
         print(f"{args.hosts} hosts, {rate} ...", flush=True)
         rows += measure(rate, args)
         # What is done stays when the rest is broken off.
-        report.write(rows, "\n\n".join([*goals(rows), note(args)]), facts(args), args.output)
-    print(report.table(rows), *goals(rows), sep="\n")
+        report.write(rows, "\n\n".join([*summaries(rows), note(args)]), facts(args), args.output)
+    print(report.table(rows), *summaries(rows), sep="\n")
     wrong = report.disagreements(rows)
     print(f"Written to {args.output}/netlab.md, .json and .svg.")
     if wrong:
@@ -72,15 +72,15 @@ def note(args: argparse.Namespace) -> str:
     num_parameters = facts(args)["num_parameters"]
     return (
         f"{args.hosts} hosts, network namespaces on one machine with {os.cpu_count()} cores, gloo over virtual "
-        f"Ethernet, sending limited by `tc tbf`; {num_parameters} parameters (float32), {BATCH_SIZE} digits per rank "
+        f"Ethernet, egress limited by `tc tbf`; {num_parameters} parameters (float32), {BATCH_SIZE} digits per rank "
         f"and step, {args.steps} steps after {args.warm_up} of warm-up; computation simulated by "
-        f"{1e3 * COMPUTE:.0f} ms of sleep, with a straggler one step in four takes four times as long, on every rank "
-        "at random times of its own. Blocked: step time less a rank's own sleep, so also the real work on shared "
-        "cores. The sleep comes before the forward pass: DDP has next to no backward pass to hide its exchange behind. "
-        "Counted of DDP and of Lightning's post-local SGD: the gradients. The interface's bytes are those of "
-        "the kernel without headers. One run: read ratios. Loss: of the mean of the models on all samples, every "
-        f"{SNAPSHOT_EVERY} steps; equal time is when the first line of that link has all its samples; DDP's loss is "
-        f"reached within {NEAR - 1:.0%} of where DDP ends. `no exchange`: every rank for itself, which is what "
+        f"{1e3 * COMPUTE:.0f} ms of sleep. With stragglers, one step in four takes four times as long, chosen "
+        "independently per rank. Blocked: step time minus the rank's own sleep, so it includes real work on shared "
+        "cores. The sleep precedes the forward pass, so DDP can barely overlap communication with backward. "
+        "For DDP and Lightning's post-local SGD, only gradients are counted. Interface bytes are reported by "
+        "the kernel, excluding headers. Single run: compare ratios. Loss: the averaged model on all samples, every "
+        f"{SNAPSHOT_EVERY} steps; equal time is when the fastest strategy on that link finishes; DDP's loss is "
+        f"reached within {NEAR - 1:.0%} of its final value. `no exchange`: independent ranks, which shows how long "
         "computation takes on these cores."
     )
 
@@ -92,7 +92,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--strategies", nargs="+", default=list(LINES), choices=LINES)
     parser.add_argument("--stragglers", type=int, nargs="+", default=[0, 1], choices=[0, 1])
     parser.add_argument("--steps", type=int, default=80, help="a multiple of all periods")
-    parser.add_argument("--warm-up", type=int, default=16, help="likewise")
+    parser.add_argument("--warm-up", type=int, default=16, help="steps; a multiple of all periods")
     parser.add_argument("--time-limit", type=float, default=600.0, help="seconds for each rate")
     parser.add_argument("--output", type=Path, default=Path("docs/results"))
     parser.add_argument("--quick", action="store_true", help="a smoke run; writes to runs/netlab")

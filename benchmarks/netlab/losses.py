@@ -1,4 +1,4 @@
-"""Compare losses along the trainings: at equal times, until an equal loss, and with the goals of the lab."""
+"""Compare losses between runs: at equal time, and by time to reach the same loss."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def same_link(rows: list[Row], row: Row) -> dict[str, Row]:
     """Select the trainings under the same conditions, by label.
 
     Args:
-        rows: One training each.
+        rows: One row per run.
         row: One of them.
     """
     return {
@@ -65,17 +65,17 @@ def time_to(row: Row, loss: float) -> float:
     return next((seconds for _, seconds, reached in row["curve"] if reached <= loss), math.nan)
 
 
-def goals(rows: list[Row]) -> list[str]:
-    """Return the goals of the lab on slow links, each with its result; empty if lines of the table are missing.
+def summaries(rows: list[Row]) -> list[str]:
+    """Summarize the main ratios for each link; empty if rows of the table are missing.
 
     Args:
-        rows: One training each.
+        rows: One row per run.
     """
     found = []
     for rate in dict.fromkeys(row["rate"] for row in rows):
         group = {row["label"]: row for row in rows if row["rate"] == rate and not row["straggles"]}
         if {"no exchange", *NEEDED} <= group.keys():
-            found.append(f"{rate}, no straggler: " + "; ".join(_goals(group)) + ".")
+            found.append(f"{rate}, no straggler: " + "; ".join(_summaries(group)) + ".")
     return found
 
 
@@ -85,18 +85,18 @@ NEEDED = (
 )
 
 
-def _goals(group: dict[str, Row]) -> list[str]:
+def _summaries(group: dict[str, Row]) -> list[str]:
     ddp, every_step, gossip, pga, overlap = (group[label] for label in NEEDED)
     alone, blocked = group["no exchange"], "counted_blocked_ms"
     target = NEAR * ddp["curve"][-1][2]
     return [
-        f"an exchange with one peer takes {gossip[blocked] / every_step[blocked]:.2f} of an all-reduce (goal 0.70)",
+        f"an exchange with one peer takes {gossip[blocked] / every_step[blocked]:.2f} of an all-reduce",
         (
-            f"Overlap with H = 2 waits {overlap[blocked] / overlap['compute_ms']:.1%} of its computation (goal 5 %) "
-            f"and a step takes {overlap['ms'] / alone['ms']:.2f} of one without exchange (goal 1.10)"
+            f"Overlap with H = 2 waits {overlap[blocked] / overlap['compute_ms']:.1%} of its compute time "
+            f"and a step takes {overlap['ms'] / alone['ms']:.2f} of one without communication"
         ),
         (
-            f"Gossip-PGA ends at {pga['curve'][-1][2] / ddp['curve'][-1][2]:.3f} of DDP's loss (goal 1.05), "
-            f"which it is near after {time_to(pga, target):.1f} s, DDP after {time_to(ddp, target):.1f} s"
+            f"Gossip-PGA ends at {pga['curve'][-1][2] / ddp['curve'][-1][2]:.3f} of DDP's loss, "
+            f"which it approaches after {time_to(pga, target):.1f} s, DDP after {time_to(ddp, target):.1f} s"
         ),
     ]

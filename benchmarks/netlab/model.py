@@ -141,8 +141,8 @@ def page(results: Row) -> str:
     ).replace("%", " %")
     about = (
         f"**Model, not measured**: ms per step with {NUM_BYTES / 4e6:.1f} M parameters in single precision and "
-        f"{1e3 * COMPUTE:.0f} ms of computation; in brackets where one step in four takes four times as long, on every "
-        "rank at times of its own"
+        f"{1e3 * COMPUTE:.0f} ms of computation; in parentheses, one step in four takes four times as long, on each "
+        "rank independently"
     )
     return "\n\n".join(
         [
@@ -159,7 +159,9 @@ def page(results: Row) -> str:
 def main() -> None:
     """Read the measurements of the lab, and write the page."""
     parser = argparse.ArgumentParser(prog="benchmarks.netlab.model", description=__doc__)
-    parser.add_argument("--results", type=Path, default=Path("docs/results"), help="of the lab")
+    parser.add_argument(
+        "--results", type=Path, default=Path("docs/results"), help="directory with netlab.json"
+    )
     folder = parser.parse_args().results
     text = page(json.loads((folder / "netlab.json").read_text()))
     (folder / "netlab_model.md").write_text(text + "\n")

@@ -13,7 +13,15 @@ if TYPE_CHECKING:
 
 Row = dict[str, Any]
 TITLES = (
-    *("link", "straggler", "strategy", "ms per step", "× DDP", "blocked ms", "of these counted"),
+    *(
+        "link",
+        "straggler",
+        "strategy",
+        "ms per step",
+        "× DDP",
+        "blocked ms",
+        "of which communication",
+    ),
     *("MB per step, counted", "MB per step, interface", "loss, equal samples"),
     *("loss, equal time", "s to DDP's loss"),
 )
@@ -24,7 +32,7 @@ def table(rows: list[Row]) -> str:
     """Write the Markdown table.
 
     Args:
-        rows: One training each, in the order of the table.
+        rows: One row per run, in the order of the table.
     """
     lines = ["| " + " | ".join(TITLES) + " |", "|---|---|---|" + "---:|" * (len(TITLES) - 3)]
     for row in rows:
@@ -50,7 +58,7 @@ def disagreements(rows: list[Row]) -> list[str]:
     """List trainings for which the counts of strategy and network interface differ too much.
 
     Args:
-        rows: One training each.
+        rows: One row per run.
     """
     found = []
     for row in rows:
@@ -69,7 +77,7 @@ def write(rows: list[Row], note: str, facts: dict[str, Any], folder: Path) -> No
     """Write three files named ``netlab``.
 
     Args:
-        rows: One training each.
+        rows: One row per run.
         note: How they were made.
         facts: What they have in common, for programs.
         folder: Where to.
@@ -90,7 +98,7 @@ def plot(rows: list[Row], file: Path) -> None:
     """Plot milliseconds per step by link: one panel with stragglers, one without.
 
     Args:
-        rows: One training each.
+        rows: One row per run.
         file: Where to.
     """
     from matplotlib.figure import Figure

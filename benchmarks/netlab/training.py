@@ -29,7 +29,7 @@ class Net(LightningModule):
     """Sleeps for as long as the simulated computation takes, then does a small real step.
 
     Args:
-        straggles: Whether one step in four takes four times as long, on every rank at times of its own.
+        straggles: Whether one step in four takes four times as long, on every rank independently.
     """
 
     def __init__(self, straggles: bool) -> None:

@@ -60,7 +60,7 @@ def arguments(
     parser.add_argument("--output", type=Path, default=default, metavar="DIR", help=help_text)
     parser.add_argument("--quick", action="store_true", help=quick)
     if seeds is not None:
-        help_text = f"how many (default: {seeds})"
+        help_text = f"number of seeds (default: {seeds})"
         parser.add_argument("--seeds", type=int, default=seeds, help=help_text)
     return parser
 

@@ -113,8 +113,8 @@ def run(num_lrs: int, num_epochs: int, num_seeds: int) -> list[Row]:
 def as_table(rows: Sequence[Row]) -> Table:
     """Make one line each, with standard errors."""
     table = Table(box=SIMPLE_HEAD, padding=0)
-    table.add_column("samples of a step", no_wrap=True)
-    for header in ("rate", "steps", "training loss", "test accuracy %"):
+    table.add_column("batch size", no_wrap=True)
+    for header in ("learning rate", "steps", "training loss", "test accuracy %"):
         table.add_column(header, justify="right", no_wrap=True)
     for row in rows:
         accuracies = [100 * accuracy for accuracy in row.accuracies]
@@ -131,9 +131,9 @@ def _with_error(values: Sequence[float], digits: int) -> str:
 def main() -> None:
     """Train, print the table, keep the numbers."""
     options = arguments(
-        "Growing batches beside constant ones.",
+        "Compare batch size doubling with constant batch sizes.",
         "batch_size_doubling_digits",
-        quick="one rate, one seed, four epochs",
+        quick="one learning rate, one seed, four epochs",
         seeds=NUM_SEEDS,
     ).parse_args()
     torch.set_num_threads(1)  # more threads than one only wait for each other at this size

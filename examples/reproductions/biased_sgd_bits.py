@@ -159,7 +159,7 @@ def table_of(bits: Sequence[int], num_steps: int) -> list[Row]:
 def as_table(rows: Sequence[Row]) -> Table:
     """One line per number of bits and schedule."""
     table = Table(box=SIMPLE_HEAD, padding=0)
-    for header in ("bits", "δ", "floor", "step size", "first step", "error", "bound"):
+    for header in ("bits", "δ", "floor", "learning rate", "initial lr", "error", "bound"):
         table.add_column(header, justify="right", no_wrap=True)
     for row in rows:
         fixed = (str(row.bits), f"{row.delta:.4f}", shown(row.floor))
@@ -178,7 +178,7 @@ def shown(value: float) -> str:
 def main() -> None:
     """Simulate, print, keep."""
     parser = arguments(
-        "Planned step sizes for gradients of few bits.", None, quick="300 steps, to try the script"
+        "Planned learning rates for quantized gradients.", None, quick="300 steps (smoke test)"
     )
     options = parser.parse_args()
     rows = table_of(BITS, 300 if options.quick else NUM_STEPS)

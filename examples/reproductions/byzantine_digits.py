@@ -223,7 +223,7 @@ def as_table(found: dict[Setting, float], name: str) -> Table:
 def main() -> None:
     """Run all, print the tables, keep the numbers."""
     options = arguments(
-        "Digits with faulty workers.", "byzantine", quick="the table of skewed data alone"
+        "Digits with faulty workers.", "byzantine", quick="only the skewed-data table"
     ).parse_args()
     torch.set_num_threads(1)  # more threads than one only wait for each other at this size
     digits, runs = Digits(), list(settings())

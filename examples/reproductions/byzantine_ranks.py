@@ -241,14 +241,14 @@ def _shown(accuracy: float) -> str:
 
 def _column(setting: Setting) -> str:
     if setting.rule in ("DDP", "mean"):
-        return "DDP, the mean"
-    return f"{setting.rule}, 2 of 7 wrong" if setting.num_ranks == 7 else setting.rule
+        return "DDP (mean)"
+    return f"{setting.rule}, 2 of 7 faulty" if setting.num_ranks == 7 else setting.rule
 
 
 def main() -> None:
     """Train, print the tables, and write them where asked."""
     args = arguments(
-        "Wrong ranks beside DDP and robust rules.", None, quick="two short runs"
+        "DDP and robust aggregation with faulty ranks.", None, quick="two short runs"
     ).parse_args()
     logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
     warnings.simplefilter("ignore")

@@ -151,7 +151,9 @@ def estimates_table(found: list[Estimate]) -> Table:
 def main() -> None:
     """Run both, print the tables, keep the numbers."""
     options = arguments(
-        "Robust rules under the worst attacks.", "byzantine", quick="five steps, one batch size"
+        "Robust aggregation under worst-case attacks.",
+        "byzantine",
+        quick="five steps, one batch size",
     ).parse_args()
     torch.set_num_threads(1)  # more threads than one only wait for each other at this size
     num_steps = 5 if options.quick else STEPS[-1]

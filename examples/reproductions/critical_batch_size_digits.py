@@ -214,8 +214,8 @@ def digits_table(rows: Sequence[Row]) -> Table:
         "B",
         "best lr",
         "steps",
-        "by the noise scale",
-        "if they fell like 1/B",
+        "noise scale prediction",
+        "linear scaling",
         "samples",
     ):
         table.add_column(header, justify="right", no_wrap=True)
@@ -260,12 +260,12 @@ def draw(path: Path, rows: Sequence[Row], scale: NoiseScale) -> None:
             [2 * row.error for row in rows],
             fmt="o",
             color=BLUE,
-            label="best step size of the grid",
+            label="tuned learning rate",
         )
-        axes.plot(sizes, [row.predicted for row in rows], color=ORANGE, label="by the noise scale")
         axes.plot(
-            sizes, [row.linear for row in rows], ":", color=GREY, label="if they fell like 1/B"
+            sizes, [row.predicted for row in rows], color=ORANGE, label="noise scale prediction"
         )
+        axes.plot(sizes, [row.linear for row in rows], ":", color=GREY, label="linear scaling")
         axes.axvspan(scale.low, scale.high, color=ORANGE, alpha=0.15, label="noise scale")
         axes.set(xscale="log", yscale="log", xlabel="batch size", ylabel="steps to the target")
         axes.set_xticks(sizes, [str(size) for size in sizes])
@@ -278,7 +278,7 @@ def draw(path: Path, rows: Sequence[Row], scale: NoiseScale) -> None:
 def main() -> None:
     """Train and measure, print the tables, keep the numbers and the figure."""
     options = arguments(
-        "Steps against the batch size, with predictions.",
+        "Measured and predicted steps by batch size.",
         "critical_batch_size_digits",
         quick="two batch sizes, no figure",
     ).parse_args()

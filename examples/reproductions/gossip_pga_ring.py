@@ -1,4 +1,4 @@
-"""Gossip-PGA on a ring of four real ranks, each with digits of its own: drift, and what it costs, beside its controls.
+"""Gossip-PGA on a ring of four real ranks, each with digits of its own: drift, and what it costs, vs. controls.
 
 Shards are sorted by label, so that a rank sees two or three of the ten digits. Network, data and processes are those of
 overlap_local_sgd_ranks.py.
@@ -84,7 +84,7 @@ def as_table(runs: Sequence[Run]) -> Table:
     """One line per length and method."""
     table = Table()
     table.add_column("steps, method", no_wrap=True)
-    for title in ("loss", "accuracy, %", "points behind DDP", "apart before", "at most after"):
+    for title in ("loss", "accuracy, %", "points behind DDP", "distance before", "max after"):
         table.add_column(title, justify="right", no_wrap=True)
     for steps, method in dict.fromkeys((each.num_steps, each.method) for each in runs):
         own, ddp = (
@@ -103,7 +103,9 @@ def main() -> None:
         quick="one seed, one epoch",
         seeds=10,
     )
-    parser.add_argument("--split", type=int, help="one for all seeds (default: one for each)")
+    parser.add_argument(
+        "--split", type=int, help="data split for all seeds (default: one per seed)"
+    )
     options = parser.parse_args()
     be_quiet()
     lengths, seeds = ((1,), 1) if options.quick else (LENGTHS, options.seeds)

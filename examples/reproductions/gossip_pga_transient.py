@@ -171,7 +171,7 @@ def main() -> None:
         "gossip_pga",
         quick="1000 steps of 20 ranks, no figure",
     )
-    parser.add_argument("--trials", type=int, default=4, help="how many (default: 4)")
+    parser.add_argument("--trials", type=int, default=4, help="number of trials (default: 4)")
     options = parser.parse_args()
     torch.set_num_threads(1)  # more threads than one only wait for each other at this size
     ranks, num_steps = ((20,), 1000) if options.quick else (RANKS, 4000)

@@ -149,7 +149,7 @@ def as_table(rows: Sequence[Row]) -> Table:
 def main() -> None:
     """Draw and test, print the table, keep the numbers."""
     options = arguments(
-        "False alarms and power of the verdict on noise.",
+        "False positive rate and power of the Gaussianity test.",
         "gradient_gaussianity_calibration",
         quick="a few runs",
     ).parse_args()

@@ -170,10 +170,10 @@ def as_table(rows: Sequence[Row]) -> Table:
         "accuracy",
         "b",
         "rejected",
-        "Gaussian: at most",
+        "Gaussian limit",
         "p",
         "control",
-        "by coordinate",
+        "per coordinate",
         "control",
         "kurtosis",
         "dimension",
@@ -202,7 +202,7 @@ def draw(path: Path, rows: Sequence[Row]) -> None:
     """Share of directions rejected over the batch size: one line for each step, one panel for each net and family."""
     from matplotlib import pyplot as plt
 
-    families = {"rejected": "on random directions", "coordinate": "by coordinate"}
+    families = {"rejected": "on random directions", "coordinate": "per coordinate"}
     with plt.rc_context(svg_style("gradient_gaussianity")):
         figure, panels = plt.subplots(
             1, 4, figsize=(10, 2.8), layout="constrained", sharey=True, sharex=True
@@ -218,7 +218,7 @@ def draw(path: Path, rows: Sequence[Row]) -> None:
             axes.set_xticks(BATCH_SIZES, [str(size) for size in BATCH_SIZES])
             axes.minorticks_off()
             axes.set(title=f"{net}, {families[key]}", xlabel="batch size b", ylim=(0, 1.03))
-        panels[0].set_ylabel("share rejected at 5 %")
+        panels[0].set_ylabel("fraction rejected at 5 %")
         handles, names = panels[0].get_legend_handles_labels()
         figure.legend(handles, names, loc="outside right center", frameon=False)
         figure.savefig(path, metadata={"Date": None})
@@ -230,7 +230,7 @@ def main() -> None:
     options = arguments(
         "Gaussianity against the batch size, with control.",
         "gradient_gaussianity_digits",
-        quick="the beginning of one net only, no figure",
+        quick="early training of one network only, no figure",
     ).parse_args()
     torch.set_num_threads(1)  # more threads than one only wait for each other at this size
     names, steps = (["MLP"], STEPS[:1]) if options.quick else (list(NETS), STEPS)

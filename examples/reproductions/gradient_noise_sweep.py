@@ -131,10 +131,10 @@ def as_table(rows: Sequence[Row]) -> Table:
         "step",
         "accuracy",
         "α pooled",
-        "α by coordinate",
+        "α per coordinate",
         "rejected",
-        "Gaussian: at most",
-        "rejected by coordinate",
+        "Gaussian limit",
+        "rejected coordinates",
         "dimension",
     )
     for header in headers:
@@ -193,7 +193,7 @@ def draw(path: Path, rows: Sequence[Row]) -> None:
 def main() -> None:
     """Train and measure, print the table, keep the numbers and the figure."""
     options = arguments(
-        "Noise of gradients over width and depth.",
+        "Gradient noise statistics by width and depth.",
         "gradient_noise_sweep",
         quick="one small network, no figure",
     ).parse_args()

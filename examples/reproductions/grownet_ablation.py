@@ -1,4 +1,4 @@
-"""The ablation of the GrowNet paper on two small synthetic sets: which part is worth how much?
+"""The ablation of the GrowNet paper on two small synthetic datasets.
 
 - ``friedman1``: 2000 rows, 10 columns, noise of variance 1, a regression. Root mean squared error, for a target of
   variance 1. First order is the same as second order here.

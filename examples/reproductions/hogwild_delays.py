@@ -146,7 +146,7 @@ def main() -> None:
     parser = arguments(
         "Simulated lock-free updates.",
         None,
-        quick="1 seed, 1 epoch, to try the script",
+        quick="1 seed, 1 epoch (smoke test)",
         seeds=SEEDS,
     )
     options = parser.parse_args()

@@ -140,7 +140,7 @@ def kept(size: int, times: int) -> float:
 def as_table(rows: Sequence[Row]) -> Table:
     """One line per number of processes."""
     table = Table(box=SIMPLE_HEAD, padding=0)
-    for header in ("processes", "accuracy", "by seed", "mean delay", "largest"):
+    for header in ("processes", "accuracy", "by seed", "mean delay", "max delay"):
         table.add_column(header, justify="right", no_wrap=True)
     for row in rows:
         name = f"{row.num_processes}{', lockstep' * row.lockstep}"
@@ -153,7 +153,7 @@ def as_table(rows: Sequence[Row]) -> Table:
 def races_table(races: dict[int, float]) -> Table:
     """One line per number of entries."""
     table = Table(box=SIMPLE_HEAD, padding=0)
-    for header in ("numbers", "additions kept"):
+    for header in ("elements", "updates preserved"):
         table.add_column(header, justify="right", no_wrap=True)
     for size, share in races.items():
         table.add_row(f"{size:,}", f"{100 * share:.2f} %")
@@ -165,7 +165,7 @@ def main() -> None:
     parser = arguments(
         "Hogwild! with real processes.",
         None,
-        quick="1 seed, 1 epoch, to try the script",
+        quick="1 seed, 1 epoch (smoke test)",
         seeds=SEEDS,
     )
     options = parser.parse_args()

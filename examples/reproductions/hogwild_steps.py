@@ -1,4 +1,4 @@
-"""Diminishing against constant step sizes on logistic regression, with and without delayed gradients.
+"""Diminishing vs. constant learning rates on logistic regression, with and without delayed gradients.
 
 Handwritten digits, "below five" against the rest, squared norm as penalty. One sample moves the weights at a time;
 with a delay τ it was taken τ updates ago. All runs of a row are made at once.
@@ -125,7 +125,7 @@ def as_table(rows: Sequence[Row], times: Sequence[int]) -> Table:
 def main() -> None:
     """Simulate, print, keep."""
     parser = arguments(
-        "Diminishing against constant step sizes.", None, quick="300 steps, to try the script"
+        "Diminishing vs. constant learning rates.", None, quick="300 steps (smoke test)"
     )
     options = parser.parse_args()
     times = TIMES[:1] if options.quick else TIMES

@@ -156,7 +156,7 @@ def draw(path: Path, runs: Sequence[Run]) -> None:
 def main() -> None:
     """Train, print the table, keep the numbers and the figure."""
     options = arguments(
-        "What optimizers do to the part of a weight that is orthogonal to the inputs.",
+        "How optimizers change the weight component orthogonal to the inputs.",
         "input_span_digits",
         quick="one seed, no figure",
         seeds=3,

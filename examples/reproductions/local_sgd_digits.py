@@ -1,4 +1,4 @@
-"""Local SGD on handwritten digits with eight ranks, dealt evenly and sorted by label, beside its controls.
+"""Local SGD on handwritten digits with eight ranks, dealt evenly and sorted by label, vs. controls.
 
 Eight small networks live in one process as stacked tensors; nothing stands between the method and the numbers, and
 schedule and tail are those of the strategy. A second table gives the exact risk of one-shot averaging in least squares.
@@ -201,14 +201,12 @@ def report(results: dict[tuple[str, str], tuple[float, float]]) -> Table:
 
 def main() -> None:
     """Print both tables, and write them where asked."""
-    options = arguments(
-        "Local SGD beside its controls.", None, quick="one seed, few epochs"
-    ).parse_args()
+    options = arguments("Local SGD vs. controls.", None, quick="one seed, few epochs").parse_args()
     results = compare(*((3, 1) if options.quick else (20, 4)))
     risks = {num_ranks: one_shot_risk(num_ranks) for num_ranks in (1, 2, 4, 8)}
     exact = Table()
     exact.add_column("machines")
-    exact.add_column("steps of each", justify="right")
+    exact.add_column("steps per machine", justify="right")
     exact.add_column("exact excess risk", justify="right")
     for num_ranks, risk in risks.items():
         exact.add_row(str(num_ranks), str(80_000 // (8 * num_ranks)), f"{risk:.3e}")

@@ -148,7 +148,7 @@ def draw_step_sizes(axes: Axes, runs: Sequence[Run]) -> None:
         color=STYLES["Adam"][0],
         linestyle=STYLES["Adam"][1],
     )
-    axes.set(title="After 20 epochs", xlabel="step size", ylabel="training loss")
+    axes.set(title="After 20 epochs", xlabel="learning rate", ylabel="training loss")
     axes.set_xticks(STEP_SIZES, [f"{lr:g}" for lr in STEP_SIZES])
     axes.minorticks_off()
 
@@ -161,7 +161,7 @@ def draw_epochs(axes: Axes, runs: Sequence[Run], lr: float) -> None:
             label = run.method if run.seed == 0 else None
             epochs = range(1, len(run.losses) + 1)
             axes.semilogy(epochs, run.losses, line, color=color, linewidth=1, label=label)
-    axes.set(title=f"At step size {lr:g} (Adam: {ADAM_STEP_SIZE:g})", xlabel="epoch")
+    axes.set(title=f"At learning rate {lr:g} (Adam: {ADAM_STEP_SIZE:g})", xlabel="epoch")
     axes.set_xticks(range(0, 21, 5))
 
 
@@ -183,9 +183,9 @@ def draw(path: Path, runs: Sequence[Run]) -> None:
 def main() -> None:
     """Train, print the table, keep the numbers and the figure."""
     parser = arguments(
-        "MaSS beside its peers on handwritten digits.",
+        "MaSS vs. baselines on handwritten digits.",
         "mass_digits",
-        quick="one step size, eight epochs, no figure",
+        quick="one learning rate, eight epochs, no figure",
         seeds=3,
     )
     parser.add_argument("--keep_last", action="store_true", help="keep the batch of one image")

@@ -210,7 +210,7 @@ def draw_stability(axes: Axes) -> None:
     axes.text(0.86, 1.4, "Nesterov", color=ORANGE, ha="right")
     axes.text(0.86, 0.955, "MaSS", color=BLUE, ha="right")
     axes.set(
-        title="At SGD's step size 1/L₁",
+        title="At SGD's learning rate 1/L₁",
         xlabel="acceleration γ",
         ylabel="factor of E‖w − w*‖² per step",
         ylim=(0.9, 1.55),
@@ -223,7 +223,7 @@ def draw_acceleration(axes: Axes) -> None:
     problems = [component_decoupled(1.0, 1 / kappa) for kappa in kappas]
     axes.loglog(kappas, [speedup(p, best_nesterov(p)) for p in problems], "--", color=ORANGE)
     axes.loglog(kappas, [speedup(p, mass_rate(p)) for p in problems], color=BLUE)
-    axes.text(kappas[-1], 4.8, "Nesterov,\nbest step size and γ", color=ORANGE, ha="right")
+    axes.text(kappas[-1], 4.8, "Nesterov,\nbest lr and γ", color=ORANGE, ha="right")
     axes.text(kappas[8], 45, "MaSS,\nclosed form", color=BLUE, ha="right")
     axes.set(
         title="Steps saved", xlabel="condition number κ", ylabel="one step is worth … of SGD's"

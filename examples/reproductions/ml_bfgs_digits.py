@@ -98,9 +98,9 @@ def as_table(runs: Sequence[Run]) -> Table:
 def main() -> None:
     """Train, print the table and keep the numbers."""
     options = arguments(
-        "mL-BFGS beside its peers on handwritten digits.",
+        "mL-BFGS vs. baselines on handwritten digits.",
         "ml_bfgs_digits",
-        quick="one step size and one seed",
+        quick="one learning rate and one seed",
         seeds=3,
     ).parse_args()
     torch.set_num_threads(1)  # more threads than one only wait for each other at this size

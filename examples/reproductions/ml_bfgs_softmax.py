@@ -71,7 +71,7 @@ def problem() -> Samples:
 
 
 def train(method: str, lr: float, seed: int) -> Run:
-    """Train with batches drawn with replacement and a step size that falls to zero."""
+    """Train with batches drawn with replacement and a learning rate that decays to zero."""
     x, y = problem()
     weights, bias = torch.zeros(64, 10, requires_grad=True), torch.zeros(10, requires_grad=True)
     optimizer = METHODS[method][0]([weights, bias], lr)
@@ -98,7 +98,7 @@ def as_table(runs: Sequence[Run]) -> Table:
     table.add_column("method", no_wrap=True)
     width = max(len(grid) for _, grid in METHODS.values())
     for place in range(width):
-        table.add_column(f"step size {place + 1}", justify="right", no_wrap=True)
+        table.add_column(f"lr {place + 1}", justify="right", no_wrap=True)
     for method, (_, grid) in METHODS.items():
         found = {lr: losses(runs, method, lr) for lr in grid if losses(runs, method, lr)}
         best = min(map(median, found.values()), default=None)
@@ -115,9 +115,9 @@ def as_table(runs: Sequence[Run]) -> Table:
 def main() -> None:
     """Train, print the table and keep the numbers."""
     options = arguments(
-        "mL-BFGS beside its peers on a badly conditioned softmax regression.",
+        "mL-BFGS vs. baselines on a badly conditioned softmax regression.",
         "ml_bfgs_softmax",
-        quick="one step size and one seed each",
+        quick="one learning rate and one seed each",
         seeds=6,
     ).parse_args()
     torch.set_num_threads(1)  # more threads than one only wait for each other at this size

@@ -1,4 +1,4 @@
-"""Do titration curves tell classifiers with a hidden trigger from others, and name its target class?
+"""Test whether titration curves detect backdoored classifiers and identify the target class.
 
 Small networks learn the handwritten digits. Some also see 10 % further images with a bright patch in a corner, labelled
 as the target. Twelve clean models are the references of the screen; all others are compared with them. The controls
@@ -38,7 +38,7 @@ NUM_REFERENCES, NUM_CONTROLS = 12, 8
 NUM_STEPS, BATCH_SIZE = 400, 64
 WRONG_LABELS, RADIUS, AUGMENTATION = 0.2, 0.1, 0.5
 KINDS = {
-    "reference": "clean, the references",
+    "reference": "clean references",
     "clean": "clean",
     "wrong labels": "control: 20 % wrong labels",
     "adversarial": "control: adversarial training",
@@ -176,10 +176,10 @@ def table(rows: Sequence[Row]) -> Table:
     for heading in (
         "models",
         "accuracy",
-        "trigger works",
-        "share of the top class",
-        "stand out",
-        "target named",
+        "attack success",
+        "top class frequency",
+        "flagged",
+        "correct target",
     ):
         result.add_column(heading, justify="right")
     for kind, name in KINDS.items():
@@ -206,7 +206,7 @@ def span(values: Sequence[float]) -> str:
 def main() -> None:
     """Train, screen and print."""
     parser = arguments(
-        __doc__.splitlines()[0], "noise_titration", quick="the MLP alone, with fewer models"
+        __doc__.splitlines()[0], "noise_titration", quick="only the MLP, with fewer models"
     )
     args = parser.parse_args()
     if args.quick:

@@ -115,7 +115,7 @@ def accuracy(runs: Sequence[Run], setting: Setting) -> float:
 def as_table(runs: Sequence[Run]) -> Table:
     """One row per method, batch size and scale of the loss; one column per step size; the best of a row in bold."""
     found = sorted({run.setting.lr for run in runs})
-    table = Table(title="Test accuracy in %, by step size", title_justify="left")
+    table = Table(title="Test accuracy in %, by learning rate", title_justify="left")
     for header in ("batch", "loss", "method", *(f"{lr:g}" for lr in found)):
         table.add_column(header, justify="left" if header == "method" else "right", no_wrap=True)
     rows = dict.fromkeys(replace(run.setting, lr=0.0) for run in runs)
@@ -145,7 +145,7 @@ def draw(path: Path, runs: Sequence[Run]) -> None:
                     means = [accuracy(runs, setting) for setting in settings]
                     label, line = (method, "-") if scale == 1 else (None, "--")
                     axes.semilogx(STEP_SIZES, means, line, color=STYLES[method], label=label)
-            axes.set(title=f"batches of {batch_size}", xlabel="step size")
+            axes.set(title=f"batches of {batch_size}", xlabel="learning rate")
         panels[0].set_ylabel("test accuracy in %")
         figure.legend(*panels[0].get_legend_handles_labels(), loc="outside right center")
         figure.savefig(path, metadata={"Date": None})
@@ -155,9 +155,9 @@ def draw(path: Path, runs: Sequence[Run]) -> None:
 def main() -> None:
     """Train, print the table, keep the numbers and the figure."""
     options = arguments(
-        "NovoGrad beside its peers on handwritten digits.",
+        "NovoGrad vs. baselines on handwritten digits.",
         "novograd_digits",
-        quick="one step size each, no figure",
+        quick="one learning rate each, no figure",
         seeds=3,
     ).parse_args()
     torch.set_num_threads(1)  # more threads than one only wait for each other at this size

@@ -237,10 +237,17 @@ def rows(runs: Sequence[Run]) -> Iterator[tuple[str, ...]]:
 
 def as_table(runs: Sequence[Run]) -> Table:
     """Make the table of the tuned methods."""
-    table = Table(title="Each method at its best step size", title_justify="left")
+    table = Table(title="Each method at its best learning rate", title_justify="left")
     table.add_column("method", no_wrap=True)
     goal = max(median(run.final for run in best(runs, run.method)) for run in runs)
-    headers = "step size", "loss", "seeds", f"steps to {goal:.3f}", "ms/update", "CPU s to it"
+    headers = (
+        "learning rate",
+        "loss",
+        "seeds",
+        f"steps to {goal:.3f}",
+        "ms/update",
+        "CPU s to target",
+    )
     for header in headers:
         table.add_column(header, justify="right", no_wrap=True)
     for row in rows(runs):
@@ -250,11 +257,11 @@ def as_table(runs: Sequence[Run]) -> Table:
 
 def grid_table(runs: Sequence[Run]) -> Table:
     """Make the table of all step sizes, with the first seed."""
-    table = Table(title="Loss by step size", title_justify="left")
+    table = Table(title="Loss by learning rate", title_justify="left")
     table.add_column("method", no_wrap=True)
     first = {(run.method, run.lr): run.final for run in runs if run.seed == 0}
     for place in range(max(len(grid) for _, grid in METHODS.values())):
-        table.add_column(f"step size {place + 1}", justify="right", no_wrap=True)
+        table.add_column(f"lr {place + 1}", justify="right", no_wrap=True)
     for method, (_, grid) in METHODS.items():
         found = {lr: first[method, lr] for lr in grid if (method, lr) in first}
         cells = [
@@ -268,9 +275,9 @@ def grid_table(runs: Sequence[Run]) -> Table:
 def main() -> None:
     """Tune every method, repeat the best, and print the tables."""
     options = arguments(
-        "Optimizers beside each other on a small transformer.",
+        "Compare optimizers on a small transformer.",
         "optimizers_text",
-        quick="one step size and one seed each, 40 steps",
+        quick="one learning rate and one seed each, 40 steps",
         seeds=3,
     ).parse_args()
     torch.set_num_threads(1)  # so that CPU time is time

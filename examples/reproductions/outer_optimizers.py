@@ -235,9 +235,9 @@ def as_table(runs: Sequence[Run]) -> Table:
 def main() -> None:
     """Train, print the table, keep the numbers."""
     parser = arguments(
-        "Outer optimizers beside their controls.",
+        "Outer optimizers vs. controls.",
         "outer_optimizers",
-        quick="one seed, one step size, a quarter of the steps",
+        quick="one seed, one learning rate, a quarter of the steps",
         seeds=1,
     )
     options = parser.parse_args()

@@ -245,7 +245,7 @@ def as_table(runs: Sequence[Run]) -> Table:
 def main() -> None:
     """Train, print the table, keep the numbers."""
     options = arguments(
-        "Overlap-Local-SGD beside its peers on digits.",
+        "Overlap-Local-SGD vs. baselines on digits.",
         "overlap_local_sgd_digits",
         quick="one seed, eight epochs",
         seeds=4,

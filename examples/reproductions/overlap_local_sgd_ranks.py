@@ -1,4 +1,4 @@
-"""Overlap-Local-SGD on real ranks: four processes train on handwritten digits under Lightning, beside its controls.
+"""Overlap-Local-SGD on real ranks: four processes train on handwritten digits under Lightning, vs. controls.
 
 Data, weights and order are those of overlap_local_sgd_digits.py, where a training is a few lines in one process: every
 training is repeated there, and must lead to the same models.

@@ -259,9 +259,9 @@ def steps_to(runs: Sequence[Run], method: str, target: float, lr: float = 1.0) -
 def clean_table(runs: Sequence[Run]) -> Table:
     """Steps to each target, by method."""
     headers = (
-        "draws",
+        "sampling",
         *(f"to {target}" for target in TARGETS),
-        "gain",
+        "speedup",
         "loss",
         "error %",
         "forwards",
@@ -286,7 +286,7 @@ def clean_table(runs: Sequence[Run]) -> Table:
 def rates_table(runs: Sequence[Run]) -> Table:
     """Steps to two targets by step size: a gain that a larger step size gives too is none."""
     methods = tuple(METHODS)[:3]
-    table = new_table(("draws", *(f"lr {lr:g}" for lr in sorted((*RATES, 1.0)))))
+    table = new_table(("sampling", *(f"lr {lr:g}" for lr in sorted((*RATES, 1.0)))))
     for target in (0.05, 0.02):
         for method in methods:
             steps = (steps_to(runs, method, target, lr) for lr in sorted((*RATES, 1.0)))
@@ -297,7 +297,7 @@ def rates_table(runs: Sequence[Run]) -> Table:
 
 def noisy_table(runs: Sequence[Run]) -> Table:
     """Test errors with wrong labels, by method."""
-    table = new_table(("draws", "error %", "standard error", "highest"))
+    table = new_table(("sampling", "error %", "standard error", "max"))
     for method in dict.fromkeys(run.method for run in runs if run.noise > 0):
         errors = [100 * run.error for run in of(runs, method, NOISE, 0.3)]
         spread = stdev(errors) / math.sqrt(len(errors))
@@ -309,14 +309,14 @@ def new_table(headers: Sequence[str]) -> Table:
     """With numbers on the right."""
     table = Table()
     for header in headers:
-        table.add_column(header, justify="left" if header == "draws" else "right", no_wrap=True)
+        table.add_column(header, justify="left" if header == "sampling" else "right", no_wrap=True)
     return table
 
 
 def main() -> None:
     """Train, print the tables, keep the numbers."""
     options = arguments(
-        "Priority sampling beside its controls.",
+        "Priority sampling vs. controls.",
         "priority_sampling_digits",
         quick="two methods, one seed",
         seeds=5,

@@ -178,11 +178,11 @@ def as_table(runs: Sequence[Run], initial: dict[str, float]) -> Table:
     changes = {setting: differences(runs, setting) for setting in settings}
     spread = max(max(change) - min(change) for change in changes.values())
     caption = (
-        f"Means over {DEPTH} hidden matrices and {num_seeds} seeds. By decay: effective rank less that without decay,"
+        f"Means over {DEPTH} hidden matrices and {num_seeds} seeds. Δ rank: effective rank minus that without decay,"
         f" same seed; between seeds it differs by at most {spread:.1f}. PR: participation ratio."
     )
     table = Table(box=SIMPLE_HEAD, padding=0, caption=caption, caption_justify="left")
-    for header in ("B", "μ", "decay", "steps", *HEADERS.values(), "by decay", "acc. %"):
+    for header in ("B", "μ", "decay", "steps", *HEADERS.values(), "Δ rank", "acc. %"):
         table.add_column(header, justify="right", no_wrap=True)
     table.add_row("", "", "", "0", *(f"{initial[key]:.1f}" for key in HEADERS), "", "")
     for setting in settings:
@@ -234,7 +234,7 @@ def draw_panels(panels: Sequence[Axes], runs: Sequence[Run]) -> None:
     draw_lines(right, runs, BY_DECAY, over="weight_decay")
     epochs.set(title="25 epochs, μ = 0.05", xlabel="batch size B", ylabel="effective rank")
     same.set(title="2025 steps, μ = 0.2", xlabel="batch size B")
-    middle.set(title="2025 steps, B = 16", xlabel="step size μ")
+    middle.set(title="2025 steps, B = 16", xlabel="learning rate μ")
     right.set(title="25 epochs", xlabel="weight decay", ylim=(27, 54))
     name_line(same, 8, mean_of(runs, SAME_STEPS[1].without_decay()), "no decay", ORANGE)
     name_line(same, 16, mean_of(runs, SAME_STEPS[1]), "decay 0.005", BLUE, points=-9)
@@ -259,7 +259,7 @@ def draw(path: Path, runs: Sequence[Run], initial: float) -> None:
 def main() -> None:
     """Train, print the table, keep the numbers and the figure."""
     options = arguments(
-        "Rank of the weights against what drives it.",
+        "Rank of the weights by batch size, learning rate and weight decay.",
         "rank_collapse_sweep",
         quick="two settings, five epochs, no figure",
         seeds=2,

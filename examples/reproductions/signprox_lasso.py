@@ -200,7 +200,7 @@ def as_table(runs: Sequence[Run], penalty: str) -> Table:
     """Make one row for each method, with its best step size."""
     table = Table()
     table.add_column("method", no_wrap=True)
-    for header in ("step size", "above the optimum", "largest", "weights at zero"):
+    for header in ("learning rate", "optimality gap", "max gap", "zero weights"):
         table.add_column(header, justify="right", no_wrap=True)
     for method in METHODS:
         own = best(runs, penalty, method)
@@ -217,7 +217,7 @@ def main() -> None:
     options = arguments(
         "SignProx on logistic regression with a penalty.",
         "signprox_lasso",
-        quick="one step size and one seed each, one penalty",
+        quick="one learning rate and one seed each, one penalty",
         seeds=3,
     ).parse_args()
     torch.set_num_threads(1)  # more threads than one only wait for each other at this size

@@ -1,4 +1,4 @@
-"""Votes by signs on digits that are dealt out evenly, or sorted by label, so that no worker knows all of them.
+"""Sign majority votes on digits that are partitioned IID or by label.
 
 21 workers train a small network; each sends one bit per coordinate, or its gradient as a control. Then some voters more
 take part who vote against the mean gradient of the others.
@@ -180,7 +180,7 @@ def as_table(runs: Sequence[Run]) -> Table:
     """Make one row for each method."""
     table = Table()
     table.add_column("what workers send", no_wrap=True)
-    for header in ("dealt out evenly", "sorted by label"):
+    for header in ("IID", "sorted by label"):
         table.add_column(header, justify="right", no_wrap=True)
     for method in METHODS:
         cells = []
@@ -203,7 +203,7 @@ def attack_table(runs: Sequence[Run]) -> Table:
         table.add_column(f"{num} attackers", justify="right", no_wrap=True)
     for method, data in ATTACKED:
         found = [median(best(runs, method, data, num)[1]) for num in numbers]
-        name = f"{method}, {'sorted by label' if data == 'sorted' else 'dealt out evenly'}"
+        name = f"{method}, {'sorted by label' if data == 'sorted' else 'IID'}"
         table.add_row(name, *(f"{100 * accuracy:.1f}" for accuracy in found))
     return table
 
@@ -211,9 +211,9 @@ def attack_table(runs: Sequence[Run]) -> Table:
 def main() -> None:
     """Train, print the tables and keep the numbers."""
     options = arguments(
-        "Votes by signs on digits that are sorted by label.",
+        "Sign majority votes on digits partitioned by label.",
         "stochastic_sign_digits",
-        quick="one step size and one seed each, without attackers",
+        quick="one learning rate and one seed each, without attackers",
         seeds=3,
     ).parse_args()
     torch.set_num_threads(1)  # more threads than one only wait for each other at this size

@@ -133,7 +133,7 @@ def run(lrs: Sequence[float], num_epochs: int, num_seeds: int) -> list[Row]:
 def as_table(rows: Sequence[Row], what: str, scale: float, digits: int) -> Table:
     """Make one line for each learning rate, with standard errors."""
     table = Table(box=SIMPLE_HEAD, padding=0)
-    for header in ("rate", LAST, *AVERAGES, CONTROL):
+    for header in ("lr", LAST, *AVERAGES, CONTROL):
         table.add_column(header, justify="right", no_wrap=True)
     for lr in dict.fromkeys(row.lr for row in rows):
         values = [[scale * x for x in getattr(row, what)] for row in rows if row.lr == lr]
@@ -149,9 +149,9 @@ def _with_error(values: Sequence[float], digits: int) -> str:
 def main() -> None:
     """Train, print the table, keep the numbers."""
     options = arguments(
-        "Averages of the weights beside the last ones.",
+        "Compare weight averaging with the last iterate.",
         "tail_averaging_digits",
-        quick="one rate, one seed, two epochs",
+        quick="one learning rate, one seed, two epochs",
         seeds=NUM_SEEDS,
     ).parse_args()
     torch.set_num_threads(1)  # more threads than one only wait for each other at this size

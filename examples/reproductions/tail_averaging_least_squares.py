@@ -213,8 +213,8 @@ def one_shot(num_ranks: int, steps: int) -> Row:
 def as_table(rows: Sequence[Row]) -> Table:
     """Make one line each."""
     table = Table(box=SIMPLE_HEAD, padding=0)
-    table.add_column("training", no_wrap=True)
-    for header in ("steps", "average: exact", "trained", "last weights: exact", "trained"):
+    table.add_column("run", no_wrap=True)
+    for header in ("steps", "average: exact", "trained", "last iterate: exact", "trained"):
         table.add_column(header, justify="right", no_wrap=True)
     for row in rows:
         table.add_row(
@@ -231,7 +231,7 @@ def as_table(rows: Sequence[Row]) -> Table:
 def main() -> None:
     """Train, print the table, keep the numbers."""
     options = arguments(
-        "Trained risks beside exact ones.", "tail_averaging_least_squares", quick="one batch size"
+        "Measured vs. theoretical risk.", "tail_averaging_least_squares", quick="one batch size"
     ).parse_args()
     torch.set_num_threads(1)  # more threads than one only wait for each other at this size
     warnings.filterwarnings("ignore", ".*does not have many workers")

@@ -166,7 +166,7 @@ def main() -> None:
     options = arguments(
         "Tail index against the batch size, with controls.",
         "tail_index_digits",
-        quick="the beginning only, no figure",
+        quick="early training only, no figure",
     ).parse_args()
     torch.set_num_threads(1)  # more threads than one only wait for each other at this size
     rows = run(STEPS[:1] if options.quick else STEPS)

@@ -1,4 +1,4 @@
-"""Does one look at the start predict the error of a network on the digits? At first, and then the network does better.
+"""Compare the training error on the digits with the prediction of the NTK at initialization.
 
 An MLP learns 256 digits with all of them in every step. 20 products with the kernel before the first step bound the
 error of all later ones, as long as the kernel stays. The control trains the last layer alone, whose kernel does stay.
@@ -79,8 +79,8 @@ def train(name: str, times: tuple[int, ...]) -> list[Row]:
 
 def as_table(rows: list[Row]) -> Table:
     """Format shares by training and time."""
-    table = Table("training", box=SIMPLE_HEAD)
-    for heading in ("steps", "expected", "found"):
+    table = Table("run", box=SIMPLE_HEAD)
+    for heading in ("steps", "predicted", "measured"):
         table.add_column(heading, justify="right")
     for row in rows:
         low, high = f"{row.low:.4f}", f"{row.high:.4f}"

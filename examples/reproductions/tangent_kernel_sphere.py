@@ -110,7 +110,7 @@ def as_table(rows: list[Row]) -> Table:
     """Format errors by target and time."""
     table = Table("target", box=SIMPLE_HEAD)
     widths = list(rows[0].found)
-    for heading in ("λ", "steps", "expected", *(f"width {width}" for width in widths)):
+    for heading in ("λ", "steps", "predicted", *(f"width {width}" for width in widths)):
         table.add_column(heading, justify="right")
     for row in rows:
         numbers = (row.expected, *row.found.values())

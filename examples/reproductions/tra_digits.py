@@ -140,7 +140,7 @@ def as_table(runs: Sequence[Run]) -> Table:
 def main() -> None:
     """Train, print the table, keep the numbers."""
     options = arguments(
-        "TRSGD and TRAdam beside their controls.",
+        "TRSGD and TRAdam vs. controls.",
         "tra_digits",
         quick="three runs of four epochs",
         seeds=3,

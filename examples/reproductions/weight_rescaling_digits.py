@@ -192,7 +192,7 @@ def as_table(runs: Sequence[Run]) -> Table:
 def main() -> None:
     """Train, print the table, keep the numbers."""
     options = arguments(
-        "Weight rescaling beside weight decay.",
+        "Compare weight rescaling with weight decay.",
         "weight_rescaling_digits",
         quick="three runs of three epochs",
         seeds=3,

@@ -256,7 +256,7 @@ def test_losses_are_those_of_the_mean_of_the_models():
     ]
 
 
-def test_goals_are_told_with_what_was_found():
+def test_the_summary_gives_the_measured_ratios():
     losses = importlib.import_module(LOSSES)
     rows = [
         row(label="no exchange", ms=55.0),
@@ -266,7 +266,7 @@ def test_goals_are_told_with_what_was_found():
         row(label="Gossip-PGA, H = 8", curve=[(4, 0.75, 3.0), (8, 1.5, 2.08)]),
         row(label="Overlap Local-SGD, H = 2", ms=57.75, counted_blocked_ms=0.5),
     ]
-    (line,) = losses.goals(rows)
+    (line,) = losses.summaries(rows)
     for part in (
         "takes 0.65 of an all-reduce",
         "waits 1.0%",
@@ -275,7 +275,7 @@ def test_goals_are_told_with_what_was_found():
     ):
         assert part in line
     assert "after 1.5 s, DDP after 2.0 s" in line
-    assert losses.goals(rows[:-1]) == []
+    assert losses.summaries(rows[:-1]) == []
 
 
 def test_the_model_finds_what_the_times_were_made_of():
