@@ -21,6 +21,8 @@ from lightning_sgd.functional.robust.rejections import RejectionTally, by_rank, 
 ENOUGH_STEPS = 20
 """With fewer steps that show what became of each gradient, the end message clears no worker."""
 
+ADVICE = "Check the data and hardware of the workers named."
+
 
 @read_numbers
 class ByzantineMonitor(Monitor):
@@ -38,13 +40,13 @@ class ByzantineMonitor(Monitor):
         * - ``byzantine/distance/<worker>``
           - distance of its gradient from the gradient that was used
         * - ``byzantine/rejected/<worker>``
-          - share of the last ``horizon`` steps in which it was rejected
+          - fraction of the last ``horizon`` steps in which it was rejected
         * - ``byzantine/num_rejected``
           - workers that were rejected in the last step
 
     A worker is rejected if its gradient was dropped as not finite or far too long, or got less than a tenth of the
     median weight. For rules without weights, and for rules such as Krum that give most workers none, it is rejected if
-    its distance is more than three times the median; then only the steps before a look count, because distances are
+    its distance is more than three times the median; then only measured steps count, because distances are
     measured there alone.
 
     The end message names the workers that were rejected more often than chance allows and twice as often as the median
@@ -53,15 +55,15 @@ class ByzantineMonitor(Monitor):
     A rank that was rejected in ``alarm_share`` of the last ``horizon`` steps, and at least twice as often as the median
     rank, is named once in a warning, with its host. Other strategies report nothing, and NaN is logged.
 
-    Cost: distances take one pass over the gradients before each look, and an exchange of n numbers; the rest costs
-    nothing. Training is not changed, to the last bit.
+    Cost: distances take one pass over the gradients per measurement, and an exchange of n numbers; the rest costs
+    nothing. Training stays bitwise identical.
 
     Args:
-        every_n_steps: Look after so many optimizer steps; by default after every 50.
-        every_n_epochs: Look after so many epochs; instead of ``every_n_steps``.
-        alarm_share: Share of steps from which on a rank is named; null never does.
+        every_n_steps: Optimizer steps between measurements; 50 by default.
+        every_n_epochs: Epochs between measurements, instead of ``every_n_steps``.
+        alarm_share: Fraction of rejected steps at which a rank is reported; null disables this.
         horizon: Number of last steps over which rejections are counted.
-        max_overhead: Largest share of the training time for looking, which the interval is stretched to keep; null
+        max_overhead: Largest fraction of training time spent measuring; the interval is stretched to fit; null
             never stretches it.
 
     Raises:
@@ -156,7 +158,7 @@ class ByzantineMonitor(Monitor):
                 self.named.append(worker)
                 rank_zero_warn(
                     f"{self._name(worker)} was rejected in {_percent(self.tally.recent[worker])} of the last "
-                    f"{self.horizon} steps. Look at its data, its memory and its hardware."
+                    f"{self.horizon} steps. Check its data, its memory and its hardware."
                 )
 
     def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
@@ -195,12 +197,13 @@ class ByzantineMonitor(Monitor):
             said = [
                 f"{self._name(w)} was rejected in {_percent(shares[w])} of steps" for w in named
             ]
-            return f"{', '.join(said)}, of the {tally.num_steps} that show it."
+            return f"{', '.join(said)} ({tally.num_steps} steps measured). {ADVICE}"
         if far := tally.far_away():
             said = [
-                f"{self._name(w)} was farther than {_percent(far[w])} of the others" for w in far
+                f"{self._name(w)} was farther from the aggregate than {_percent(far[w])} of the others"
+                for w in far
             ]
-            return f"by distance from the result {', '.join(said)}, on average over {tally.num_measured} looks."
+            return f"{', '.join(said)} (mean of {tally.num_measured} measurements). {ADVICE}"
         found = f"in {tally.num_steps} steps no worker was rejected in more than {_percent(max(shares))}."
         if tally.num_steps < ENOUGH_STEPS:
             found = "no worker stands out."

@@ -42,7 +42,7 @@ class TrajectoryRegularization(Callback):
 
     .. math:: g + \frac{2\lambda_w}{\eta}\,(w - a) \quad\text{and}\quad \frac{\eta}{k+1}
 
-    in place of the gradient g and the step size η of its schedule; ``lambda_w`` is :math:`\lambda_w`. Schedules and
+    in place of the gradient g and the learning rate η of its schedule; ``lambda_w`` is :math:`\lambda_w`. Schedules and
     monitors see η. A step that a GradScaler skips is not counted; with gradient accumulation a step is an optimizer
     step.
 
@@ -52,14 +52,14 @@ class TrajectoryRegularization(Callback):
     A parameter group may carry a ``lambda_w`` of its own. If weights are exchanged from outside within a stage, call
     :meth:`reset_stage`. Several optimizers are staged each for itself.
 
-    Cost: one copy of the parameters, and per step three passes over parameters and gradients, except in the first step
+    Cost: one copy of the trainable parameters, and per step three passes over them, except in the first step
     of a stage. The anchors are in the checkpoint, so training resumes exactly at any position.
 
     Args:
-        lambda_w: Strength of the pull per unit of step size [λ_w]; by default a tenth of the step size of each group,
+        lambda_w: Strength of the pull per unit of learning rate [λ_w]; by default a tenth of each group's rate,
             before any warm-up.
         inner_steps: Steps of a stage [S].
-        inner_lr_decay: ``harmonic`` divides the step size by k + 1 within a stage, ``none`` leaves it.
+        inner_lr_decay: ``harmonic`` divides the learning rate by k + 1 within a stage, ``none`` leaves it.
         reset_each_epoch: Start a stage with every epoch, as the authors' code does.
 
     Raises:
@@ -87,7 +87,7 @@ class TrajectoryRegularization(Callback):
             "lambda_w",
             "a number ≥ 0",
             lambda_w,
-            "Leave it out for a tenth of the step size.",
+            "Leave it out for a tenth of the learning rate.",
         )
         check_stages(inner_steps, inner_lr_decay, lambda_w)
         self.lambda_w, self.inner_steps = lambda_w, inner_steps
@@ -140,7 +140,7 @@ class TrajectoryRegularization(Callback):
         for loop in self._loops:
             before, after = partial(self._before_step, loop), partial(self._after_step, loop)
             self._handles += [
-                # Hooks of the optimizer: schedules and loggers, which run outside of its step, see the step size of the
+                # Hooks of the optimizer: schedules and loggers, which run outside of its step, see the learning rate of the
                 # schedule.
                 loop.optimizer.register_step_pre_hook(before),
                 loop.optimizer.register_step_post_hook(after),
@@ -216,7 +216,7 @@ class TrajectoryRegularization(Callback):
             memory = f"{sum(p.numel() * p.element_size() for p in params) / 2**20:.1f} MiB"
         decay = "falling as 1/(k + 1)" if self.inner_lr_decay == "harmonic" else "constant"
         return (
-            f"stages of {self.inner_steps} optimizer steps with step sizes {decay} and a pull of strength "
+            f"stages of {self.inner_steps} optimizer steps with a learning rate {decay} and a pull of strength "
             f"{', '.join(strengths)}; {memory} for the anchors."
         )
 
@@ -226,7 +226,7 @@ class InnerLoop:
 
     Args:
         optimizer: The optimizer.
-        lambda_w: Strength for groups that have no ``lambda_w`` of their own; ``None`` for a tenth of their step size.
+        lambda_w: Strength for groups that have no ``lambda_w`` of their own; ``None`` for a tenth of their learning rate.
     """
 
     def __init__(self, optimizer: Optimizer, lambda_w: float | None) -> None:
@@ -268,7 +268,7 @@ class InnerLoop:
                 torch._foreach_copy_(grads, pulled)
 
     def set_inner_lr(self, inner_lr_decay: InnerDecay) -> None:
-        """Set the step sizes of this position, until :func:`restore_lr`."""
+        """Set the learning rates of this position, until :func:`restore_lr`."""
         keep_scheduled_lrs(self.optimizer)
         for group in self.optimizer.param_groups:
             group["lr"] = inner_step_size(group["lr"], self.position, inner_lr_decay)
@@ -331,6 +331,6 @@ def _strength(group: dict[str, Any], lambda_w: float | None) -> float:
     if own is not None:
         return float(own)
     # A warm-up has lowered `lr` by the time that training starts. torch's schedulers keep the base rate in
-    # `initial_lr`; only that of OneCycleLR is the step size of the first step.
+    # `initial_lr`; only that of OneCycleLR is the learning rate of the first step.
     base = group.get("max_lr", group.get("initial_lr", group["lr"]))
     return 0.1 * float(base)

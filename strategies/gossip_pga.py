@@ -58,7 +58,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
 
     With ``order="overlap"`` models are mixed during the next step,
     :math:`x_i^{k+1} = \sum_j w_{ij} x_j^k - \gamma\, g_i(x_i^k)`: a rank waits for its
-    neighbours' messages only after that step. The largest stable step size is somewhat smaller.
+    neighbours' messages only after that step. The largest stable learning rate is somewhat smaller.
 
     With ``adaptive`` the period grows as the loss falls,
     :math:`H = \lceil (F_0/F)^{1/4} H_0 \rceil`; the loss is averaged together with the models, so that all ranks agree.

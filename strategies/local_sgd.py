@@ -79,7 +79,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         warmup_steps: Number of first steps in which gradients are averaged, as in DDP, instead of models.
         average: With ``period`` null, what enters the one average: the ``last`` model of each rank, or the ``tail``,
             the mean of its models from ``tail_start`` on.
-        tail_start: Where the tail begins: a step, or a share of all steps.
+        tail_start: Where the tail begins: a step, or a fraction of all steps.
         buffers: What happens to floating-point buffers, such as the statistics of batch normalisation, when models are
             averaged: ``average`` them too, keep each rank's own (``local``), or take those of ``rank0``.
         optimizer_state: What happens to each rank's optimizer state, such as momentum, when models are averaged during
@@ -93,7 +93,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         start_method: How processes are started on one machine; ``popen`` for scripts, ``fork`` for notebooks.
         outer_optimizer: Continue from the ``average`` itself, or from a step of ``nesterov`` or ``adam`` along the mean
             displacement; or the class of any optimizer, with its settings.
-        outer_lr: Step size of ``nesterov`` or ``adam``; null for 0.7 and 0.01.
+        outer_lr: Learning rate of ``nesterov`` or ``adam``; null for 0.7 and 0.01.
         fragments: Number of parts of the weights that are averaged in turns, each every ``period`` steps, so that a
             step sends only one of them.
 

@@ -54,7 +54,7 @@ MAX_HOST_NAME = 255
 class CommunicationMonitor(Monitor):
     r"""Log what ranks send, who keeps the others waiting, and how far apart their models are.
 
-    Means over the ranks and over the steps since the last look:
+    Means over the ranks and over the steps since the last measurement:
 
     .. list-table::
         :header-rows: 1
@@ -66,7 +66,7 @@ class CommunicationMonitor(Monitor):
         * - ``comm/blocked_seconds_per_step``
           - seconds in which a rank waited for an exchange
         * - ``comm/blocked_share``
-          - the same as a share of the training time
+          - the same as a fraction of the training time
         * - ``comm/work_seconds_per_step/rank_*``
           - seconds in which that rank did not wait; of up to 64 ranks
         * - ``comm/consensus_distance``
@@ -78,30 +78,30 @@ class CommunicationMonitor(Monitor):
     rank waits, on a GPU by marks in its queue. Of DDP it knows the bytes of gradients and buffers, too, if there is no
     communication hook. The rest is NaN, and the start message says so.
 
-    **Who is late.** All ranks of DDP or FSDP take equally long for a step, because they wait for the slowest. A rank
+    **Stragglers.** All ranks of DDP or FSDP take equally long for a step, because they wait for the slowest. A rank
     whose own work takes longer than that of most, by a tenth of the time and a tenth of a second in each of two
     successive intervals, is named in the log, with its host.
 
-    **Who hangs.** When no batch begins or ends for ``hang_seconds``, one line in the log says where each rank is, which
+    **Hangs.** When no batch begins or ends for ``hang_seconds``, one line in the log says where each rank is, which
     exchange was its last one, and which rank gives no answer. Training is not ended: that is left to the time limit of
     the process group.
 
     ``trainer.callback_metrics`` also has all five under ``communication/`` instead of ``comm/``, as earlier versions
     called them. These names are deprecated; loggers no longer get them.
 
-    Cost: under a millisecond per step, a gather of four numbers per look, and for the distance an all-reduce of the
-    parameters in float64 and as much memory for as long as that takes. Where that is too expensive, looks do without
-    the distance. What the monitor itself sends is not counted. Training is not changed, to the last bit.
+    Cost: under a millisecond per step, a gather of four numbers per measurement. The distance takes an all-reduce and a
+    temporary float64 copy of the trainable parameters, and is skipped when that would exceed
+    ``max_overhead``. What the monitor itself sends is not counted. Training stays bitwise identical.
 
     Args:
-        every_n_steps: Look after so many optimizer steps; by default after every 50.
-        every_n_epochs: Look after so many epochs; instead of ``every_n_steps``.
-        distance_every_n_looks: Take the distance at one in so many looks, the first one included; 0 for never. It is
+        every_n_steps: Optimizer steps between measurements; 50 by default.
+        every_n_epochs: Epochs between measurements, instead of ``every_n_steps``.
+        distance_every_n_looks: Compute the distance at every n-th measurement, from the first; 0 for never. It is
             zero right after an average: an interval that shares no factor with the period sees all of a round.
-        max_overhead: Largest share of the training time for looking, which the interval is stretched to keep; null
+        max_overhead: Largest fraction of training time spent measuring; the interval is stretched to fit; null
             never stretches it.
         save_table: Save a table, one row per rank, as ``communication.md`` in the log folder at the end.
-        hang_seconds: Say where every rank is after so many seconds without progress; null never does. More than the
+        hang_seconds: Report where every rank is after this many seconds without progress; null never does. More than the
             longest validation batch, checkpoint or compilation takes.
 
     Raises:
@@ -145,7 +145,7 @@ class CommunicationMonitor(Monitor):
             "0 never takes the distance.",
         )
         is_time = hang_seconds is None or hang_seconds > 0
-        expect(is_time, "hang_seconds", "above 0", hang_seconds, "null never reports a standstill.")
+        expect(is_time, "hang_seconds", "above 0", hang_seconds, "null never reports a hang.")
         self.distance_every_n_looks, self.save_table = distance_every_n_looks, save_table
         self.hang_seconds = hang_seconds
         self.schedule.has_cheap_look = self.schedule.is_cheap_look_free = True
@@ -267,7 +267,7 @@ class CommunicationMonitor(Monitor):
         """Return what is counted, and by whom."""
         assert self.source is not None
         every = self.distance_every_n_looks
-        looks = "every look" if every == 1 else f"every {every} looks"
+        looks = "every measurement" if every == 1 else f"every {every} measurements"
         distance = f"the distance between models at {looks}" if every else "no distance"
         if every and not holds_whole_model(trainer):
             distance = "no distance, because ranks hold parts of the model"
@@ -291,19 +291,20 @@ class CommunicationMonitor(Monitor):
         )
         work, seconds = work_of(self.ranks)
         late = late_ranks(work, seconds)
+        advice = " Check the straggler's data loading and the load on its host." if late else ""
         if late:
             found += f"; {describe_late(late, self.hosts, work, self.num_steps)}"
         if math.isnan(self.distance):
-            return f"{found}."
+            return f"{found}.{advice}"
         every = self.distance_every_n_looks
         num = -(-self.num_looks // every) if every else 0
         if trainer.world_size > 1 and num < ENOUGH_LOOKS:
             # Before the first step all models are equal.
-            return f"{found}.{self.too_few(trainer, num, at=' at the distance between models')}"
+            return f"{found}.{advice}{self.too_few(trainer, num, at=' at the distance between models')}"
         found += (
-            f", consensus distance at most {self.largest_distance:.4g}, at last {self.distance:.4g}"
+            f", consensus distance at most {self.largest_distance:.4g}, finally {self.distance:.4g}"
         )
-        return f"{found}."
+        return f"{found}.{advice}"
 
     def publish(self, trainer: Trainer) -> str:
         """Save the table."""
@@ -319,7 +320,7 @@ class CommunicationMonitor(Monitor):
         return said  # noqa: RET504  # the block before may end early
 
     def table(self) -> str:
-        """Return what every rank has sent and waited until the last look, in Markdown."""
+        """Return what every rank has sent and waited until the last measurement, in Markdown."""
         hosts = self.hosts or ["not known"] * len(self.ranks)
         return rank_table([as_traffic(row, self.num_steps) for row in self.ranks], hosts)
 
@@ -370,7 +371,7 @@ class CommunicationMonitor(Monitor):
         if late := self._latecomers.add(work, seconds, steps):
             # No warning, which ends a training where warnings are errors.
             rank_zero_info(
-                f"{late[0].upper()}{late[1:]}. Look at its data loading, its callbacks, its clock rates, and what else "
+                f"{late[0].upper()}{late[1:]}. Check its data loading, its callbacks, its clock rates, and what else "
                 "runs on its host."
             )
         own = work if len(work) <= MAX_CURVES else []

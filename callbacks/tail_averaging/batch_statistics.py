@@ -36,7 +36,7 @@ def describe_statistics(policy: BatchNormPolicy, num_batches: int, obstacle: str
     if obstacle is not None:
         return f"averaged, too, because {obstacle}"
     return {
-        "recalibrate": f"estimated anew from up to {num_batches} extra batches",
+        "recalibrate": f"recomputed from up to {num_batches} extra batches",
         "average": "averaged, too",
         "keep": "those of the last step",
     }[policy]

@@ -24,7 +24,7 @@ def average_of(
     Tensors that are not averaged, such as frozen layers, are taken from ``state_dict``.
 
     Args:
-        checkpoint: A file that Lightning wrote during a training with ``TailAveraging``, or what it holds.
+        checkpoint: A file that Lightning wrote during a run with ``TailAveraging``, or what it holds.
         key: Which average, where there are several: the name of its state in ``checkpoint["callbacks"]``.
 
     Raises:

@@ -1,4 +1,4 @@
-"""Average the weights of the last part of a training, and evaluate the average."""
+"""Average the weights of the last part of a run, and evaluate the average."""
 
 from __future__ import annotations
 
@@ -50,13 +50,13 @@ START, DECAY, NUM_BATCHES = 0.5, 0.999, 100
 
 @read_numbers
 class TailAveraging(Callback):
-    r"""Average the weights after the steps of the last part of a training, and evaluate the average.
+    r"""Average the weights after the steps of the last part of a run, and evaluate the average.
 
     With the weights :math:`w_t` after step t of T, the average is
 
     .. math:: \bar w = \frac{1}{T-s} \sum_{t=s+1}^{T} w_t,
 
-    which removes the noise that keeps the weights moving at a constant learning rate. Training goes on as without this
+    which removes the noise that keeps the weights moving at a constant learning rate. Training proceeds as without this
     callback: the average is in place of the weights only while it is evaluated, and no error or signal leaves it there.
     After the training, too, the module holds the last weights.
 
@@ -65,15 +65,15 @@ class TailAveraging(Callback):
     trained are evaluated.
 
     If a finished training is continued, the average is that of the longer training, as far as its tail has not begun
-    yet; otherwise it goes on. With a strategy that trains a model on each rank, the average is that of all ranks.
+    yet; otherwise it continues. With a strategy that trains a model on each rank, the average is that of all ranks.
 
-    Cost: a copy of the trained parameters in 32 bits or more, two for ``anytime``, up to twice as many in trainings of
+    Cost: a copy of the trained parameters in 32 bits or more, two for ``anytime``, up to twice as many in runs of
     more than 65,536 updates, and one more during evaluation; less time per update than a step of SGD. For
     ``recalibrate`` forward passes of extra batches, where the model has batch normalisation.
 
     Args:
-        start: Where the average begins: a step, or a share of all steps, of all batches in manual optimization [s].
-        every_n_steps: Include the weights after every so many optimizer steps.
+        start: Where the average begins: a step, or a fraction of all steps, of all batches in manual optimization [s].
+        every_n_steps: Optimizer steps between updates of the average.
         kind: ``tail`` is the mean above. ``anytime`` does not need to know the length of the training: it averages
             between the last half and the last three quarters of the steps so far. ``ema`` is the exponential average.
         decay: With ``ema``, how much of the average an update keeps.
@@ -81,12 +81,12 @@ class TailAveraging(Callback):
             averaged weights from extra training batches, before each evaluation and checkpoint; ``average`` averages
             those of training; ``keep`` takes those of the last step.
         num_batches: Batches for ``recalibrate``, on all ranks together; at most one epoch.
-        use_for: When the average takes the place of the weights: ``validate``, also during a training, ``test``,
+        use_for: When the average takes the place of the weights: ``validate``, also during ``fit``, ``test``,
             ``predict``.
 
     Raises:
         ValueError: If an argument is out of range, parameters are sharded, another callback would evaluate an average
-            of its own, or ``start`` is a share of an unknown number of steps.
+            of its own, or ``start`` is a fraction of an unknown number of steps.
 
     Example:
         >>> from lightning.pytorch import Trainer
@@ -404,12 +404,10 @@ class TailAveraging(Callback):
         if not self.num_averaged:
             first = self._first_step + self.every_n_steps
             return (
-                f"no average: the training ended at step {trainer.global_step}, and it was to begin with step "
+                f"no average: the run ended at step {trainer.global_step}, before averaging began at step "
                 f"{first}. Set `start` or `every_n_steps` to a smaller number"
             )
-        where = (
-            "the module holds the last weights, and `average_of` reads the average of a checkpoint"
-        )
+        where = "the module holds the last weights. Load the average from a checkpoint with `average_of(path)`"
         return f"average of {_count(self.num_averaged)}; {where}"
 
 

@@ -102,7 +102,7 @@ def agree_on_weights(
     diverged = [rank for rank, number in enumerate(prints) if number not in (usual, UNKNOWN)]
     if diverged:
         rank_zero_warn(
-            f"Ranks {diverged} had other weights than the majority after step {step}, and get theirs. Look at their "
+            f"Ranks {diverged} had other weights than the majority after step {step}, and get theirs. Check their "
             "memory, hardware and versions."
         )
         if isinstance(exchange, AgreedRows):

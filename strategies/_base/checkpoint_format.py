@@ -177,8 +177,8 @@ def _same_on_all(checkpoint: Checkpoint) -> Checkpoint:
 
 def _describe_missing_parts(num_parts: int, num_then: int, num_now: int) -> str:
     if num_parts < num_then:
-        return f"The checkpoint holds the states of {num_parts} of {num_then} ranks: others had failed or were refused"
-    return f"The checkpoint is of {num_then} ranks, this is a training on {num_now}"
+        return f"The checkpoint holds the states of {num_parts} of {num_then} ranks: the others failed or were rejected"
+    return f"The checkpoint was saved on {num_then} ranks, but this run has {num_now}"
 
 
 def _shared(state: Mapping[str, Any]) -> Checkpoint:

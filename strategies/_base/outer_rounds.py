@@ -114,7 +114,7 @@ def read_outer_settings(
     """
     make = read_outer_optimizer(outer_optimizer, lr)
     if lr is not None and outer_optimizer not in ("nesterov", "adam"):
-        warn_no_effect("`outer_lr` is the step size of 'nesterov' and 'adam'; leave it out.")
+        warn_no_effect("`outer_lr` is the learning rate of 'nesterov' and 'adam'; leave it out.")
     expect_whole(fragments, 1, "fragments", "The default is 1.")
     if period is None:
         remedy = "Set a period, such as 8."

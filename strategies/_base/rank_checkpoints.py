@@ -23,7 +23,7 @@ from lightning_sgd.strategies._comm.objects import UnreadableError
 
 
 class RankCheckpoints(DDPStrategy, ABC):
-    """Saves and loads checkpoints of trainings in which every rank has a state of its own.
+    """Saves and loads checkpoints of runs in which every rank has a state of its own.
 
     A subclass says what a rank would have written alone (:meth:`rank_state`), how models are averaged over the ranks
     (:meth:`average_over_ranks`), and what else has to be kept.
@@ -109,7 +109,7 @@ class RankCheckpoints(DDPStrategy, ABC):
     ) -> None:
         """Write the common model, and under one more key what each rank needs to resume.
 
-        A training that fails before its first step replaces no file: it may be the one from which it was to go on.
+        A run that fails before its first step overwrites no file, which may be the one it was resuming from.
         """
         if self._has_failed_at_the_start(checkpoint) and is_there(filepath):
             rank_zero_warn(
@@ -151,7 +151,7 @@ class RankCheckpoints(DDPStrategy, ABC):
         for rank, refusal in enumerate(parts):
             if isinstance(refusal, UnreadableError):
                 rank_zero_warn(
-                    f"The part of rank {rank} is not in this checkpoint: {refusal}. A training that starts from it "
+                    f"The part of rank {rank} is not in this checkpoint: {refusal}. A run resumed from it "
                     "starts from the mean of the other ranks. Where the object is your own, keep tensors, numbers or "
                     "texts in its place, or name its class by `torch.serialization.add_safe_globals` on all ranks."
                 )

@@ -459,7 +459,7 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
         gradients, _ = all_reduce_traffic(self._gradient_bytes, self.num_ranks)
         return (
             f"{steps}, {traffic.num_bytes / 1e6:.3g} MB sent per rank in {traffic.num_messages} messages "
-            f"({gradients / 1e6:.3g} MB if each optimizer exchanged its gradients in every step), waited "
+            f"({gradients / 1e6:.3g} MB with a gradient all-reduce in every step, as in DDP), waited "
             f"{traffic.seconds:.2f} s for the other ranks."
         )
 

@@ -109,7 +109,7 @@ class AgreedRows(AllToAll):
         reasons = " ".join(f"Rank {r} {why}." for r, why in sorted(self.connections.lost.items()))
         self.abort()
         raise ExchangeError(
-            f"Rank {self.rank} has lost more ranks than the {self.num_liars} that may be wrong, in the exchange of "
+            f"Rank {self.rank} has lost more ranks than the {self.num_liars} that may be faulty, in the exchange of "
             f"{where}. {reasons} {self.failure_reports.collect(where)}"
         )
 
@@ -175,7 +175,7 @@ class AgreedRows(AllToAll):
                 self._accused.add(rank)
                 warn_at_user_line(
                     f"Rank {rank} on host {self.connections.hosts[rank]} {why}, as rank {self.rank} saw after step "
-                    f"{step}. Training goes on; of this rank only counts what it sends to most others."
+                    f"{step}. Training continues, using only what this rank sends to a majority."
                 )
 
     def gather_rows(self, mine: Tensor, purpose: Purpose, step: int, layout: int) -> Tensor:

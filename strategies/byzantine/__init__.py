@@ -1,4 +1,4 @@
-"""Combine gradients so that a few wrong ranks do not matter."""
+"""Combine gradients so that a few faulty ranks do not matter."""
 
 from lightning_sgd.strategies.byzantine.byzantine import ByzantineStrategy
 

@@ -1,7 +1,7 @@
 """Send the shards of a gradient bucket by bucket while the backward pass runs.
 
 Nobody can know during a backward pass that a gradient is final: another pass may add to it, or a callback change it.
-So what leaves early is a copy. Before the optimizer step it is compared, bit by bit, with the row that would have been
+So what leaves early is a copy. Before the optimizer step it is compared bitwise with the row that would have been
 sent without overlap, and buckets that differ are sent again. The result never depends on when a bucket left.
 
 Messages from one rank to another, whatever gradients it has and in whatever order they arrive: one piece of each

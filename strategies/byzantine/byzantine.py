@@ -56,15 +56,15 @@ MIN_IDLE = 10
 
 @read_numbers
 class ByzantineStrategy(RobustReduce, OverlappedAggregation):
-    r"""Replaces the mean of gradients by a rule that a few wrong workers cannot move far.
+    r"""Replaces the mean of gradients by a rule that a few faulty workers cannot move far.
 
-    A wrong worker may send anything: gradients of poisoned or mislabelled data, of a host that computes wrongly, NaN,
+    A faulty worker may send anything: gradients of poisoned or mislabelled data, of a host that computes wrongly, NaN,
     infinity, flipped bits, or vectors chosen to do harm; up to ``num_byzantine`` workers in each step, not always the
     same.
 
     ``sharded``: rank i receives the i-th shard of every rank's gradient; norms and inner products are summed over the
     ranks; all ranks derive the same weights from them; rank i combines its shard and sends it to all. All replicas stay
-    equal, bit by bit. **Collectives are trusted**: a rank that lies inside them can do harm.
+    bitwise identical. **Collectives are trusted**: a rank that lies inside them can do harm.
 
     ``gathered``: every rank receives the whole gradient of each rank and computes the rule itself. The ranks agree on
     what each has sent, whatever up to ``num_byzantine`` of them say, if these are fewer than a third.
@@ -85,7 +85,7 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
 
     Args:
         aggregator: The rule: a name such as ``filter``, ``nnm+trmean`` or ``krum``, or an object.
-        num_byzantine: Number of workers that may be wrong in a step [f], fewer than half; null for that of an
+        num_byzantine: Number of workers that may be faulty in a step [f], fewer than half; null for that of an
             aggregator object, or 0.
         worker_momentum: Each worker sends :math:`m \leftarrow \beta m + (1 - \beta) g` instead of its gradient g [β];
             0.9 defeats attacks that persist over steps, with SGD without momentum.
@@ -255,7 +255,7 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
         refuse_too_few(self.rule, self.num_workers, unit)
         if self.rule.num_byzantine > self.num_workers / 4 and self.is_global_zero:
             warn_outside_intended_use(
-                f"{self.rule.num_byzantine} of {self.num_workers} workers may be wrong. The proofs of the spectral "
+                f"{self.rule.num_byzantine} of {self.num_workers} workers may be faulty. The proofs of the spectral "
                 "filter hold up to a third if all data are alike, and up to a quarter if they are not."
             )
         # With a GradScaler a row that is not finite may be an overflow, for which there must be no result: the scaler
@@ -300,7 +300,7 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
 
     @property
     def min_users(self) -> int:
-        """One more than may be wrong."""
+        """One more than may be faulty."""
         return min(self.rule.num_byzantine + 1, self.num_ranks)
 
     @property
@@ -374,7 +374,7 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
         self._num_idle += 1
         if self._num_idle >= self._max_idle and not self.has_scaler:
             raise RuntimeError(
-                f"No step was taken {self._num_idle} times in succession, up to step {step}: {why.reason}. Look at the "
+                f"No step was taken {self._num_idle} times in succession, up to step {step}: {why.reason}. Check the "
                 "losses of these workers, or start again without them."
             )
 

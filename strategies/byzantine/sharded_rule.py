@@ -32,7 +32,7 @@ class StepReport:
     Attributes:
         step: Optimizer steps before it; ``None`` if there was none.
         num_workers: Number of rows [N].
-        weights: Share of each worker in the result, of shape (N,); ``None`` for rules that end with coordinates.
+        weights: Fraction of each worker in the result, of shape (N,); ``None`` for rules that end with coordinates.
         dropped: Workers whose rows were not finite, or far too long.
         absent: Workers without a gradient.
         top_eigenvalue: Largest eigenvalue of the weighted covariance, with the spectral filter only.
@@ -122,7 +122,7 @@ class ShardedRule:
         # The rule drops up to f rows that are not finite by itself; the others are dropped here.
         passed = [i for i in range(len(norms)) if i not in {*missing, *faulty[f:]}]
         if missing and not self._is_enough(len(passed)):
-            # Then those without a gradient count among the f that may be wrong, and the rule leaves out their NaN:
+            # Then those without a gradient count among the f that may be faulty, and the rule leaves out their NaN:
             # otherwise one worker that never has a gradient would stop the training.
             if len(missing) + len(faulty) > f:
                 reason = f"workers {missing} have no gradient, and the others are too few"

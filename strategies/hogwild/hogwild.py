@@ -56,7 +56,7 @@ class HogwildStrategy(EqualReplicasStrategy):
     host. The order of updates differs from run to run, and so do the results; ``lockstep`` makes them equal.
 
     Cost: nothing is sent between processes. In memory one model for all processes, gradients for each, and one more
-    copy each during validation.
+    copy of the trainable parameters each during validation.
 
     Logged every ``log_every_n_steps`` batches that stepped:
 
@@ -76,12 +76,12 @@ class HogwildStrategy(EqualReplicasStrategy):
         share_optimizer_state: Whether all processes also share momentum and the averages of Adam, AdamW and Adagrad.
         share_buffers: Whether all processes update the same buffers, such as the statistics of batch normalisation.
             Otherwise each has its own, and validation, checkpoints and the end take their mean.
-        update_filter: Write only one of so many random parts of each gradient [D], or such a share of it [v], scaled up
+        update_filter: Apply one of this many random parts of each gradient [D], or this fraction of it [v], scaled up
             so that the mean step stays; null writes all of it.
         threads_per_process: Threads with which each process computes.
         lockstep: For debugging: all processes read the same parameters, then write one after the other. Every run gives
             the same bits, as slowly as the slowest process.
-        sigterm_every_n_batches: How often processes look whether one of them has received SIGTERM, which costs nothing;
+        sigterm_every_n_batches: How often processes check whether one of them has received SIGTERM, which costs nothing;
             0 for never: a process stops alone.
         timeout: How long a process waits for the others before it gives up.
 

@@ -31,7 +31,7 @@ def shared_folder(exchange: Collectives, num_bytes: int) -> Iterator[Path]:
         num_bytes: How much they will put there.
 
     Raises:
-        ValueError: If there is too little room, or a rank does not see the folder.
+        ValueError: If there is too little space, or a rank does not see the folder.
     """
     place = MEMORY if Path(MEMORY).is_dir() else tempfile.gettempdir()
     free = shutil.disk_usage(place).free

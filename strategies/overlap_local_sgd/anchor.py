@@ -27,9 +27,9 @@ class Anchor:
         exchange: Connects the ranks.
         replica: Parameters of one optimizer.
         fragment: Which fragment, of how many.
-        pullback: Share of the way back to the anchor [α].
+        pullback: Fraction of the way back to the anchor [α].
         momentum: Momentum of the anchor [β].
-        scales_with_lr: Whether the velocity stays in proportion to the step size.
+        scales_with_lr: Whether the velocity stays in proportion to the learning rate.
 
     Attributes:
         anchor: The anchor [z]; ``None`` before the first step.
@@ -107,7 +107,7 @@ class Anchor:
         self._lr = lr
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the step size, and on rank 0 anchor and velocity, which are the same on all ranks."""
+        """Return the learning rate, and on rank 0 anchor and velocity, which are the same on all ranks."""
         has_anchor = self.anchor is not None
         state: dict[str, Any] = {"lr": self._lr, "has_anchor": has_anchor}
         if self.anchor is not None and self.exchange.rank == 0:

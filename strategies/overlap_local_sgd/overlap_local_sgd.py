@@ -65,7 +65,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
     moves the anchor. No rank waits as long as an average takes less time than τ steps, and a rank that is late once
     delays no other. A rank that is always slow still sets the pace.
 
-    In the long run a step moves the mean by only (1 − α)/(1 − αβ) of its size, 0.69 by default: raise the step size, or
+    The effective learning rate is only (1 − α)/(1 − αβ) of the optimizer's, 0.69 by default: raise the latter, or
     set ``lr_compensation``. On one rank nothing is exchanged and nothing is pulled.
 
     An ``outer_optimizer`` takes the place of anchor and pullback. With the shared weights z and the models
@@ -92,15 +92,15 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
 
     Args:
         period: Optimizer steps from one boundary to the next [τ].
-        pullback: Share of the way back to the anchor [α], in (0, 1).
+        pullback: Fraction of the way back to the anchor [α], in (0, 1).
         anchor_momentum: Momentum of the anchor [β], in [0, 1).
-        lr_compensation: Take steps that are larger by (1 − αβ)/(1 − α), 1.45 by default. The step size that schedulers
+        lr_compensation: Scale steps by (1 − αβ)/(1 − α), 1.45 by default. The learning rate that schedulers
             and loggers see stays as it is.
-        scale_velocity_with_lr: Keep the velocity of the anchor in proportion to the step size (that of the first
-            parameter group), so that a drop of the step size slows the anchor too.
+        scale_velocity_with_lr: Keep the velocity of the anchor in proportion to the learning rate (that of the first
+            parameter group), so that a drop of the learning rate slows the anchor too.
         warmup_steps: Number of first steps in which gradients are averaged, as in DDP; the anchor starts
             from their result.
-        overlap: Average during the next round. Otherwise every rank waits, and the training is the same bit by bit, for
+        overlap: Average during the next round. Otherwise every rank waits, with bitwise identical results, for
             finding out what waiting costs and for debugging.
         eval_model: The model for validation, for checkpoints and at the end: the ``mean`` of the models, or
             the ``anchor``, which lags one round behind. With ``local`` each rank validates its own model, and
@@ -116,7 +116,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         start_method: How processes are started on one machine; ``popen`` for scripts, ``fork`` for notebooks.
         outer_optimizer: Pull models towards their ``average``, or move them by a step of ``nesterov`` or ``adam`` along
             their mean displacement; or the class of any optimizer, with its settings.
-        outer_lr: Step size of ``nesterov`` or ``adam``; null for 0.7 and 0.01.
+        outer_lr: Learning rate of ``nesterov`` or ``adam``; null for 0.7 and 0.01.
         fragments: Number of parts of the weights that are exchanged in turns, each every ``period`` steps, so that a
             step sends only one of them.
 
@@ -216,7 +216,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         self._scheduled_lrs: dict[int, list[Any]] = {}
 
     def describe(self) -> str:
-        """Describe when models are pulled back, and how that changes the step size."""
+        """Describe when models are pulled back, and how that changes the learning rate."""
         waits = "" if self.in_background else ", without overlap"
         parts = f" in {self.fragments} fragments" if self.fragments > 1 else ""
         begin = describe_warm_up(self.warmup_steps)
@@ -285,7 +285,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
                 group["lr"] = group["lr"] * factor
 
     def after_step(self, replica: Replica) -> None:
-        """Restore the step size; at a boundary, pull the model back and start the next average."""
+        """Restore the learning rate; at a boundary, pull the model back and start the next average."""
         lrs = self._scheduled_lrs.pop(replica.index, None)
         if lrs is not None:
             for group, lr in zip(replica.optimizer.param_groups, lrs, strict=True):

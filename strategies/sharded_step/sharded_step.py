@@ -44,7 +44,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
 
     1. every rank gets the mean over the ranks of the gradient of its slices (reduce-scatter),
     2. steps them with the optimizer that the module configures,
-    3. and all ranks gather the slices (all-gather): weights are equal everywhere, bit by bit.
+    3. and all ranks gather the slices (all-gather): weights stay bitwise identical.
 
     The training is that of ``ddp``, up to the order of additions. It serves optimizers that treat every element alone,
     and those that need sums over elements, which the strategy provides: SGD, Adam, AdamW, NAdam, RAdam, Adamax,

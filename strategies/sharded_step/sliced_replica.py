@@ -145,7 +145,7 @@ class SlicedReplica(Replica):
 
     @torch.no_grad()
     def finish_step(self) -> None:
-        """Gather the slices of all ranks in the parameters, which are then equal on all ranks, bit by bit."""
+        """Gather the slices of all ranks in the parameters, which are then bitwise identical on all ranks."""
         if self.has_slices and self._table.row_size:
             # The widest type has all numbers of the others.
             dtype = reduce(torch.promote_types, (tensor.dtype for tensor in self._trained))

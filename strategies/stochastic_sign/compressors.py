@@ -86,7 +86,7 @@ class SignCompressor(ABC):
             generator: Of this worker.
 
         Returns:
-            Truth values of shape (s,), ``True`` for +1.
+            Booleans of shape (s,), ``True`` for +1.
         """
 
     def finish(self, replica: GradientReplica) -> None:  # noqa: B027
@@ -111,13 +111,13 @@ class StoSign(SignCompressor):
 
     ``rms`` and ``max`` measure b for each tensor: a multiple of the root mean square, or of the largest entry, of its
     gradient, smoothed over steps. All ranks take the largest of their values, after a tenth of them, at least one, has
-    been left out, because a rank may be wrong.
+    been left out, because a rank may be faulty.
 
     Args:
         b: Width of the noise: ``rms``, ``max``, or a number for all coordinates.
         multiplier: Width in units of what is measured; by default 3 for ``rms`` and 0.3 for ``max``.
         smoothing: Weight of earlier steps in what is measured, in [0, 1).
-        clip: Cut gradients at so many times b, below 1, so that no sign is certain.
+        clip: Clip gradients at this multiple of b, below 1, so that no sign is certain.
 
     Example:
         >>> StoSign("rms", multiplier=2)
@@ -284,7 +284,7 @@ class DPSign(SignCompressor):
     same noise. A micro-batch of one sample is clipping per example; a sample must not be in two of them.
 
     Not covered is what else leaves a rank: logged metrics, buffers of batch normalisation, checkpoints, and whether a
-    parameter has a gradient and all of them are finite. The noise has a seed of the operating system, so trainings
+    parameter has a gradient and all of them are finite. The noise has a seed of the operating system, so runs
     cannot be repeated; its generator is not made for cryptography.
 
     Args:

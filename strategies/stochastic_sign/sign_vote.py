@@ -43,7 +43,7 @@ class SignVote:
 
     Attributes:
         numel: Number of coordinates [d].
-        tied: Share of this rank's coordinates in which the last vote was a tie.
+        tied: Fraction of this rank's coordinates in which the last vote was a tie.
     """
 
     def __init__(self, rank: int, num_ranks: int, ties: Ties, *, error_feedback: bool) -> None:

@@ -54,7 +54,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
 
     .. math:: u = e + \tfrac1M \sum_m q_m, \qquad s = \tfrac{\|u\|_1}{d}\,\mathrm{sgn}\,u, \qquad e \leftarrow u - s .
 
-    Replicas stay equal, bit by bit. The gradient that the optimizer gets is s: use SGD with a step size that falls to
+    Replicas stay bitwise identical. The optimizer receives s as its gradient: use SGD with a learning rate decaying to
     zero. Adam, clipping and logged gradient norms mean nothing with it.
 
     Cost per rank and step for d parameters on n ranks: :math:`\tfrac{d}{4}\tfrac{n-1}{n}` bytes, a 32nd of a ring
@@ -68,9 +68,9 @@ class StochasticSignStrategy(GradientAggregationStrategy):
     ``comm/bytes_per_step``            bytes sent, per batch that stepped
     ``comm/messages_per_step``         messages sent to other ranks, per batch that stepped
     ``comm/blocked_seconds_per_step``  seconds spent waiting for communication, per batch that stepped
-    ``stochastic_sign/tied``           share of coordinates in which the votes are equal
-    ``stochastic_sign/flipped``        share of signs that are not those of the gradient
-    ``stochastic_sign/certain``        share of gradients beyond the width of the noise
+    ``stochastic_sign/tied``           fraction of coordinates in which the votes are equal
+    ``stochastic_sign/flipped``        fraction of signs that are not those of the gradient
+    ``stochastic_sign/certain``        fraction of gradients beyond the width of the noise
     ``stochastic_sign/epsilon``        with ``DPSign``, the privacy of all steps so far together
     =================================  ===============================================================
 
@@ -170,7 +170,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
 
     @property
     def is_identity_on_one_rank(self) -> bool:
-        """False, so that a step size means the same on any number of workers."""
+        """False, so that a learning rate means the same on any number of workers."""
         return False
 
     @property
@@ -409,9 +409,9 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         shares = {key.split("/")[1]: 100 * x for key, x in self._logged_shares.items()}
         if not shares:
             return ""
-        said = f" At last {shares['tied']:.3g}% of the votes were tied"
+        said = f" At the last logged step, {shares['tied']:.3g}% of the votes were tied"
         if "flipped" in shares:
-            said += f", and {shares['flipped']:.3g}% of the signs not those of the gradient"
+            said += f", and {shares['flipped']:.3g}% of the signs differed from the gradient's"
         if self.compressor.has_width and "certain" in shares:
             said += (
                 f"; {shares['certain']:.3g}% of the gradients were beyond the width of the noise"

@@ -104,7 +104,8 @@ def nonfinite():
 def test_the_line_at_the_end_names_rank_host_and_share(tmp_path):
     outcomes = run_as_torchrun(fit(tmp_path, nonfinite, monitor()), 4, tmp_path)
     steps = 2 * NUM_BATCHES
-    expected = f"rank 3 on host {HOST} was rejected in 100 % of steps, of the {steps} that show it."
+    expected = f"rank 3 on host {HOST} was rejected in 100 % of steps ({steps} steps measured)."
+    expected += " Check the data and hardware of the workers named."
     assert [outcome.result for outcome in outcomes] == [expected] * 4, outcomes[0].error
 
 
@@ -112,7 +113,7 @@ def test_the_line_at_the_end_names_rank_host_and_share(tmp_path):
 def test_an_alarm_is_raised_once_a_rank_is_rejected_in_most_steps(tmp_path):
     callback = monitor(alarm_share=0.5, horizon=5)
     outcomes = run_as_torchrun(fit(tmp_path, nonfinite, callback), 4, tmp_path)
-    expected = f"rank 3 on host {HOST} was rejected in 100 % of the last 5 steps. Look at its data,"
+    expected = f"rank 3 on host {HOST} was rejected in 100 % of the last 5 steps. Check its data,"
     assert str(outcomes[0].result).startswith(expected)
 
 
@@ -121,7 +122,7 @@ def test_honest_ranks_raise_no_alarm(tmp_path):
     # With two samples per batch the filter takes one for an outlier now and then, but no rank most of the time.
     of = partial(ByzantineStrategy, "filter", 1, **{**FORK, "start_method": "popen"})
     outcomes = run_as_torchrun(fit(tmp_path, of, monitor(alarm_share=0.5, horizon=5)), 4, tmp_path)
-    assert "Look at its data" not in str(outcomes[0].result), outcomes[0].error
+    assert "Check its data" not in str(outcomes[0].result), outcomes[0].error
 
 
 @pytest.mark.ranks

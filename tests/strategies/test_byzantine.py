@@ -160,6 +160,6 @@ def test_combinations_that_cannot_work_are_refused_with_the_remedy(
 @pytest.mark.ranks
 def test_more_than_a_quarter_of_wrong_workers_is_outside_of_the_proofs(tmp_path):
     with pytest.raises(
-        Exception, match=r"1 of 3 workers may be wrong\. The proofs of the spectral"
+        Exception, match=r"1 of 3 workers may be faulty\. The proofs of the spectral"
     ):
         Run(tmp_path, byzantine("filter", 1), ranks=3)  # warnings are errors here

@@ -152,9 +152,9 @@ def test_another_number_of_ranks_starts_from_the_mean_with_one_warning(make, tmp
             state = dict(pl_module.state_dict()), optimizer
             torch.save(state, f"{tmp_path}/first.{trainer.global_rank}")
 
-    with pytest.warns(UserWarning, match="is of 4 ranks, this is a training on 2: every rank"):
+    with pytest.warns(UserWarning, match="was saved on 4 ranks, but this run has 2: every rank"):
         for_rank(saved, 0, 2)
-    with pytest.raises(Exception, match="is of 4 ranks, this is a training on 2"):
+    with pytest.raises(Exception, match="was saved on 4 ranks, but this run has 2"):
         fit(make, tmp_path / "raised", 2, resume=middle)  # warnings are errors here
     fit(make, tmp_path / "two", 2, resume=middle, callbacks=[First(), Silent()])
     momenta = [part["optimizer_states"][0]["state"] for part in parts_of(saved)]

@@ -53,6 +53,29 @@ def test_other_layers_keep_their_state(tmp_path, variant):
     torch.testing.assert_close(run.ranks[0]["final"], plain.ranks[0]["final"])
 
 
+def test_other_layers_keep_their_error_feedback(tmp_path):
+    # Deterministic signs on one rank: random draws and shards depend on the positions.
+    plain, run = (
+        Run(tmp_path, build("votes", compressor="sign"), Bystander(flips), ranks=1)
+        for flips in (False, True)
+    )
+    torch.testing.assert_close(run.ranks[0]["final"], plain.ranks[0]["final"])
+
+
+def test_unfreezing_between_micro_batches_keeps_replicas_equal(tmp_path):
+    class ByBatch(Scheduled):
+        def on_train_batch_start(self, batch, batch_idx):
+            self.freeze(batch_idx)
+
+    run = Run(
+        tmp_path,
+        build("momentum", workers="both"),
+        ByBatch({0: [0], 1: []}),
+        accumulate_grad_batches=2,
+    )
+    assert max(map(spread, run.trace)) == 0
+
+
 class SwapLayers(BaseFinetuning):
     def freeze_before_training(self, pl_module):
         self.freeze(pl_module.net[0])

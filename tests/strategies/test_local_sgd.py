@@ -229,7 +229,7 @@ def test_a_tail_as_a_share_of_all_steps(tmp_path):
 @pytest.mark.ranks
 def test_a_share_of_unknown_length_is_refused(tmp_path):
     strategy = local_sgd(period=None, average="tail")
-    with pytest.raises(Exception, match=r"Expected `tail_start` to be a step where .* got 0\.5"):
+    with pytest.raises(Exception, match=r"Expected `tail_start` to be a step when .* got 0\.5"):
         Run(tmp_path, strategy, max_epochs=-1, max_time="00:00:00:05")
 
 
@@ -296,7 +296,8 @@ def test_collectives_and_bytes(tmp_path, monkeypatch, settings, num_collectives)
     for rank in range(4):
         counted = torch.load(tmp_path / f"counted.{rank}")
         # At the start each rank's hash of the layout, of all tensors of the module and of those of the optimizer.
-        hashes = [["all_gather", 4 * 8]] * 2
+        # Between them, the checksums of the four tensors.
+        hashes = [["all_gather", 4 * 8], ["all_reduce", 4 * 16], ["all_gather", 4 * 8]]
         assert counted["calls"] == hashes + [["all_reduce", size]] * num_collectives
         assert counted["bytes"] == num_collectives * 2 * 3 / 4 * size
 

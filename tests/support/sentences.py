@@ -211,8 +211,8 @@ CLAIMS: dict[str, list[Claim]] = {
     "ByzantineStrategy": EXCHANGE,
     "StochasticSignStrategy": [
         *EXCHANGE,
-        (rf"At last {NUMBER}% of the votes were tied", lasts(f"{SIGN}tied", scale=100)),
-        (rf"and {NUMBER}% of the signs not", lasts(f"{SIGN}flipped", scale=100)),
+        (rf"step, {NUMBER}% of the votes were tied", lasts(f"{SIGN}tied", scale=100)),
+        (rf"and {NUMBER}% of the signs differed", lasts(f"{SIGN}flipped", scale=100)),
         (rf"; {NUMBER}% of the gradients were beyond", lasts(f"{SIGN}certain", scale=100)),
     ],
 }

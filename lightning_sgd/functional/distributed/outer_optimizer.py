@@ -5,7 +5,7 @@ All ranks begin a round at the shared weights z, and rank i arrives at :math:`x_
 .. math::
     z \leftarrow \bar x = z - \Delta, \qquad \Delta = z - \frac1n \sum_i x_i,
 
-which is a step of gradient descent with step size one along :math:`\Delta`. Any other optimizer can take that step
+which is a step of gradient descent with learning rate one along :math:`\Delta`. Any other optimizer can take that step
 instead: with Nesterov momentum this is DiLoCo, with Adam FedAdam.
 
 The weights may be exchanged in fragments, each of which has rounds of its own. Fragment k of P, counted from 0, is due
@@ -75,11 +75,11 @@ def describe_outer_step(make: MakeOptimizer) -> str:
 
     Example:
         >>> describe_outer_step(partial(torch.optim.SGD, lr=0.7, momentum=0.9))
-        'moved by SGD with step size 0.7'
+        'moved by SGD with learning rate 0.7'
     """
     optimizer = make([torch.zeros(1, requires_grad=True)])
     lr = optimizer.param_groups[0].get("lr")
-    size = "" if lr is None else f" with step size {float(lr):g}"
+    size = "" if lr is None else f" with learning rate {float(lr):g}"
     return f"moved by {type(optimizer).__name__}{size}"
 
 

@@ -84,7 +84,7 @@ def test_a_broken_micro_batch_is_left_out(tmp_path):
         ranks=1,
         accumulate_grad_batches=3,
         limit_train_batches=6,
-        callbacks=[Silent("1 of 3 workers may be wrong")],
+        callbacks=[Silent("1 of 3 workers may be faulty")],
     )
     net = network()
     optimizer = sgd(net.parameters())

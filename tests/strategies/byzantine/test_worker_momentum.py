@@ -123,9 +123,9 @@ def test_momenta_begin_anew_on_another_number_of_ranks_but_centres_go_on(tmp_pat
             assert trainer.strategy.own_state() == {"momenta": {}}
 
     silent = Silent(
-        "The checkpoint is of 4 ranks, this is a training on 3: every rank starts without",
+        "The checkpoint was saved on 4 ranks, but this run has 3: every rank starts without",
         "You're resuming from a checkpoint that ended before the epoch ended",
-        "1 of 3 workers may be wrong",
+        "1 of 3 workers may be faulty",
     )
     strategy = byzantine("cclip", 1, worker_momentum=0.9)
     Run(tmp_path / "three", strategy, ranks=3, resume=file, callbacks=[Look(), silent])
