@@ -104,7 +104,7 @@ def _own_parser() -> argparse.ArgumentParser:
     run_help = "run folder, or a parent folder to use its newest run; pass several to compare them"
     made["report"].add_argument("run_folders", metavar="RUN", nargs="+", help=run_help)
     made["report"].set_defaults(run=_report)
-    file_help = "a Lightning checkpoint or torch.save file; no code in it is executed"
+    file_help = "a checkpoint, safetensors file or Hugging Face folder; no code in it is executed"
     made["inspect"].add_argument("file", metavar="FILE", help=file_help)
     made["inspect"].set_defaults(run=_inspect)
     config_help = "config that defines the model and data, as for `fit`"

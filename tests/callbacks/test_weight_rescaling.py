@@ -388,6 +388,7 @@ STRATEGIES = {
 
 
 @pytest.mark.parametrize("name", STRATEGIES)
+@pytest.mark.ranks
 def test_all_ranks_end_with_the_same_weights(tmp_path, name):
     callbacks = WeightRescaling(), Weights(tmp_path)
     fit(tmp_path, sgd, *callbacks, strategy=STRATEGIES[name](), devices=2)
@@ -712,12 +713,14 @@ def test_what_does_not_go_together_is_refused(tmp_path, name):
         fit(tmp_path, make, WeightRescaling(**settings))
 
 
+@pytest.mark.ranks
 def test_slices_of_weights_are_refused(tmp_path):
     strategy = ShardedStepStrategy(start_method="fork", timeout=HANG_TIMEOUT)
     with pytest.raises(Exception, match="WeightRescaling"):  # from another process
         fit(tmp_path, sgd, WeightRescaling(), strategy=strategy, devices=2)
 
 
+@pytest.mark.ranks
 def test_anchors_of_other_plugins_are_refused(tmp_path):
     with pytest.raises(ValueError, match="got TrajectoryRegularization"):
         fit(tmp_path, sgd, WeightRescaling(), TrajectoryRegularization())

@@ -164,7 +164,8 @@ class InputGram:
             chosen = chosen[torch.rand(len(chosen), generator=self._generator) < self.fraction]
         chunk_size = max(1, MAX_ELEMENTS // self.gram.shape[:2].numel())
         for chunk in chosen.to(windows.device).split(chunk_size):
-            yield windows[(slice(None), *torch.unravel_index(chunk, grid))].flatten(2)
+            index: tuple[slice | Tensor, ...] = (slice(None), *torch.unravel_index(chunk, grid))
+            yield windows[index].flatten(2)
 
 
 def _patches(x: Tensor, conv: _ConvNd) -> Iterator[Tensor]:
