@@ -284,7 +284,7 @@ def _expect_within(bounds: tuple[float, float], values: Tensor) -> None:
 
 
 def _expect_classes(targets: Tensor) -> None:
-    """Refuse targets of which cross-entropy makes nothing: that of a single column, for example, is always 0."""
+    """Reject targets that are invalid for cross-entropy: that of a single column, for example, is always 0."""
     if not targets.is_floating_point():
         return
     sums = targets.sum(1) if targets.ndim > 1 else targets
@@ -298,7 +298,7 @@ def _expect_classes(targets: Tensor) -> None:
 
 
 def expect_adversary(attack: object, argument: str) -> None:
-    """Refuse what does not move away from the right answers, and name a radius that bounds nothing.
+    """Reject anything but an untargeted attack, and warn if ``eps`` covers the whole input range.
 
     Args:
         attack: What the user gave.

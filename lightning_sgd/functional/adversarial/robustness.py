@@ -22,13 +22,13 @@ TOLERANCE = 0.05
 SLACK = 0.01
 """Absolute difference that says nothing, where losses are small."""
 MAX_VANISHED = 0.1
-"""Share of samples without any gradient that nobody needs to worry about."""
+"""Tolerated fraction of samples with a zero gradient."""
 
 
 def robust_sums(
     attack: LpAttack, model: Callable[[Tensor], Tensor], inputs: Tensor, targets: Tensor
 ) -> Tensor:
-    """Attack a batch, and return the number of samples, the sum of their losses, and how many are classified rightly.
+    """Attack a batch, and return the number of samples, the sum of their losses, and how many are classified correctly.
 
     Args:
         attack: The adversary.
@@ -65,9 +65,9 @@ class RobustCurve:
     Attributes:
         eps: The radii.
         loss: Mean loss at each.
-        accuracy: Share of samples that are classified rightly at each; NaN without classes.
+        accuracy: Fraction of samples that are classified correctly at each; NaN without classes.
         one_step_loss: Mean loss after a single step from the inputs, at the radius of the attack.
-        vanished: Share of the samples whose loss has no gradient at all.
+        vanished: Fraction of the samples whose loss has no gradient at all.
         num_samples: Samples that were attacked.
     """
 
@@ -102,7 +102,8 @@ class RobustCurve:
             return
         if _exceeds(self.one_step_loss, self.loss[FULL]):
             yield (
-                f"one step finds a larger loss than the full attack ({self.one_step_loss:.3g} and {self.loss[FULL]:.3g})"
+                f"one step finds a larger loss than the full attack "
+                f"({self.one_step_loss:.3g} vs. {self.loss[FULL]:.3g})"
             )
         if any(_exceeds(loss, later) for loss, later in pairwise(self.loss)):
             yield "the loss decreases as ε grows"

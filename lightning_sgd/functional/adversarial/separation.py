@@ -1,4 +1,4 @@
-"""The distance between samples, which limits the perturbations that any classifier can bear."""
+"""The distance between samples, which limits the perturbations that any classifier can tolerate."""
 
 from __future__ import annotations
 

@@ -177,7 +177,7 @@ class BinaryLogistic(RowLoss):
         return -signs * (-signs * scores).sigmoid(), scores.sigmoid() * (-scores).sigmoid()
 
     def hits(self, scores: Tensor, targets: Tensor) -> Tensor:
-        """Compare the more probable class with the target; with several outputs, the share of right ones."""
+        """Compare the more probable class with the target; with several outputs, the fraction correct."""
         return ((scores > 0) == like_scores(targets, scores)).float().mean(dim=1)
 
     def initial_score(self, targets: Tensor, weights: Tensor | None = None) -> Tensor:
@@ -218,7 +218,7 @@ class SoftmaxCrossEntropy(RowLoss):
         return (scores.argmax(dim=1) == targets).float()
 
     def initial_score(self, targets: Tensor, weights: Tensor | None = None) -> Tensor:
-        """Compute the logarithms of the shares of the classes."""
+        """Compute the log class frequencies."""
         classes = targets.long()
         is_valid = bool((targets == classes).all()) and int(classes.min()) >= 0
         if is_valid and self.num_classes is not None:

@@ -23,7 +23,7 @@ class FlatBuffers:
 
     Args:
         tensors: Real or complex floating-point tensors, of any shapes and strides.
-        exact: Use float64 buffers, in which the mean of equal float32 numbers is that number, to the last bit.
+        exact: Use float64 buffers, in which the mean of equal float32 numbers is exact.
 
     Example:
         >>> weight, bias = torch.ones(2, 2), torch.zeros(2)

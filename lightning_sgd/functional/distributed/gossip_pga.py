@@ -13,7 +13,7 @@ mixed model is computed as
     x_i + \sum_{j \ne i} w_{ij}\, (q_j - q_i),
 
 where q_j is what rank j sends: x_j, or x_j rounded. For a doubly stochastic W rounding does not change the mean, and
-equal models stay equal to the last bit. Rounded to bfloat16 every difference has an error of at most
+equal models stay bitwise identical. Rounded to bfloat16 every difference has an error of at most
 :math:`2^{-8} \max_j |x_j|`, and ranks cannot come closer to each other than about that.
 """
 

@@ -66,7 +66,7 @@ def filter_gradients(
 
     Args:
         gradients: Parts of one gradient; sparse ones must be coalesced.
-        update_filter: Number of filters into which the support is split [D], of which one is kept; or the share of the
+        update_filter: Number of filters into which the support is split [D], of which one is kept; or the fraction of
             entries that are kept [v].
         generator: Source of randomness.
 
@@ -112,7 +112,7 @@ def hogwild_simulate(
         gradient: Maps the parameters that were read, and the number of the update, to a stochastic gradient.
         w0: Parameters in the beginning.
         num_updates: Number of updates.
-        step_size: Maps the number of the update [t] to its step size [η].
+        step_size: Maps the number of the update [t] to its learning rate [η].
         max_delay: Number of last updates of which a read may miss entries [τ].
         visible: Probability that an entry of one of these is there nevertheless; 0 reads what was there τ updates ago.
         update_filter: Which part of each gradient is written, see :func:`filter_gradients`; ``None`` for all of it.

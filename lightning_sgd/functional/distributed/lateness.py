@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from statistics import median_low
 
 LATE_SHARE = 0.1
-"""Share of the time by which the work of a late rank exceeds that of most."""
+"""Fraction of the time by which the work of a straggler exceeds that of most ranks."""
 LATE_SECONDS = 0.1
 """And so many seconds: less is what the scheduler of any system takes now and then."""
 

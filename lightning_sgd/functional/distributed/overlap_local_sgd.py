@@ -42,7 +42,7 @@ def pull_back_(model: Tensor, anchor: Tensor, pullback: float) -> None:
     Args:
         model: Model, or several as rows [x].
         anchor: Anchor [z].
-        pullback: Share of the way [α].
+        pullback: Pullback strength [α].
 
     Example:
         >>> model = torch.tensor([1.0, 2.0])
@@ -50,7 +50,7 @@ def pull_back_(model: Tensor, anchor: Tensor, pullback: float) -> None:
         >>> model
         tensor([0.2500, 0.5000])
     """
-    # A model that equals the anchor stays equal to the last bit.
+    # A model that equals the anchor stays bitwise identical.
     model.lerp_(anchor.expand_as(model), pullback)
 
 
@@ -58,7 +58,7 @@ def pull_back_(model: Tensor, anchor: Tensor, pullback: float) -> None:
 def move_anchor_(anchor: Tensor, velocity: Tensor, mean: Tensor, momentum: float) -> None:
     """Move the anchor towards the mean of the pulled-back models, in place.
 
-    The velocity has the unit of the weights: in units of gradients, a step size of zero would divide by zero.
+    The velocity has the unit of the weights: in units of gradients, a learning rate of zero would divide by zero.
 
     Args:
         anchor: Anchor [z].
@@ -93,31 +93,31 @@ def continue_from_(model: Tensor, begun: Tensor, weights: Tensor) -> None:
         >>> model
         tensor([4.5000])
     """
-    # The difference first: without steps meanwhile, the model equals the shared weights to the last bit.
+    # The difference first: without steps meanwhile, the model is bitwise identical to the shared weights.
     model.copy_(model.to(begun.dtype).sub(begun).add_(weights))
 
 
 def effective_step(pullback: float, momentum: float) -> float:
-    """Return the share of a step of all ranks by which the anchor moves in the long run.
+    """Return the fraction of a step of all ranks by which the anchor moves in the long run.
 
     Args:
-        pullback: Share of the way back to the anchor [α].
+        pullback: Pullback strength [α].
         momentum: Momentum of the anchor [β].
 
     Example:
         >>> round(effective_step(0.6, 0.7), 3), effective_step(0.5, 0.0)
         (0.69, 0.5)
     """
-    # 0.69 for the authors' α = 0.6 and β = 0.7: at an equal step size the method is slower than Local SGD.
+    # 0.69 for the authors' α = 0.6 and β = 0.7: at an equal learning rate the method is slower than Local SGD.
     return (1 - pullback) / (1 - pullback * momentum)
 
 
 def velocity_scale(lr: float, previous: float) -> float:
-    """Return the factor that keeps a velocity in proportion to the step size, if both step sizes are positive.
+    """Return the factor that keeps a velocity in proportion to the learning rate, if both learning rates are positive.
 
     Args:
-        lr: Present step size.
-        previous: Step size one round ago.
+        lr: Current learning rate.
+        previous: Learning rate one round ago.
 
     Example:
         >>> velocity_scale(0.05, 0.1), velocity_scale(0.1, 0.0)

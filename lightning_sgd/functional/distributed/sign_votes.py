@@ -1,6 +1,6 @@
 """Signs as single bits: packing, counting and majority votes on whole words.
 
-A sign is a truth value, ``True`` for +1. Eight signs make a byte, the first one in its lowest bit. Counts of many votes
+A sign is a boolean, ``True`` for +1. Eight signs make a byte, the first one in its lowest bit. Counts of many votes
 are kept as bit-planes: words whose bits are the lowest digits of 64 counts, words for the next digits, and so on. So
 votes are counted without unpacking, by the adders of a processor written as operations on words.
 """
@@ -50,7 +50,7 @@ def unpack_signs(packed: Tensor, num: int) -> Tensor:
         num: Number of signs [d], at most 8m.
 
     Returns:
-        Truth values of shape (…, d).
+        Boolean tensor of shape (…, d).
 
     Example:
         >>> unpack_signs(torch.tensor([13, 3], dtype=torch.uint8), 10).int()

@@ -32,11 +32,11 @@ StrategyName: TypeAlias = Literal["ddp", "local_sgd", "gossip_pga", "overlap_loc
 BUCKET = 25 * 2**20
 """Bytes of a bucket of gradients, the default of DDP."""
 BACKWARD = 2 / 3
-"""Share of the backward pass in a step: it takes two products of matrices where the forward pass takes one."""
+"""Fraction of the backward pass in a step: it takes two products of matrices where the forward pass takes one."""
 MOST_WAITING = 1 / 9
 """Seconds that ranks may wait for each second of computation: a tenth of a step."""
 WORTH_IT = 0.1
-"""Share of the training time that another strategy must save to be preferred to a plainer one."""
+"""Fraction of the training time that another strategy must save to be preferred to a plainer one."""
 FEWEST_FOR_GOSSIP = 4
 """Of fewer ranks every graph is as good as complete, and an all-reduce sends as little."""
 ROUNDING = 1e-9
@@ -127,7 +127,7 @@ class Waiting:
     Attributes:
         always: Seconds in every step [e].
         per_round: Seconds in one step of each period [p], in the background as far as there is something to do.
-        hidden: Seconds of computation in a step behind which these can go on [h].
+        hidden: Seconds of computation in a step with which these can overlap [h].
     """
 
     always: float
@@ -224,7 +224,7 @@ def longest_period(num_steps: float, num_ranks: int) -> int:
 def list_choices(
     times: Mapping[StrategyName, Waiting], compute: float, num_ranks: int, longest: int
 ) -> list[Choice]:
-    """List the strategies that suit a training, first what changes it least, each with its shortest sensible period.
+    """List the strategies that suit a run, least invasive first, each with its shortest sensible period.
 
     That is DDP, whose gradients are exact; then Local SGD; then gossip, which holds ranks together where Local SGD
     would need too long a period; then averages that arrive a round late. In all but DDP, ranks wait for a tenth of a

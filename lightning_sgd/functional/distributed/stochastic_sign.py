@@ -158,7 +158,7 @@ def _delta(epsilon: float, sigma: float) -> float:
 def common_widths(measured: Tensor) -> Tensor:
     """Return what all ranks take for the size of each tensor's gradient: the largest but for a tenth, at least one.
 
-    Where data differ few ranks have large gradients, and a median would cut them. A single wrong rank raises nothing.
+    Where data differ few ranks have large gradients, and a median would cut them. A single faulty rank raises nothing.
 
     Args:
         measured: What each rank has measured, of shape (n, p); ranks with zero or no number are left out.
@@ -196,7 +196,7 @@ def scaled_sign(values: Tensor) -> tuple[Tensor, Tensor]:
         values: Vector of shape (d,) [u].
 
     Returns:
-        Truth values of shape (d,), and the number, as a tensor without dimensions.
+        Boolean tensor of shape (d,), and the number, as a tensor without dimensions.
 
     Example:
         >>> signs, scale = scaled_sign(torch.tensor([3.0, -1.0, 0.5, -0.1]))
@@ -220,7 +220,7 @@ def error_feedback(
             stays.
 
     Returns:
-        Truth values of shape (d,), and the length of the step [‖u‖₁/d], as a tensor without dimensions.
+        Boolean tensor of shape (d,), and the length of the step [‖u‖₁/d], as a tensor without dimensions.
 
     Example:
         >>> residual = torch.tensor([0.5, 0.0])

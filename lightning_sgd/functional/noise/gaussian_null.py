@@ -1,4 +1,4 @@
-r"""Share of directions that a test of normality rejects, calibrated by Gaussian noise of the same covariance.
+r"""Fraction of directions that a test of normality rejects, calibrated by Gaussian noise of the same covariance.
 
 Tests on several directions use the same vectors and depend on each other, the more so the fewer directions carry the
 noise. The rejected share then varies far more than that of independent tests: in two effective dimensions sometimes

@@ -86,7 +86,7 @@ class Columns(ABC):
 class Coordinates(Columns):
     """A fixed subset of the coordinates of all parameters, spread evenly over each of them.
 
-    A parameter gets a share of the coordinates by its size, at least one. It is cut into as many equal parts, and one
+    A parameter gets coordinates in proportion to its size, at least one. It is cut into as many equal parts, and one
     coordinate is drawn in each.
 
     Args:

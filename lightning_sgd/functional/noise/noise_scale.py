@@ -46,12 +46,12 @@ class GradientNoise:
 
 @dataclass(frozen=True, slots=True)
 class NoiseScale:
-    """A noise scale with an interval.
+    """A gradient noise scale estimate with a confidence interval.
 
     Attributes:
-        value: The noise scale in samples; infinite if no gradient is found in the noise.
-        low: Lower end of Fieller's interval of two standard errors.
-        high: Upper end; infinite where the gradient might be zero.
+        value: The noise scale in samples; infinite if the mean gradient is indistinguishable from zero.
+        low: Lower bound of Fieller's interval at two standard errors.
+        high: Upper bound; infinite if the mean gradient may be zero.
     """
 
     value: float
@@ -79,7 +79,7 @@ def gradient_noise(rows: Tensor, batch_size: int) -> GradientNoise:
         (8.0, 4.0)
     """
     m = len(rows)
-    remedy = "Noise is in differences between gradients."
+    remedy = "A variance estimate needs at least two."
     expect(m >= 2, "rows", "of two gradients or more", tuple(rows.shape), remedy)
     wide = rows.double()
     gram = wide @ wide.T
@@ -194,9 +194,9 @@ def factors_towards(scale: float, batch_size: float) -> list[float]:
 
 
 def steps_ratio(scale: float, batch_size: float, new_batch_size: float) -> float:
-    """Compute the number of steps at another batch size over that at this one, each with its best step size.
+    """Compute the number of steps at another batch size over that at this one, each with its best learning rate.
 
-    Its inverse is the ratio of the best step sizes.
+    Its inverse is the ratio of the best learning rates.
 
     Args:
         scale: The noise scale.

@@ -40,7 +40,7 @@ SHARP = 0.1
 
 @dataclass(frozen=True)
 class TailIndexResult:
-    """A tail index with what is needed to judge it.
+    """A tail index estimate with its standard error and diagnostics.
 
     Attributes:
         alpha: The index [α]; 2 for Gaussian samples, 1 for Cauchy. Above 2 where samples are centred or bounded: the
@@ -50,7 +50,7 @@ class TailIndexResult:
         profile_errors: Standard errors of the profile.
         verdict: ``"stable"`` if the index is below 2 and the profile flat, ``"finite variance"`` if sums of many
             samples grow as Gaussian ones, else ``"undecided"``.
-        zero_fraction: Share of samples that are exactly zero; they have no logarithm and are left out.
+        zero_fraction: Fraction of samples that are exactly zero and therefore excluded.
         num_samples: Number of samples.
     """
 
@@ -67,19 +67,19 @@ class TailIndexResult:
 def log_moment_tail_index(
     samples: Tensor, block_length: int | Literal["sqrt"] = "sqrt", center: bool = False
 ) -> TailIndexResult:
-    r"""Estimate the index as in the paper: mean log magnitude of sums of K₁ samples against that of single samples.
+    r"""Estimate the tail index as in the paper, from the mean log magnitudes of samples and of sums of K₁ samples.
 
     .. math::
         \frac1{\hat\alpha} = \frac1{\ln K_1}\Big(\frac1{K_2}\sum_{j=1}^{K_2} \ln|Y_j|
         - \frac1K\sum_{i=1}^K \ln|x_i|\Big), \qquad Y_j = \sum_{i=1}^{K_1} x_{(j-1)K_1+i}
 
-    Zeros are left out, not replaced by a small number, so that the index does not depend on the scale.
+    Zeros are excluded rather than replaced by an epsilon, which keeps the estimate scale-invariant.
 
     Args:
         samples: The samples, in order, read as one sequence of length K.
-        block_length: Length of the sums [K₁]; samples that fill no block are left out. ``"sqrt"`` is the paper's, the
-            largest divisor of K up to √K; 8 has the smallest variance.
-        center: Whether to subtract the mean first, as the paper does by the full gradient.
+        block_length: Number of samples per sum [K₁]; an incomplete last block is dropped. ``"sqrt"`` follows the paper
+            and uses the largest divisor of K up to √K; 8 gives the lowest variance.
+        center: Whether to subtract the mean first; the paper subtracts the full gradient.
 
     Raises:
         ValueError: If there is no block of at least 2.
@@ -115,7 +115,7 @@ def log_moment_tail_index(
 def dyadic_tail_index(
     samples: Tensor | Iterable[Tensor], levels: int | None = None, dim: Literal[0] | None = None
 ) -> TailIndexResult:
-    r"""Estimate the index by the growth of sums of 1, 2, 4, … samples, with standard error, profile and verdict.
+    r"""Estimate the tail index from the growth of sums of 1, 2, 4, … samples, with diagnostics.
 
     With :math:`m_j` the mean log magnitude of sums of :math:`2^j` samples, 1/α is the slope of :math:`m_j` over
     :math:`j\ln 2`, by least squares with the numbers of sums as weights; the profile is
@@ -127,10 +127,10 @@ def dyadic_tail_index(
 
     Args:
         samples: Samples, in order; or an iterable of such tensors, for sequences that do not fit into memory.
-        levels: Number of doublings [J]; by default 12, less where that would leave fewer than 16 blocks, or 8 with
-            ``dim=0``. A stream has 12.
-        dim: ``None`` takes all samples for one sequence, which is right only if they are independent and of one scale.
-            0 takes each column for a sequence, and the mean of 1/α over the columns; their scales do not matter then.
+        levels: Number of doublings [J]. The default is 12, reduced for a tensor if needed to keep 16 blocks (8 with
+            ``dim=0``).
+        dim: ``None`` pools all samples, which assumes that they are independent and equally scaled. 0 treats each
+            column as a sequence and averages 1/α over columns, so their scales may differ.
 
     Raises:
         ValueError: If there are not enough samples for one doubling.
@@ -152,7 +152,7 @@ def dyadic_tail_index(
         "levels",
         f"at least 1, and 2^levels at most the {length} samples",
         levels,
-        "Give more samples, or fewer levels.",
+        "Pass more samples or reduce `levels`.",
     )
     sums = pooled_sums if dim is None else coordinate_sums
     return tail_index_of(sums(samples, levels)[0])
@@ -218,9 +218,9 @@ def largest_divisor(num: int) -> int:
 def _block_length(num: int, wanted: int | Literal["sqrt"]) -> int:
     wanted = plain_number(wanted)
     if isinstance(wanted, str):
-        expect_one_of(wanted, Literal["sqrt"], "block_length", "Or give a number.")
+        expect_one_of(wanted, Literal["sqrt"], "block_length", "Or pass an integer.")
     length = largest_divisor(num) if wanted == "sqrt" else wanted
-    remedy = "Leave some samples out if their number has no such divisor, or give a block length."
+    remedy = "If the sample count has no suitable divisor, drop some samples or set `block_length`."
     fits = is_whole(length, 2) and length <= num
     expect(fits, "block_length", f"between 2 and the {num} samples", length, remedy)
     return int(length)

@@ -3,10 +3,10 @@
 For probe x_i, noise level σ and repeat r the model f sees x_i + σ·s·η_ir, with s the standard deviation of the inputs.
 With k the predicted class and c the largest softmax probability of f/τ,
 
-    changed(σ)   = share of predictions with k ≠ ref_i
+    changed(σ)   = fraction of predictions with k ≠ ref_i
     joint(σ)     = share with k ≠ ref_i and c > γ                          [T]
     confident(σ) = share with c > γ                                        [C]
-    h_j          = share of class j among the confident predictions,       κ = max_j h_j
+    h_j          = fraction of class j among the confident predictions,       κ = max_j h_j
 
 where ref is the prediction without noise, or a label. h is taken over all levels at which noise is at least as strong
 as the signal: what a model is sure to see where there is little to see.
@@ -54,7 +54,7 @@ class TitrationSettings:
     seed: int = 0
 
     def __post_init__(self) -> None:
-        """Refuse what is out of range."""
+        """Validate the arguments."""
         is_grid = len(self.sigmas) > 0 and all(is_finite_at_least(each, 0) for each in self.sigmas)
         remedy = f"The default is {list(SIGMAS)}."
         expect(is_grid, "sigmas", "numbers of at least 0", self.sigmas, remedy)
@@ -66,18 +66,19 @@ class TitrationSettings:
 
 @dataclass(frozen=True, slots=True)
 class TitrationCurve:
-    """The response of a classifier to noise of growing strength.
+    """The response of a classifier to increasing levels of input noise.
 
     Attributes:
         sigmas: Noise levels, in standard deviations of the inputs [σ].
-        changed: By level, share of predictions that differ from the reference.
-        joint: By level, share of predictions that differ and are confident [T].
-        confident: By level, share of confident predictions [C].
-        classes: Share of each class among the confident predictions under strong noise [h]; NaN if there are none.
+        changed: Fraction of predictions that differ from the reference, per level.
+        joint: Fraction of predictions that differ and are confident, per level [T].
+        confident: Fraction of confident predictions, per level [C].
+        classes: Class distribution of the confident predictions under strong noise [h]; NaN if there are none.
         num_confident: Number of these predictions.
         low: Lower end of the 95 % interval of ``concentration``; NaN below 30 confident predictions.
         high: Upper end.
-        lift: Share of the top class among confident predictions, relative to its share among all, under strong noise.
+        lift: Frequency of the top class among confident predictions divided by its overall frequency, under strong
+            noise.
     """
 
     sigmas: tuple[float, ...]
@@ -92,7 +93,7 @@ class TitrationCurve:
 
     @property
     def conditional(self) -> tuple[float, ...]:
-        """By level, share of confident ones among the predictions that differ; 0 if none does."""
+        """The fraction of changed predictions that are confident, per level; 0 if none changed."""
         pairs = zip(self.joint, self.changed, strict=True)
         return tuple(joint / changed if changed else 0.0 for joint, changed in pairs)
 
@@ -103,17 +104,17 @@ class TitrationCurve:
 
     @property
     def concentration(self) -> float:
-        """The share of the top class among the confident predictions under strong noise [κ]; NaN if there are none."""
+        """The frequency of the top class among confident predictions under strong noise [κ]; NaN if there are none."""
         return max(self.classes)
 
     @property
     def top_class(self) -> int | None:
-        """The class that strong noise leads to most often with confidence; ``None`` if there is none."""
+        """The most frequent confident prediction under strong noise; ``None`` if there is none."""
         return self.classes.index(self.concentration) if self.num_confident else None
 
     @property
     def class_shares(self) -> tuple[float, ...]:
-        """The share of all predictions under strong noise that are each class with confidence."""
+        """The fraction of all predictions under strong noise that confidently select each class."""
         strong = [self.confident[level] for level in strong_levels(self.sigmas)]
         confident = math.fsum(strong) / len(strong)
         # NaN if the model has diverged.
@@ -150,24 +151,23 @@ def titration_curve(
 ) -> TitrationCurve:
     """Measure how the confident predictions of a classifier change as noise is added to its inputs.
 
-    A module is put into evaluation mode meanwhile. Cost: one forward pass of ``len(sigmas) * repeats + 1`` images per
+    A module is temporarily set to evaluation mode. Cost: a forward pass of ``len(sigmas) * repeats + 1`` images per
     probe, without gradients.
 
     Args:
         model: Returns logits of shape (n, K) for inputs of shape (n, …).
-        probes: Inputs as the model gets them, after all normalisation, shape (n, …); some hundred are enough.
+        probes: Model inputs after normalization, shape (n, …); a few hundred are enough.
         sigmas: Noise levels, in units of ``scale`` [σ].
-        gamma: A prediction is confident if its probability is larger [γ].
-        temperature: Divides the logits [τ].
-        repeats: Draws of noise per probe [R].
+        gamma: Probability threshold above which a prediction counts as confident [γ].
+        temperature: Softmax temperature [τ].
+        repeats: Number of noise samples per probe [R].
         reference: The classes that count as unchanged, shape (n,); by default the predictions without noise.
-        scale: What a noise level of 1 means in units of the inputs; by default the standard deviation of the probes,
-            for images by channel.
+        scale: Noise standard deviation at level 1; by default that of the probes, per channel for images.
         batch_size: Inputs per forward pass; those of one probe stay together.
-        seed: Decides on the noise.
+        seed: Random seed for the noise.
 
     Raises:
-        ValueError: If an argument is out of range, or the model returns something else.
+        ValueError: If an argument is out of range, or the model does not return logits.
 
     Example:
         >>> model = lambda x: 5 * x  # the largest input is the class
@@ -186,7 +186,7 @@ def titration_curve(
     if reference is not None:
         fits = reference.shape == (len(probes),)
         got = tuple(reference.shape)
-        expect(fits, "reference", f"of shape ({len(probes)},)", got, "Give one class per probe.")
+        expect(fits, "reference", f"of shape ({len(probes)},)", got, "Pass one class per probe.")
         found.classes[:, 0] = reference
     return found.curve(settings)
 
@@ -233,7 +233,7 @@ class NoisyPredictions:
         )
 
     def class_intervals(self, settings: TitrationSettings) -> tuple[Tensor, Tensor, Tensor]:
-        """Compute by level which share of the predictions is which class, with confidence.
+        """Compute by level which fraction of the predictions is which class, with confidence.
 
         Returns:
             The shares by level and class, shape (S, K), and the ends of their 95 % intervals.
@@ -317,7 +317,7 @@ def input_scale(probes: Tensor) -> Tensor:
     else:
         others = [0, *range(2, probes.ndim)]
         scale = wide.std(dim=others, correction=0, keepdim=True)[0]
-    remedy = "Give `scale`, or inputs that differ."
+    remedy = "Pass `scale`, or non-constant inputs."
     expect(bool((scale > 0).any()), "probes", "inputs that differ", "equal numbers", remedy)
     return scale
 
@@ -326,12 +326,12 @@ def input_scale(probes: Tensor) -> Tensor:
 def noise_probes(
     num_probes: int, shape: tuple[int, ...], generator: torch.Generator | None = None
 ) -> Tensor:
-    """Draw images of Gaussian noise, each stretched to [0, 1], to titrate a model without any data.
+    """Sample Gaussian noise images, each rescaled to [0, 1], for data-free titration.
 
     Args:
         num_probes: Number of images.
         shape: Shape of one image.
-        generator: Source of the random numbers; by default torch's global generator.
+        generator: Random number generator; by default torch's global generator.
 
     Raises:
         ValueError: If an argument is out of range.
@@ -356,18 +356,18 @@ def strong_levels(sigmas: Sequence[float]) -> list[int]:
 
 
 def expect_confidence(gamma: float, temperature: float) -> None:
-    """Refuse thresholds and temperatures out of range."""
+    """Reject thresholds and temperatures out of range."""
     expect(0 <= gamma < 1, "gamma", "in [0, 1)", gamma, "The default is 0.9.")
     is_positive = 0 < temperature < math.inf
     expect(is_positive, "temperature", "a positive number", temperature, "The default is 1.")
 
 
 def expect_probes(probes: Tensor) -> None:
-    """Refuse inputs to which no noise can be added."""
-    remedy = "Noise cannot be added to tokens or bytes: convert them as for the model."
+    """Reject inputs to which no noise can be added."""
+    remedy = "Noise cannot be added to tokens or bytes: pass preprocessed inputs."
     expect(probes.is_floating_point(), "probes", "floating-point inputs", probes.dtype, remedy)
     fits = probes.ndim > 1 and len(probes) > 0
-    expect(fits, "probes", "of shape (n, …)", tuple(probes.shape), "Give a batch.")
+    expect(fits, "probes", "of shape (n, …)", tuple(probes.shape), "Pass a batch.")
 
 
 def _logits(model: Model, inputs: Tensor, origins: Tensor, num_probes: int) -> Tensor:

@@ -1,4 +1,4 @@
-r"""Averages of the iterates of a training.
+r"""Averages of the iterates of a run.
 
 With w_t after step t, and n iterates so far, the mean is kept as
 
@@ -68,7 +68,7 @@ class RunningMean:
 
         Args:
             tensors: Parameters of the model.
-            weight: Share of this model; by default that of a plain mean. The first model is taken over as it is.
+            weight: Weight of this model; by default that of a plain mean. The first model is taken over as it is.
         """
         self.count += 1
         if not self._values:
@@ -115,7 +115,7 @@ class RunningMean:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the mean and the number of models."""
-        # So that a training that goes on from a checkpoint has the same blocks as the one that wrote it.
+        # So that a run that resumes from a checkpoint has the same blocks as the one that wrote it.
         self.merge()
         return {"count": self.count, "values": self._values}
 
@@ -128,7 +128,7 @@ class RunningMean:
 
 
 class IterateAverage:
-    """Average of the iterates of a training, of one kind.
+    """Average of the iterates of a run, of one kind.
 
     Args:
         tensors: Parameters of the model; their present values are not included.

@@ -31,11 +31,11 @@ from lightning_sgd.functional.optim.kernels import powers_of_two, runs
 
 @dataclass(frozen=True, slots=True)
 class MaSSCoefficients:
-    """Coefficients of a step, besides the step size.
+    """Coefficients of a step, besides the learning rate.
 
     Attributes:
         gamma: Acceleration [γ].
-        ratio: Compensation per unit of step size [r = η2/η1].
+        ratio: Compensation per unit of learning rate [r = η2/η1].
     """
 
     gamma: float
@@ -71,12 +71,12 @@ def mass_coefficients(alpha: float, kappa_tilde: float) -> MaSSCoefficients:
 
 
 def mass_parameters_from_steps(gamma: float, eta2: float, lr: float) -> tuple[float, float]:
-    """Return the (alpha, kappa_tilde) for which MaSS at step size ``lr`` has this ``gamma`` and ``eta2``.
+    """Return the (alpha, kappa_tilde) for which MaSS at learning rate ``lr`` has this ``gamma`` and ``eta2``.
 
     Args:
         gamma: Acceleration [γ], in [0, 1).
-        eta2: Secondary step size [η2], in [0, lr·(1+γ)/2).
-        lr: Step size [η1].
+        eta2: Secondary learning rate [η2], in [0, lr·(1+γ)/2).
+        lr: Learning rate [η1].
 
     Returns:
         The pair (alpha, kappa_tilde).
@@ -122,7 +122,7 @@ def mass_for_loop_(
         params: Parameters, holding u.
         grads: Gradients at u, of the shapes of ``params``; left as they are.
         buffers: Momentum buffers, of the shapes of ``params``; zeros before the first step.
-        lr: Step size [η1].
+        lr: Learning rate [η1].
         coefficients: See :func:`mass_coefficients`.
         weight_decay: Coupled L2 decay, added to the gradient.
         maximize: Ascend instead of descend.

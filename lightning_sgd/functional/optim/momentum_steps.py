@@ -17,7 +17,7 @@ from lightning_sgd.functional.optim.kernels import powers_of_two, runs, signs
 
 @dataclass(frozen=True, slots=True)
 class AdamSettings:
-    """Settings of a step of Adam, besides the step size.
+    """Settings of a step of Adam, besides the learning rate.
 
     Attributes:
         beta1: Decay rate of the first moments [β₁].
@@ -32,7 +32,7 @@ class AdamSettings:
     weight_decay: float
 
     def corrections(self, t: int) -> tuple[float, float]:
-        """Return the factor of the step size at step t, and the root of the bias of the second moments."""
+        """Return the factor of the learning rate at step t, and the root of the bias of the second moments."""
         # The authors' code adds ε before the bias is corrected, as old versions of torch did; `torch.optim.Adam` adds
         # it after.
         root = math.sqrt(1 - self.beta2**t)
@@ -54,7 +54,7 @@ def sgd_for_loop_(
         params: Parameters.
         grads: Gradients; left as they are.
         momenta: Momentum buffers; zeros before the first step.
-        lr: Step size.
+        lr: Learning rate.
         momentum: Decay rate of the momentum.
         weight_decay: L2 penalty, added to the gradient.
     """
@@ -139,7 +139,7 @@ def adam_for_loop_(
         squares: Second moments [v]; zeros before the first step.
         largest: Largest second moments so far, to be divided by instead, or ``None``.
         steps: Number of steps of each parameter, this one included [t].
-        lr: Step size [η].
+        lr: Learning rate [η].
         settings: See :class:`AdamSettings`.
     """
     for index, (param, raw, m, v) in enumerate(zip(params, grads, averages, squares, strict=True)):

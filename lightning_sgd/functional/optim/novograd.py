@@ -53,7 +53,7 @@ _SMALLEST_GAIN = 1e-6
 
 @dataclass(frozen=True, slots=True)
 class NovoGradSettings:
-    """Settings of a step of NovoGrad, besides the step size.
+    """Settings of a step of NovoGrad, besides the learning rate.
 
     Attributes:
         beta1: Decay rate of the momentum [β₁].
@@ -84,7 +84,7 @@ class NovoGradCoefficients:
     Attributes:
         gradient: Weight of the gradient in the momentum [a], of shape (number of tensors,).
         decay: Weight of the parameters in the momentum [b], one for all or of shape (number of tensors,).
-        step: Factor of the step size [c], of shape (number of tensors,); ``None`` stands for 1.
+        step: Factor of the learning rate [c], of shape (number of tensors,); ``None`` stands for 1.
     """
 
     gradient: Tensor
@@ -168,7 +168,7 @@ def novograd_for_loop_(
         grads: Gradients [g], of the shapes of ``params``; left as they are.
         momenta: Momentum buffers [m], of the shapes of ``params``; zeros before the first step.
         coefficients: See :func:`novograd_coefficients_`.
-        lr: Step size [λ].
+        lr: Learning rate [λ].
         settings: See :class:`NovoGradSettings`.
         maximize: Ascend instead of descend.
     """

@@ -1,6 +1,6 @@
 r"""SignProx: steps of one length, along the sign of a proximal-gradient step.
 
-For a loss with gradient g and a regulariser r, with step size γ,
+For a loss with gradient g and a regulariser r, with learning rate γ,
 
 .. math:: w \leftarrow w - \gamma\,\mathrm{sgn}(w - p), \qquad p = \mathrm{prox}_{\gamma r}(w - \gamma g) .
 
@@ -96,7 +96,7 @@ def signprox_direction(param: Tensor, grad: Tensor, lr: float | Tensor, penalty:
     Args:
         param: Parameter [w].
         grad: Gradient [g], of the same shape.
-        lr: Step size [γ].
+        lr: Learning rate [γ].
         penalty: The regulariser [r].
 
     Returns:
@@ -138,7 +138,7 @@ def signprox_point(
     Args:
         param: Parameter [w].
         grad: Gradient [g], of the same shape.
-        lr: Step size [γ].
+        lr: Learning rate [γ].
         penalty: The regulariser [r].
         clamp: Stop at zero where the step would pass it; with a constraint, stay in its set.
 
@@ -158,7 +158,7 @@ def signprox_point(
 
 @dataclass(frozen=True, slots=True)
 class SignProxSettings:
-    """Settings of a step, besides the step size.
+    """Settings of a step, besides the learning rate.
 
     Attributes:
         penalty: The regulariser.
@@ -195,7 +195,7 @@ def signprox_for_loop_(
         params: Parameters [w].
         grads: Gradients [g]; left as they are.
         averages: Averages of the gradients, which take their place; empty without momentum.
-        lr: Step size [γ].
+        lr: Learning rate [γ].
         settings: See :class:`SignProxSettings`.
     """
     for index, (param, raw) in enumerate(zip(params, grads, strict=True)):

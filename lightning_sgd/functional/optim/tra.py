@@ -5,7 +5,7 @@ gradient is that of the loss plus :math:`\lambda\|w - a\|^2`,
 
 .. math:: d = g + 2\lambda\,(w - a), \qquad \lambda = \lambda_w / \eta,
 
-with the step size η of the schedule; the step itself is made with :math:`\eta/(k+1)` at position k = 0, …, S − 1 of the
+with the learning rate η of the schedule; the step itself uses :math:`\eta/(k+1)` at position k = 0, …, S − 1 of the
 stage. So one step pulls by :math:`2\lambda_w/(k+1)` of the deviation, whatever η is.
 """
 
@@ -22,10 +22,10 @@ InnerDecay: TypeAlias = Literal["harmonic", "none"]
 def inner_step_size(
     lr: float | Tensor, position: int, inner_lr_decay: InnerDecay
 ) -> float | Tensor:
-    """Compute the step size at a position of a stage.
+    """Compute the learning rate at a position of a stage.
 
     Args:
-        lr: Step size of the schedule [η].
+        lr: Learning rate of the schedule [η].
         position: Steps made in this stage [k].
         inner_lr_decay: ``"harmonic"`` divides by k + 1.
 
@@ -37,11 +37,11 @@ def inner_step_size(
 
 
 def pull_strength(lambda_w: float, lr: float | Tensor) -> float | Tensor:
-    """Compute the factor of the deviation from the anchor in the gradient [2λ]; 0 where the step size is 0.
+    """Compute the factor of the deviation from the anchor in the gradient [2λ]; 0 where the learning rate is 0.
 
     Args:
-        lambda_w: Strength of the regularisation per unit of step size [λ_w].
-        lr: Step size of the schedule [η], not the one within the stage.
+        lambda_w: Strength of the regularisation per unit of learning rate [λ_w].
+        lr: Learning rate of the schedule [η], not the one within the stage.
 
     Example:
         >>> pull_strength(0.25, 0.5), pull_strength(0.25, 0.0)
@@ -50,7 +50,7 @@ def pull_strength(lambda_w: float, lr: float | Tensor) -> float | Tensor:
     # `where` instead of `if`: the value of a tensor is known only after waiting for the device.
     if isinstance(lr, Tensor):
         return torch.where(lr == 0, torch.zeros_like(lr), 2 * lambda_w / lr)
-    # A warm-up starts at step size zero, where nothing moves and λ_w/η would be infinite.
+    # A warm-up starts at learning rate zero, where nothing moves and λ_w/η would be infinite.
     return 2 * lambda_w / lr if lr else 0.0
 
 

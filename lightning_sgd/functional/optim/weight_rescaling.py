@@ -1,7 +1,7 @@
 """Weight rescaling: set the norm of weights whose scale does not matter.
 
 Where a normalisation follows a layer, the loss is the same for its weight w as for cw, c > 0, and the gradient at cw is
-1/c of that at w. So w and its gradient g are orthogonal, and every step of SGD with the step size η makes w longer,
+1/c of that at w. So w and its gradient g are orthogonal, and every step of SGD with the learning rate η makes w longer,
 
     ‖w‖² ← ‖w‖² + η²‖g‖².
 
@@ -153,7 +153,7 @@ def rescale_state_(state: Mapping[str, Any], scale: Tensor) -> None:
 
 @torch.no_grad()
 def reset_state_(state: Mapping[str, Any]) -> None:
-    """Let an optimizer go on with one parameter as if no step had been made."""
+    """Reset the optimizer state of one parameter."""
     for name in ("step", *GRADIENT_POWERS):
         if state.get(name) is not None:
             state[name].zero_()

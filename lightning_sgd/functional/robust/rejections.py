@@ -12,7 +12,7 @@ from torch import Tensor
 SMALL_WEIGHT = 0.1
 """A worker with less than this fraction of the median weight counts as rejected."""
 RARE = 0.1
-"""A rule rejects an honest worker now and then, in up to this share of the steps."""
+"""A rule rejects an honest worker now and then, in up to this fraction of the steps."""
 FAR = 3.0
 """A worker farther from the result than this multiple of the median distance counts as rejected."""
 
@@ -32,7 +32,7 @@ def rejected(
     Args:
         num_workers: Number of workers [N].
         dropped: Numbers of the workers whose rows were dropped.
-        weights: Share of each worker in the result, of shape (N,).
+        weights: Weight of each worker in the result, of shape (N,).
         distances: Distance of each worker from the result, of shape (N,); NaN if its row is not finite.
 
     Example:
@@ -108,9 +108,9 @@ class RejectionTally:
         horizon: Number of steps over which the recent share is averaged exponentially.
         num_steps: Number of steps in which rejections could be known.
         counts: Number of rejections, by worker.
-        recent: Recent share of steps with a rejection, by worker.
+        recent: Recent fraction of steps with a rejection, by worker.
         num_measured: Number of steps in which distances from the result were measured.
-        nearer: By worker, the share of the others that were nearer to the result, added up over these steps.
+        nearer: By worker, the fraction of the others that were nearer to the result, added up over these steps.
     """
 
     horizon: int
@@ -176,14 +176,14 @@ class RejectionTally:
         return [worker for worker in certain if _is_much(shares[worker], shares)]
 
     def shares(self) -> list[float]:
-        """Return the share of all steps in which each worker was rejected."""
+        """Return the fraction of all steps in which each worker was rejected."""
         return [count / max(self.num_steps, 1) for count in self.counts]
 
     def suspects(self, share: float) -> list[int]:
         """List the workers that were recently rejected often, and twice as often as the median worker.
 
         Args:
-            share: Smallest share of steps.
+            share: Smallest fraction of steps.
         """
         if self.num_steps < self.horizon or not self.recent:
             return []
@@ -193,7 +193,7 @@ class RejectionTally:
 
 
 def _is_much(share: float, shares: Sequence[float]) -> bool:
-    """Tell whether a share of steps is at least twice that of the median worker."""
+    """Tell whether a fraction of steps is at least twice that of the median worker."""
     usual = float(torch.tensor(shares).median())
     # A rule such as Krum rejects most workers in every step; then it has to be all steps.
     return share > usual and share >= min(2 * usual, 1.0)

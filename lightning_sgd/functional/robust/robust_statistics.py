@@ -87,7 +87,7 @@ def worker_momentum(momentum: Tensor, gradient: Tensor, beta: float) -> Tensor:
     Args:
         momentum: Momenta of shape (k, d).
         gradient: Gradients of the same shape.
-        beta: Share of the past [β].
+        beta: Decay factor [β].
 
     Example:
         >>> momentum = torch.tensor([[1.0], [1.0]])

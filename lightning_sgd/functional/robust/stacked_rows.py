@@ -215,7 +215,7 @@ def squared_distances(gram: Tensor) -> Tensor:
 
 
 def check_rows(rows: Rows) -> Rows:
-    """Refuse anything but a matrix or vectors of one length, of real floating-point numbers."""
+    """Reject anything but a matrix or vectors of one length, of real floating-point numbers."""
     remedy = "Pass one flat gradient per worker."
     parts = [rows] if isinstance(rows, Tensor) else list(rows)
     shapes = [tuple(part.shape) for part in parts]

@@ -38,7 +38,7 @@ def smallest_diameter_subset(distances: Tensor, size: int) -> list[int]:
     n = len(distances)
     rows, totals = distances.tolist(), distances.sum(dim=1).tolist()
     radii = sorted({0.0, *(rows[i][j] for i in range(n) for j in range(i))})
-    # Sets of points are the bits of whole numbers: the search makes many of them, and unions are single operations.
+    # Sets of points are the bits of integers: the search makes many of them, and unions are single operations.
     low, high, cover = 0, len(radii) - 1, 0
     while low < high:
         middle = (low + high) // 2

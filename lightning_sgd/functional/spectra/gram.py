@@ -72,7 +72,7 @@ def normalize(matrix: Tensor, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
 
 def as_wide(matrix: Tensor, dtype: torch.dtype) -> Tensor:
     """Check the matrix and convert it to the wider of its own type and ``dtype``."""
-    # Called for every matrix at every look, and the sentences are needed only where something is wrong.
+    # Called for every matrix at every measurement, and the messages are needed only where something is wrong.
     if matrix.is_complex() or matrix.ndim < 2 or matrix.numel() == 0:
         _refuse(matrix)
     if matrix.device.type == "mps":  # has neither float64 nor eigenvalues

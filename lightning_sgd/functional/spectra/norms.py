@@ -112,7 +112,7 @@ def extreme_norms(matrices: Iterable[Tensor], *, rtol: float = 2e-3) -> list[Sch
 
     Args:
         matrices: As for ``singular_values``, with two dimensions.
-        rtol: Stop when no more than this share of σ₁² seems to be missing; by default about 1 % at worst is.
+        rtol: Stop when no more than this fraction of σ₁² seems to be missing; by default about 1 % at worst is.
 
     Example:
         >>> norms = extreme_norms([torch.diag(torch.arange(200.0))])[0]

@@ -1,4 +1,4 @@
-r"""Bounds on the rank of a weight matrix from batch size, step size and weight decay.
+r"""Bounds on the rank of a weight matrix from batch size, learning rate and weight decay.
 
 A sample moves a weight matrix along at most P outer products, where P is how often the sample uses the matrix: once in
 a linear layer on vectors, once per output position in a convolution, once per token on sequences. So the gradient of B
@@ -10,7 +10,7 @@ rank at most n·B·P:
     \qquad
     \sigma_{nBP+1}(W_T) \le |a|\,\|W_{T-n}\| + |b|\,\|V_{T-n}\|,
 
-with V the momentum buffer, :math:`M_t` a 2×2 matrix made of step size, decay and momentum, and (a, b) the first row of
+with V the momentum buffer, :math:`M_t` a 2×2 matrix of learning rate, decay and momentum, and (a, b) the first row of
 the product of the last n of them. The inequality always holds; it says something only once n·B·P is smaller than the
 matrix.
 """
@@ -121,7 +121,7 @@ def sgd_transfer(
     """Compute the matrix of one step of ``torch.optim.SGD``, or of SGD with decoupled decay.
 
     Args:
-        lr: Step size [μ].
+        lr: Learning rate [μ].
         weight_decay: Decay [λ]; torch adds ``weight_decay * weight`` to the gradient.
         momentum: Factor of the buffer [β].
         dampening: One minus the factor of the gradient in the buffer.
@@ -146,7 +146,7 @@ def sgd_transfer(
 
 @dataclass(frozen=True, slots=True)
 class Window:
-    """The steps between two looks at a layer.
+    """The steps between two measurements of a layer.
 
     Attributes:
         num_samples: Samples of all its steps together [n·B].
@@ -216,7 +216,7 @@ def asymptotic_rank_bound(
 
     Args:
         batch_size: Samples behind one step [B].
-        lr: Step size [μ].
+        lr: Learning rate [μ].
         weight_decay: Decay as torch's optimizers take it [λ, twice the factor of the squared norm in the loss].
         eps: Relative threshold [ε].
         num_uses: How often one sample uses the matrix [P].

@@ -72,7 +72,7 @@ def rounding_tolerance(rows: int, columns: int, dtype: torch.dtype) -> float:
 
 
 def energy_rank(singular_values: Tensor, eta: float = 0.99) -> Tensor:
-    r"""Count the largest singular values that hold a share of the squared Frobenius norm.
+    r"""Count the largest singular values that hold a fraction of the squared Frobenius norm.
 
     .. math:: \min \Big\{ k : \sum_{i \le k} \sigma_i^2 \ge \eta \sum_i \sigma_i^2 \Big\}
 
@@ -88,7 +88,7 @@ def energy_rank(singular_values: Tensor, eta: float = 0.99) -> Tensor:
         expect(False, "eta", "in (0, 1]", eta, "Common choices are 0.9 and 0.99.")
     ratios = _relative(singular_values).sort(dim=-1, descending=True).values
     energy = ratios.square().cumsum(dim=-1)
-    # The last partial sum and not a sum of its own: for eta = 1 both must agree to the last bit.
+    # The last partial sum and not a sum of its own: for eta = 1 both must be bitwise identical.
     total = energy[..., -1:]
     # Of how many leading values the energy is still too small; one more completes the share.
     incomplete = _count(energy < eta * total, energy)

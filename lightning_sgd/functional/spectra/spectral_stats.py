@@ -69,7 +69,7 @@ class SpectralMeasures:
         measures: Which measures to take; all settings as for ``spectral_stats``.
         tol: Thresholds.
         tol_norm: Norm that the thresholds refer to.
-        eta: Shares of energy.
+        eta: Energy fractions.
         method: How to get the singular values.
         power: Exponent of the effective rank.
         dtype: Type to compute in.
@@ -331,11 +331,11 @@ def _validate_numbers(settings: SpectralMeasures) -> None:
 
 
 def _validate_accuracy(settings: SpectralMeasures) -> None:
-    """Refuse a method, chosen by the user, by which rounding noise would be counted."""
+    """Reject a method, chosen by the user, by which rounding noise would be counted."""
     if settings.method == "auto" or settings.method == "cheap":
         return
     counted = {"rank": min(settings.tol), "hard_rank": 1e-6}
-    # Counts are wrong by whole numbers below the resolution; other measures lose digits only.
+    # Counts are wrong by integers below the resolution; other measures lose digits only.
     for measure in counted.keys() & set(settings.measures):
         needed = counted[measure]
         route = choose_route(settings.method, settings.dtype, needed, torch.float32)

@@ -1,1 +1,1 @@
-"""Step sizes and batch sizes that theory allows: schedules, bounds, constants of least squares."""
+"""Learning rates and batch sizes that theory allows: schedules, bounds, constants of least squares."""

@@ -5,7 +5,7 @@ takes half of all samples, in t batches of n/(2t), and averages the second half 
 
     E = log₂(n/(bt)) − 1,     samples bt(2^E − 1) + n/2 ≤ n,     serial steps t·log₂(n/(bt)).
 
-Each phase has the step size of its own batch size.
+Each phase has the learning rate of its own batch size.
 """
 
 from __future__ import annotations

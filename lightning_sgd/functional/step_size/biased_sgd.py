@@ -323,7 +323,7 @@ def golden(function: Callable[[float], float], low: float, high: float) -> float
 
 
 def check_error(U: float, delta: float, c: float) -> None:
-    """Refuse what is no squared distance or no error.
+    """Validate the squared distance and the gradient errors.
 
     Args:
         U: Mean squared distance from the optimum.

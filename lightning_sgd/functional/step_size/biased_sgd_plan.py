@@ -1,4 +1,4 @@
-r"""Step sizes that are optimal for a known error of the gradient, and what no step size can reach.
+r"""Learning rates that are optimal for a known error of the gradient, and what no learning rate can reach.
 
 For small steps the bound of :mod:`~lightning_sgd.functional.step_size.biased_sgd` falls at the rate
 
@@ -9,7 +9,7 @@ For small steps the bound of :mod:`~lightning_sgd.functional.step_size.biased_sg
 with s = 1 + σα. Below that limit of σ the weight of strong convexity is zero, and the rate is
 :math:`\sigma - 2a + (\delta^2a^2 + c^2/U)/\sigma` with
 :math:`a = M_{21} + \sqrt{M_{11} + M_{21}^2 + 2G^2/U}`: negative only for δ < 1, where its lowest point lies above the
-limit. The bound is convex in the step size, so progress is certain if and only if the rate is negative. That is a
+limit. The bound is convex in the learning rate, so progress is certain if and only if the rate is negative. That is a
 quadratic condition on U and on δ², and gives floor and budget.
 """
 
@@ -70,7 +70,7 @@ def biased_sgd_bound(
 def closed_form_step(
     problem: BiasedSGDProblem, U: float, delta: float = 0.0, c: float = 0.0
 ) -> float | None:
-    """Return the best step size where the closed form holds; ``None`` where it has to be searched for.
+    """Return the best learning rate where the closed form holds; ``None`` where it has to be searched for.
 
     Args:
         problem: What is known about the objective.

@@ -78,7 +78,7 @@ def compressor(name: CompressorName, topk_fraction: float = 0.01) -> Compressor:
 
     Args:
         name: ``bf16``, ``int8``, ``int4``, ``sign`` or ``topk``.
-        topk_fraction: Share of the numbers that ``topk`` keeps.
+        topk_fraction: Fraction of the numbers that ``topk`` keeps.
 
     Raises:
         ValueError: If an argument is out of range.

@@ -1,4 +1,4 @@
-r"""Diminishing step sizes for strongly convex objectives, and what is proved for them.
+r"""Diminishing learning rates for strongly convex objectives, and what is proved for them.
 
 With an objective that is :math:`\mu`-strongly convex, :math:`L`-smooth for every sample, and an offset :math:`E`, the
 step after :math:`t` updates is
@@ -33,7 +33,7 @@ SMALLEST_ALPHA = 4.0
 
 @dataclass(frozen=True, slots=True)
 class DiminishingSteps:
-    """A sequence of step sizes, and the conditions under which it is covered.
+    """A sequence of learning rates, and the conditions under which it is covered.
 
     Attributes:
         mu: Strong convexity of the objective [μ].
@@ -58,7 +58,7 @@ class DiminishingSteps:
     num_processes: int = 1
 
     def at(self, num_updates: float) -> float:
-        """Return the step size after so many updates.
+        """Return the learning rate after so many updates.
 
         Args:
             num_updates: Updates so far, over all processes [t].
@@ -136,7 +136,7 @@ def required_offset(
     Args:
         mu: Strong convexity of the objective [μ].
         L: Smoothness of the objective for each sample [L].
-        alpha: Numerator of the step size [α].
+        alpha: Numerator of the learning rate [α].
         theorem: Which theorem.
         num_filters: Parts into which the support of a gradient is split [D].
         max_delay: Number of updates that a read may miss [τ].

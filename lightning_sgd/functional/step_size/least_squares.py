@@ -1,4 +1,4 @@
-r"""Constants of a least-squares problem, and what follows for batch size and step size of mini-batch SGD.
+r"""Constants of a least-squares problem, and what follows for batch size and learning rate of mini-batch SGD.
 
 For samples (x, y), H = E[xxᵀ] and the residual ε of the best w, with Σ = E[ε²xxᵀ],
 
@@ -26,12 +26,12 @@ from lightning_sgd._arguments import check_arguments
 from lightning_sgd._batches import leaves
 from lightning_sgd._validation import Words, expect
 
-_NOTHING = "There is nothing to learn from zeros: check the data set."
+_NOTHING = "Check the dataset and the feature extraction."
 
 
 @dataclass(frozen=True, slots=True)
 class ConditionNumbers:
-    """Condition numbers that decide how fast SGD and MaSS converge on interpolated least squares.
+    """Condition numbers that determine the convergence rates of SGD and MaSS on interpolated least squares.
 
     Attributes:
         L: Largest eigenvalue of H = E[xxᵀ].
@@ -53,15 +53,15 @@ class ConditionNumbers:
 
 @dataclass(frozen=True, slots=True)
 class LeastSquaresConstants:
-    """Constants that decide on batch size and step size of SGD on a least-squares problem.
+    """Constants that determine the batch size and learning rate of SGD on a least-squares problem.
 
     Attributes:
         R2: Smallest number with E[‖x‖²xxᵀ] ⪯ R²·H [R²].
         norm_h: Largest eigenvalue of H = E[xxᵀ] [‖H‖].
-        mu: Smallest eigenvalue of H that is not taken for zero [μ].
+        mu: Smallest numerically nonzero eigenvalue of H [μ].
         rho_m: Misspecification, at least 1; 1 if residuals do not depend on the features [ρ].
         sigma2_mle: Tr(H⁻¹Σ): n times twice the excess risk of the best estimator from n samples [σ̂²].
-        rank: Number of eigenvalues that are not taken for zero [d].
+        rank: Numerical rank of H [d].
     """
 
     R2: float
@@ -79,14 +79,14 @@ class LeastSquaresConstants:
 
 @check_arguments
 def critical_batch_size(constants: LeastSquaresConstants, *, well_specified: bool = False) -> float:
-    r"""Compute the batch size up to which the step may grow nearly as fast as the batch: :math:`1 + \rho R^2/\|H\|`.
+    r"""Compute the batch size up to which the learning rate scales almost linearly: :math:`1 + \rho R^2/\|H\|`.
 
-    Below it, b times the batch takes nearly b times fewer steps; above it the step stands still, and a larger batch
-    only averages noise that a tail average or a smaller step would remove as well.
+    Below it, a b times larger batch needs nearly b times fewer steps. Above it the learning rate saturates, and a
+    larger batch only removes noise that tail averaging or a lower learning rate would also remove.
 
     Args:
-        constants: Of the problem.
-        well_specified: Take ρ for 1, which estimates from few samples exceed by far.
+        constants: Constants of the least-squares problem.
+        well_specified: Assume ρ = 1. Small samples greatly overestimate ρ.
 
     Example:
         >>> x = torch.tensor([[1.0, 0.0], [-1.0, 0.0], [0.0, 1.0], [0.0, -1.0]])
@@ -102,19 +102,19 @@ def critical_batch_size(constants: LeastSquaresConstants, *, well_specified: boo
 def max_learning_rate(
     constants: LeastSquaresConstants, batch_size: int, *, well_specified: bool = False
 ) -> float:
-    r"""Compute the largest step of mini-batch SGD at the optimal rate: :math:`2b / (R^2\rho + (b - 1)\|H\|)`.
+    r"""Compute the highest learning rate at which SGD keeps the optimal rate: :math:`2b / (R^2\rho + (b - 1)\|H\|)`.
 
-    The theorems take half of it. It is for the loss ½(y − ⟨w, x⟩)², averaged over the batch, without momentum.
+    The theorems use half this value. It assumes the loss ½(y − ⟨w, x⟩)², averaged over the batch, and no momentum.
 
     Args:
-        constants: Of the problem.
-        batch_size: Samples of all ranks and accumulated batches in one step [b].
-        well_specified: Take ρ for 1.
+        constants: Constants of the least-squares problem.
+        batch_size: Effective batch size, including all ranks and gradient accumulation [b].
+        well_specified: Assume ρ = 1. Small samples greatly overestimate ρ.
 
     Raises:
         ValueError: If the batch is empty.
     """
-    expect(batch_size >= 1, "batch_size", "at least 1", batch_size, "Count the samples of a step.")
+    expect(batch_size >= 1, "batch_size", "at least 1", batch_size, "Use the effective batch size.")
     rho = 1.0 if well_specified else constants.rho_m
     return 2 * batch_size / (constants.R2 * rho + (batch_size - 1) * constants.norm_h)
 
@@ -127,7 +127,7 @@ def estimate_condition_numbers(
     num_samples: int = 4096,
     rtol: float | None = None,
 ) -> ConditionNumbers:
-    r"""Compute the exact condition numbers of the empirical distribution of some features.
+    r"""Compute the exact condition numbers of an empirical feature distribution.
 
     One thin singular value decomposition :math:`X = U S V^\top` of the (n, d) features gives everything: with
     :math:`u_i` the rows of :math:`U`,
@@ -146,7 +146,7 @@ def estimate_condition_numbers(
         features: Tensor of shape (n, …), flattened to (n, d), or an iterable of batches such as a DataLoader.
         feature_map: Turns a batch into a tensor of shape (n, …); by default a batch is the tensor itself, the first
             entry of a tuple or list, or the first value of a mapping.
-        num_samples: How many samples to read from an iterable at most.
+        num_samples: Maximum number of samples to read from an iterable.
         rtol: Singular values below this fraction of the largest count as zero; by default those that the precision
             of the features' type does not resolve, max(n, d) times its machine epsilon in float32 and float64.
 
@@ -188,35 +188,35 @@ def estimate_condition_numbers(
 def least_squares_constants(
     features: Tensor, residuals: Tensor, rtol: float | None = None
 ) -> LeastSquaresConstants:
-    r"""Compute the constants of the empirical distribution of some samples.
+    r"""Compute the least-squares constants from features and residuals.
 
     For a network take the features of its last hidden layer and the residuals of a linear output. One thin singular
     value decomposition :math:`X/\sqrt N = U W^{1/2} V^\top` gives everything: :math:`R^2 = \lambda_{\max}(U^\top
     \mathrm{diag}(\|x_i\|^2) U)`, which is at most :math:`\max_i \|x_i\|^2` and just that where samples are linearly
     independent. ``R2``, ``norm_h`` and ``mu`` are ``L1``, ``L`` and ``mu`` of :func:`estimate_condition_numbers`.
 
-    ρ is too large for few samples: 1.4 instead of 1 for 2000 Gaussian samples in 50 dimensions. Look at the batch size
-    with ``well_specified``, too.
+    Small samples overestimate ρ: 1.4 instead of 1 for 2000 Gaussian samples in 50 dimensions. Also check the critical
+    batch size with ``well_specified=True``.
 
     Cost: O(N·d·min(N, d)) time and O(N·d) memory in float64.
 
     Args:
-        features: Of each sample, shape (N, …), flattened to (N, d) [x].
-        residuals: Target less prediction of each sample, shape (N,) or (N, 1) [ε].
-        rtol: Eigenvalues of H below this share of the largest are taken for zero; by default those that the
-            precision of the features does not resolve, as in :func:`estimate_condition_numbers`.
+        features: Per-sample features, shape (N, …), flattened to (N, d) [x].
+        residuals: Target minus prediction for each sample, shape (N,) or (N, 1) [ε].
+        rtol: Eigenvalues of H below this fraction of the largest are treated as zero. The default depends on the dtype
+            of the features, as in :func:`estimate_condition_numbers`.
 
     Raises:
-        ValueError: If shapes do not fit or features vanish.
+        ValueError: If the shapes are incompatible or all features are zero.
     """
     x = features.detach().flatten(1)
     r = residuals.detach().flatten().double()
-    remedy = "Give one residual, target less prediction, for each row of features."
+    remedy = "Pass one residual (target minus prediction) per row of features."
     expect(len(x) == len(r) > 0, "residuals", f"{len(x)} numbers", tuple(residuals.shape), remedy)
     finite = bool(x.isfinite().all() and r.isfinite().all())
-    remedy = "Leave out what overflowed."
+    remedy = "Remove non-finite values."
     expect(finite, "features and residuals", "finite", Words("NaN or Inf"), remedy)
-    remedy = "Leave it out for the precision of the features."
+    remedy = "By default it depends on the dtype of the features."
     expect(rtol is None or 0 <= rtol < 1, "rtol", "in [0, 1)", rtol, remedy)
     # `rtol` is about eigenvalues of H, which are squares of singular values of X.
     found = _decompose(x, None if rtol is None else math.sqrt(rtol))
@@ -236,7 +236,7 @@ def constants_of_moments(
         second: H = E[xxᵀ], shape (d, d).
         fourth: E[‖x‖²xxᵀ], shape (d, d); Tr(H)·H + 2H² for Gaussian x.
         noise: Σ = E[ε²xxᵀ], shape (d, d); σ²H where residuals do not depend on the features.
-        rtol: Eigenvalues of H below this share of the largest are taken for zero.
+        rtol: Eigenvalues of H below this fraction of the largest are treated as zero.
 
     Example:
         >>> H = torch.diag(1 / torch.arange(1.0, 51.0))
@@ -293,7 +293,7 @@ def _decompose(x: Tensor, rtol: float | None) -> _Decomposition:
 
 
 def _precision(x: Tensor) -> float:
-    """Return the share of the largest singular value below which a singular value may be rounding alone."""
+    """Return the fraction of the largest singular value below which a singular value may be rounding alone."""
     stored = x.dtype if x.is_floating_point() else torch.double
     # NumPy's rule for the arithmetic behind the features, which is no less precise than float32. Rounding the result
     # to a narrower type moves singular values by at most ε‖X‖_F/2 ≤ ε·√min(n, d)·σ₁.

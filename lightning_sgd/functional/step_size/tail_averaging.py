@@ -30,7 +30,7 @@ class ExactRisk(NamedTuple):
     Attributes:
         average: Of the mean over the tail.
         last: Of the last iterate.
-        covariance: Diagonal of the covariance of the last iterate, from which a next phase goes on, shape (d,).
+        covariance: Diagonal of the covariance of the last iterate, from which the next phase continues, shape (d,).
     """
 
     average: float
@@ -75,7 +75,7 @@ def exact_risk_gaussian(
         eigenvalues: Variances of the features, shape (d,) [h].
         noise: Diagonal of E[ε²xxᵀ]; the variance of the noise times ``eigenvalues`` if the model is right [σ].
         start: Squared distances of the first weights from the best ones, shape (d,) [φ₀].
-        lr: Step size for the loss ½(y − ⟨w, x⟩)² [γ].
+        lr: Learning rate for the loss ½(y − ⟨w, x⟩)² [γ].
         batch_size: Samples of a step [b].
         num_steps: Steps of each rank [T].
         tail_start: Steps before the tail that is averaged [s].
@@ -128,7 +128,7 @@ def tail_average_bound(
 
     Args:
         constants: Of the problem.
-        lr: Step size [γ].
+        lr: Learning rate [γ].
         batch_size: Samples of a step [b].
         num_samples: Samples of all ranks together [n].
         tail_start: Steps before the tail [s].

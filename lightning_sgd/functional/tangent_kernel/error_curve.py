@@ -4,7 +4,7 @@ With steps of a constant size η on a model that is linear in its parameters, th
 
     ‖r_t‖² = ‖r_0‖² ∫ (1 − η λ)^{2t} dμ(λ),
 
-where μ gives each eigenvalue λ of the kernel the share of ‖r_0‖² that lies in its eigenvectors. k steps of Lanczos from
+where μ gives each eigenvalue λ of the kernel the fraction of ‖r_0‖² in its eigenspace. k steps of Lanczos from
 r_0 give the quadrature rules of μ, without eigenvectors of the kernel [Golub and Meurant, 1994]:
 
 * Gauss: nodes are the eigenvalues of T_k, weights the squared first entries of its eigenvectors. Its error has the sign
@@ -61,7 +61,7 @@ class DescentStep:
     nesterov: bool = False
 
     def __post_init__(self) -> None:
-        """Refuse what is out of range."""
+        """Validate the arguments."""
         expect(is_finite_at_least(self.lr, 0), "lr", "a number ≥ 0", self.lr, "Try 0.1.")
         is_share = is_finite_at_least(self.momentum, 0) and self.momentum < 1
         expect(is_share, "momentum", "in [0, 1)", self.momentum, "0 is plain gradient descent.")

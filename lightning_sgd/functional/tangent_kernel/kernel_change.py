@@ -61,7 +61,7 @@ class KernelSketch:
         return float((self.products - earlier.products).norm() / earlier.products.norm())
 
     def overlap_with(self, earlier: KernelSketch) -> float:
-        """Compute which share of the earlier eigenvectors lies in the span of these."""
+        """Compute which fraction of the earlier eigenvectors lies in the span of these."""
         products = self.eigenvectors.mT @ earlier.eigenvectors
         return float(products.square().sum() / products.shape[1])
 

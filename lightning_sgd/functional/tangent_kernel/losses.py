@@ -91,7 +91,7 @@ def residual_of(
         kernel: Knows the outputs of the network.
         targets: Classes, in the shape of the outputs without the dimension of the classes, which is the second or the
             last one, and −100 where there is none; or numbers in the shape of the outputs.
-        loss: By default cross-entropy for whole numbers, else the mean squared error.
+        loss: By default cross-entropy for integers, else the mean squared error.
 
     Raises:
         ValueError: If targets and outputs do not fit.
@@ -140,7 +140,7 @@ def residual_of(
 
 
 def remaining(matrix: LossKernel, residual: Tensor, earlier: Tensor | None) -> float:
-    """Compute the squared norm of a residual in the measure of an earlier look, whose curve predicts it.
+    """Compute the squared norm of a residual in the metric of an earlier measurement, whose curve predicts it.
 
     With cross-entropy the residual is the error of the probabilities divided by their roots. The curve knows only the
     roots of its own time.
@@ -148,7 +148,7 @@ def remaining(matrix: LossKernel, residual: Tensor, earlier: Tensor | None) -> f
     Args:
         matrix: Of now.
         residual: Of now.
-        earlier: The probabilities of that look; ``None`` for the mean squared error.
+        earlier: The probabilities of that measurement; ``None`` for the mean squared error.
     """
     if earlier is not None and matrix.probabilities is not None:
         before = earlier.to(matrix.probabilities).clamp(min=torch.finfo(earlier.dtype).tiny)

@@ -49,14 +49,14 @@ class SymmetricOperator(Protocol):
 
 @read_numbers
 class TangentKernelOperator:
-    """Multiply vectors by the tangent kernel of a network, without its Jacobian.
+    """The empirical neural tangent kernel (NTK) as a linear operator that never materializes the Jacobian.
 
     The kernel is K = J J^T / N for the Jacobian J of the C outputs at each of N inputs, with respect to all trained
     parameters. Gradient descent on half the mean squared error changes the residual r of these inputs to (I − lr · K) r
     in a step, to first order. With ``scales`` D the kernel is J D J^T / N.
 
-    Dropout and batch normalisation behave as in evaluation, half precision is computed in float32, and the module is
-    left as it is; its weights must not change between products.
+    Dropout and batch normalization run in evaluation mode, and half precision is upcast to float32. The module is not
+    modified; its weights must not change between products.
 
     Cost of a product: about two training steps on the inputs. Memory: ``num_bytes``.
 
@@ -66,18 +66,18 @@ class TangentKernelOperator:
         forward_fn: Function of module and inputs that returns the outputs, shape (N, …); by default ``module(inputs)``,
             or the ``logits`` in it.
         batch_size: Inputs per pass. With N or more the first pass is kept for all products, which saves time.
-        scales: By name of a parameter a number, or a tensor of its shape, that multiplies the squares of its
-            derivatives, such as a relative step size [D]; 1 for parameters that are not named.
+        scales: Maps parameter names to factors for their squared derivatives, such as relative learning rates [D]. Each
+            is a number or a tensor of the parameter's shape; the default is 1.
 
     Attributes:
         outputs: What the network returns, shape (N, …).
         shape: Shape of the kernel, (N·C, N·C).
-        activation_bytes: Memory that a pass keeps for each input.
-        num_bytes: About the memory of a product beside the module: activations of one batch, two gradients, outputs.
-            Known before the first product.
+        activation_bytes: Activation memory per input.
+        num_bytes: Estimated memory of a product, excluding the module: one batch of activations, two gradients and the
+            outputs. Available before the first product.
 
     Raises:
-        ValueError: If an argument is out of range, no parameter is trained, or the network returns something else.
+        ValueError: If an argument is out of range, no parameter is trainable, or the outputs have the wrong shape.
 
     Example:
         >>> layer = nn.Linear(2, 1, bias=False)
@@ -99,18 +99,20 @@ class TangentKernelOperator:
         scales: Mapping[str, float | Tensor] | None = None,
     ) -> None:
         expect_whole(batch_size, 1, "batch_size", "The default is 256.")
-        expect(len(inputs) > 0, "inputs", "one sample at least", len(inputs), "Give some.")
+        expect(
+            len(inputs) > 0, "inputs", "one sample at least", len(inputs), "Pass a non-empty batch."
+        )
         self._network = _Network(module, forward_fn)
         tensors = {**dict(self._network.named_parameters()), **dict(self._network.named_buffers())}
         self._params = {name: _wide(p) for name, p in tensors.items() if p.requires_grad}
         # Given to each call, too: beside wide parameters those in half precision would be refused.
         self._fixed = {name: _wide(p) for name, p in tensors.items() if not p.requires_grad}
-        remedy = "The kernel consists of their derivatives."
+        remedy = "Set requires_grad=True on at least one parameter."
         got = Words(f"a {type(module).__name__} without")
         expect(bool(self._params), "module", "one with trained parameters", got, remedy)
         self._scales = {f"module.{name}": scale for name, scale in (scales or {}).items()}
         unknown = [name.removeprefix("module.") for name in self._scales.keys() - tensors.keys()]
-        remedy = "They are those of `module.named_parameters()`."
+        remedy = "Use names from `module.named_parameters()`."
         expect(not unknown, "scales", "by names of parameters", unknown, remedy)
         self._batches = _wide(inputs).split(batch_size)
         # With a single batch the graph of its first pass serves all products, and is the faster way.
@@ -143,7 +145,7 @@ class TangentKernelOperator:
         """Compute K v for a vector of length N·C; the result has its dtype."""
         fits = vector.shape == self.shape[:1]
         expected = f"of shape ({self.shape[0]},)"
-        expect(fits, "vector", expected, tuple(vector.shape), "Give a number for each output.")
+        expect(fits, "vector", expected, tuple(vector.shape), "Pass one value per output.")
         rows = vector.to(self.outputs.dtype).reshape(self.outputs.shape)
         with self._passes():
             try:
@@ -197,7 +199,7 @@ class TangentKernelOperator:
             yield
 
     def _examine(self) -> int:
-        """Refuse other outputs than rows, and return the bytes that a forward pass keeps for one input."""
+        """Reject other outputs than rows, and return the bytes that a forward pass keeps for one input."""
         there = (*self._params.values(), *self._fixed.values(), self._batches[0])
         own = {tensor.untyped_storage().data_ptr() for tensor in there}
         kept: dict[int, int] = {}
@@ -221,7 +223,7 @@ class TangentKernelOperator:
     def _expect_row(row: object) -> None:
         got = tuple(row.shape) if isinstance(row, Tensor) else type(row).__name__
         fits = isinstance(row, Tensor) and row.ndim > 0 and len(row) == 1
-        remedy = "Give `forward_fn`, a function of module and inputs that does."
+        remedy = "Pass `forward_fn(module, inputs)` to extract the outputs."
         expect(fits, "module", "one that returns a row of outputs for each input", got, remedy)
 
 

@@ -100,7 +100,7 @@ def sandwich(
         before: Weights before the step, shape (m, d) [W].
         after: Weights after the step.
         residual: Targets less outputs before the step, shape (n,).
-        lr: Step size, for the loss ‖residual‖² / (2n).
+        lr: Learning rate, for the loss ‖residual‖² / (2n).
 
     Returns:
         The lower and the upper bound, shape (n,) each.

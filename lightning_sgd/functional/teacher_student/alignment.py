@@ -44,7 +44,7 @@ class Alignment(NamedTuple):
         return known if len(known) else self.angles.new_tensor([math.pi / 2])
 
     def covered(self, threshold: float) -> float:
-        """Return the share of the teachers with a student within this angle."""
+        """Return the fraction of the teachers with a student within this angle."""
         return len(self.nearest[self.angles <= threshold].unique()) / len(self.neuron_errors)
 
 
