@@ -1,4 +1,4 @@
-"""The example of every method, through the command that the README names; `make examples` trains each to its end."""
+"""The example of every method, through the command that the README names; `make matrix` trains each to its end."""
 
 from __future__ import annotations
 
@@ -33,16 +33,9 @@ def weights(checkpoint):
     return torch.load(checkpoint, weights_only=True)["state_dict"]
 
 
-def saved(path):
-    """The only checkpoint below ``path`` with this many steps."""
-    return next(path.glob("*.ckpt"))
-
-
-# A single step ends before the validation that the checkpoint of the example looks at.
-@pytest.mark.filterwarnings("ignore:.*could not find the monitored key:UserWarning")
-@METHODS
-@pytest.mark.ranks
-def test_the_printed_config_is_the_config(method, command, root, capsys, tmp_path):
+@pytest.fixture
+def printed(method, command, root, capsys, tmp_path):
+    """The output of ``--print_config``, which must print itself again."""
     example = root / method.example
     with pytest.raises(SystemExit) as stop:
         command("fit", "--config", example, "--print_config")
@@ -50,13 +43,12 @@ def test_the_printed_config_is_the_config(method, command, root, capsys, tmp_pat
     first = capsys.readouterr().out
     printed = tmp_path / "printed.yaml"
     printed.write_text(first)
-    command("fit", "--config", printed, "--trainer.max_steps", "1")
     with pytest.raises(SystemExit):
-        capsys.readouterr()
         command("fit", "--config", printed, "--print_config")
     assert yaml.safe_load(capsys.readouterr().out) == yaml.safe_load(first)
     for plugin in method.plugins[:1]:
         assert plugin.class_path in first, "the stable spelling is written back"
+    return printed
 
 
 # The resumed run keeps its files apart on purpose, and 40 steps may end before the first validation, or not.
@@ -65,8 +57,8 @@ def test_the_printed_config_is_the_config(method, command, root, capsys, tmp_pat
 @pytest.mark.filterwarnings("ignore:.*could not find the monitored key:UserWarning")
 @METHODS
 @pytest.mark.ranks
-def test_the_example_resumes_in_the_middle_of_an_epoch(method, command, root, tmp_path):
-    base = ("fit", "--config", root / method.example, "--trainer.logger", "false")
+def test_the_printed_example_resumes_in_the_middle_of_an_epoch(method, command, printed, tmp_path):
+    base = ("fit", "--config", printed, "--trainer.logger", "false")
     keep = (
         "--trainer.callbacks+=lightning.pytorch.callbacks.ModelCheckpoint",
         "--trainer.callbacks.every_n_train_steps=10",

@@ -56,6 +56,7 @@ def assert_nearly_equal(ours, expected):
             torch.testing.assert_close(value, expected_value, rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("plugin", PLUGINS, ids=lambda plugin: plugin.name)
 def test_a_checkpoint_of_an_earlier_version_resumes(plugin, folder, exact, tmp_path):
     middle = folder / plugin.name / "middle.ckpt"

@@ -15,6 +15,7 @@ def pages(tables):
     return {page: page.read_text(encoding="utf-8") for page in tables.pages()}
 
 
+@pytest.mark.slow
 def test_included_tables_are_up_to_date(pages, tables):
     stale = [str(page) for page, text in pages.items() if text != tables.refreshed(page)]
     assert not stale, "run `make tables`"

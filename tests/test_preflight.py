@@ -109,6 +109,7 @@ class Uneven(Regression):
         return DataLoader(TensorDataset(x, x[:, :1]), batch_size=1)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("limit", [None, 2])
 def test_ranks_with_models_of_their_own_need_as_many_batches(tmp_path, limit):
     settings = {**two_ranks(LocalSGDStrategy), "use_distributed_sampler": False, "max_epochs": 1}
@@ -128,6 +129,7 @@ def test_a_training_that_ends_before_the_shorter_rank_is_not_refused():
         refuse_unequal([3, 2], needed=3)
 
 
+@pytest.mark.ranks
 def test_a_rank_that_does_not_come_is_told_before_the_timeout(tmp_path, monkeypatch):
     class Late(Callback):
         def on_train_start(self, trainer, pl_module):

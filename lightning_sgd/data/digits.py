@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any, Literal, TypeAlias
 
 import torch
@@ -187,6 +188,7 @@ def _as_it_is(batch: Batch) -> Batch:
     return batch
 
 
+@cache
 def _load_digits() -> tuple[Tensor, Tensor]:
     try:
         from sklearn.datasets import load_digits

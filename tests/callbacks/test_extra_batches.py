@@ -142,6 +142,7 @@ class File(Dataset):
         return self.content[row]
 
 
+@pytest.mark.ranks
 def test_workers_prepare_the_data_as_in_training(tmp_path):
     loader = DataLoader(File(), 8, num_workers=1, worker_init_fn=open_in_worker)
     monitor = watch(num_batches=4, every_n_steps=8)

@@ -66,6 +66,7 @@ def test_it_measures_what_the_function_does(tmp_path):
     assert found["titration/joint/0.5"] == pytest.approx(curve.joint[2])
 
 
+@pytest.mark.ranks
 def test_batches_workers_and_ranks_do_not_matter(tmp_path):
     expected = fit(tmp_path, watch())
     other = DataLoader(samples(), 33, num_workers=2, persistent_workers=True)

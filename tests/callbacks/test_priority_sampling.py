@@ -82,6 +82,7 @@ def test_without_weights_the_loss_is_untouched(tmp_path):
     fit(tmp_path, quiet(beta=0.0), Plain())
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("num_ranks", [2, 4])
 @pytest.mark.parametrize("num_workers", [0, 1])
 @pytest.mark.slow
@@ -99,6 +100,7 @@ def test_ranks_draw_and_train_like_one_process(tmp_path, num_ranks, num_workers)
         torch.testing.assert_close(rank["weight"], one["weight"], atol=1e-5, rtol=1e-5)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("name", ["LocalSGDStrategy", "GossipPGAStrategy", "ByzantineStrategy"])
 @pytest.mark.slow
 def test_our_strategies_keep_priorities_alike(tmp_path, name):
@@ -109,6 +111,7 @@ def test_our_strategies_keep_priorities_alike(tmp_path, name):
     assert_equal(first["state"], second["state"], "the state")
 
 
+@pytest.mark.ranks
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("interrupted_at", "num_workers"), [(3, 0), (7, 0), (9, 0), (14, 0), (16, 0), (9, 2)]

@@ -88,12 +88,14 @@ def test_a_plain_loader_shuffles_the_next_epoch_as_it_would_have(tmp_path):
     assert rest == whole
 
 
+@pytest.mark.ranks
 def test_every_rank_gets_its_own_states_back(tmp_path):
     whole, rest = runs(tmp_path, RandomStates(), step=3, settings=two_ranks)
     assert rest == whole
     assert rest[0] != rest[1]
 
 
+@pytest.mark.ranks
 def test_beside_a_strategy_that_keeps_the_states_it_does_nothing(tmp_path):
     def settings():
         return two_ranks(LocalSGDStrategy, period=2)
@@ -104,6 +106,7 @@ def test_beside_a_strategy_that_keeps_the_states_it_does_nothing(tmp_path):
     assert "RandomStates" not in saved["callbacks"]
 
 
+@pytest.mark.ranks
 def test_another_number_of_ranks_begins_with_states_of_its_own(tmp_path):
     runs(tmp_path, RandomStates(), step=3, settings=two_ranks)
     run = trainer(tmp_path, callbacks=[RandomStates()], max_epochs=3)

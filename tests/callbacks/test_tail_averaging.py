@@ -371,6 +371,7 @@ def test_two_averages_of_one_training(tmp_path):
     torch.testing.assert_close(torch.cat([x.flatten() for x in found.values()]), expected)
 
 
+@pytest.mark.ranks
 def test_averages_of_ranks_that_train_alone(tmp_path):
     # Each rank averages its own path; what is evaluated is the mean of both.
     class Save(Callback):
@@ -405,6 +406,7 @@ def test_averages_of_ranks_that_train_alone(tmp_path):
     torch.testing.assert_close(module.evaluated[-1], expected)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("strategy", ["auto", LocalSGDStrategy(**FORK)])
 @pytest.mark.filterwarnings("ignore:.*every rank starts from the mean:UserWarning")
 def test_averages_of_ranks_go_on_with_another_number_of_ranks(tmp_path, strategy):
@@ -431,6 +433,7 @@ def test_averages_of_ranks_go_on_with_another_number_of_ranks(tmp_path, strategy
     torch.testing.assert_close(flat_average(tmp_path / "1.ckpt"), torch.stack(points).mean(0))
 
 
+@pytest.mark.ranks
 def test_a_training_in_other_processes_brings_its_average_back(tmp_path):
     # As in a notebook: Lightning brings back the weights alone.
     module = Evaluated()
@@ -490,6 +493,7 @@ def test_a_checkpoint_without_an_average_is_refused():
         average_of({"state_dict": {}})
 
 
+@pytest.mark.slow
 def test_the_loss_of_the_average_is_lower_on_a_plateau(tmp_path):
     # What it is for: at a constant step the last weights wander about the minimum.
     module, *_ = fit(tmp_path, callback := TailAveraging(), max_epochs=60)

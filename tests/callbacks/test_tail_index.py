@@ -334,6 +334,7 @@ def test_steps_without_loss_are_left_out(tmp_path, caplog):
     assert caplog.messages[-1].endswith(f"no gradient noise was measured. At step 2 {reason}")
 
 
+@pytest.mark.slow
 def test_gradients_that_are_not_finite_at_the_end_are_told(tmp_path, caplog):
     class Diverges(Regression):
         def training_step(self, batch, batch_idx):

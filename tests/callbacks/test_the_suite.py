@@ -400,6 +400,7 @@ class ResetsItsState(SteadyMonitor):
         self.reset()
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(("name", "monitor", "match"), MISBEHAVIOUR)
 def test_misbehaviour_is_caught(name, monitor, match, tmp_path):
     with pytest.raises(BaseException, match=match):

@@ -185,6 +185,7 @@ def test_a_loader_that_forgets_its_position_is_a_warning(doctor, config):
     assert code == 0
 
 
+@pytest.mark.slow
 def test_random_states_are_kept_unless_they_are_not_wanted(doctor, config):
     found, _ = doctor("--config", config())
     assert found["random states"] == ("ok", "RandomStates keeps them in checkpoints")

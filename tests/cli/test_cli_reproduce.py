@@ -56,6 +56,7 @@ def finished():
     return {path.stem for path in FOLDER.glob("*.json")}
 
 
+@pytest.mark.ranks
 def test_the_table_of_published_results(status, script, root, capsys):
     script("tra_digits")
     assert status("TRSGD") == 0, "a claim that is not reproduced is no failure"
@@ -68,6 +69,7 @@ def test_the_table_of_published_results(status, script, root, capsys):
     assert "2 claims: 1 partly, 1 not reproduced." in capsys.readouterr().out
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("jobs", [1, 2])
 def test_it_goes_on_after_a_failure_and_later_with_what_is_missing(status, script, capsys, jobs):
     script(FIRST, "sys.exit('[/broken]')")
@@ -82,6 +84,7 @@ def test_it_goes_on_after_a_failure_and_later_with_what_is_missing(status, scrip
     assert finished() == {FIRST, SECOND}
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("words", [(), ("--quick",)])
 @pytest.mark.parametrize("content", ["[]", "[1]", '[{"meth'])
 def test_a_result_without_its_numbers_fails(status, script, content, words):
@@ -89,6 +92,7 @@ def test_a_result_without_its_numbers_fails(status, script, content, words):
     assert status("tra", *words) == 1
 
 
+@pytest.mark.ranks
 def test_a_broken_method_fails_and_is_run_again(status, monkeypatch, capsys):
     claims = [claim for claim in reproduce.CLAIMS if claim.script == "hogwild_steps"]
     monkeypatch.setattr(reproduce, "CLAIMS", claims)
@@ -106,6 +110,7 @@ def test_a_broken_method_fails_and_is_run_again(status, monkeypatch, capsys):
     assert "3 numbers: 3 as expected." in capsys.readouterr().out
 
 
+@pytest.mark.ranks
 def test_a_quick_run_that_hangs_is_stopped(status, script, monkeypatch, capsys):
     monkeypatch.setattr(reproduce, "QUICK_SECONDS", 0)
     script("tra_digits", "time.sleep(1000)")

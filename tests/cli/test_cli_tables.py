@@ -10,6 +10,8 @@ from sklearn.datasets import load_iris
 
 from lightning_sgd import GrowNet
 
+pytestmark = pytest.mark.slow
+
 CONFIG = """
 seed_everything: 0
 model:

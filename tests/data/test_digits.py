@@ -14,7 +14,7 @@ from sklearn.datasets import load_digits
 from support.training import trainer
 
 from lightning_sgd import NoEffectWarning
-from lightning_sgd.data.digits import DigitsDataModule
+from lightning_sgd.data.digits import DigitsDataModule, _load_digits
 
 
 def ready(**settings):
@@ -59,6 +59,7 @@ def test_the_split_depends_on_the_seed_alone():
     assert keys(ready(seed=1).train_set) != keys(first.train_set)
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("num_workers", [0, 1])
 def test_batches_have_the_promised_form(num_workers):
     images, labels = next(iter(ready(num_workers=num_workers).train_dataloader()))
@@ -286,6 +287,7 @@ def test_bad_arguments_are_named(settings, message):
 
 
 def test_a_missing_extra_is_named(monkeypatch):
+    _load_digits.cache_clear()
     monkeypatch.setitem(sys.modules, "sklearn.datasets", None)
     with pytest.raises(
         ImportError, match=r"needs scikit-learn: pip install 'lightning-sgd\[examples"

@@ -228,6 +228,7 @@ def test_skipped_batches_are_not_loaded():
     assert len(list(loader)) == NUM_BATCHES, "the next epoch is complete"
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("num_workers", [0, 2])
 def test_the_position_counts_what_was_handed_out(num_workers):
     # Two workers have prefetched several batches by then.
@@ -298,6 +299,7 @@ def test_another_number_of_batches_is_told():
         assert len(list(loader)) == 6
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("num_workers", [0, 2])
 def test_skipping_leaves_the_global_random_state_alone(num_workers):
     loader = numbers(num_workers=num_workers, generator=torch.Generator())

@@ -338,7 +338,6 @@ def everything(folder, port, rank):
 
     num_ranks = dist.get_world_size()
     mesh = init_device_mesh("cpu", (num_ranks,))
-    plane = init_device_mesh("cpu", (2, 2)) if num_ranks == 4 else None
     found = {}
     with warnings.catch_warnings():
         # FSDP1 is deprecated, and Lightning and torch use what they have deprecated.
@@ -352,9 +351,6 @@ def everything(folder, port, rank):
             found[name, "mixed"] = beside_whole_layers(make, mesh)
             found[name, "columns"] = by_placements(make, mesh, [Shard(1)])
             found[name, "copies"] = by_placements(make, mesh, [Replicate()])
-            if num_ranks == 4:
-                found[name, "hybrid"] = by_placements(make, plane, [Replicate(), Shard(0)])
-                found[name, "plane"] = by_placements(make, plane, [Shard(0), Shard(1)])
             found[name, "fsdp1", "flat"] = by_fsdp1(make, use_orig_params=False)
             found[name, "fsdp1", "orig"] = by_fsdp1(make, use_orig_params=True)
             if name not in COUPLED:
@@ -379,21 +375,38 @@ def everything(folder, port, rank):
     return found
 
 
-def start(num_ranks, folder):
+def on_four_ranks(rank):
+    """Train on the meshes that two ranks cannot form."""
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.tensor import Replicate, Shard
+
+    line, plane = init_device_mesh("cpu", (4,)), init_device_mesh("cpu", (2, 2))
+    found = {}
+    warnings.simplefilter("ignore")
+    warnings.filterwarnings("error", module="lightning_sgd")
+    for name in OPTIMIZERS:
+        found[name, "fsdp2"] = by_fsdp2(maker(name), line)
+        found[name, "hybrid"] = by_placements(maker(name), plane, [Replicate(), Shard(0)])
+        found[name, "plane"] = by_placements(maker(name), plane, [Shard(0), Shard(1)])
+    return found
+
+
+def start(work, num_ranks, folder):
     """Make all trainings; what was found, by rank."""
     with warnings.catch_warnings():
         # Slow, so once before the fork and not in each process. torch uses what it has deprecated.
         warnings.simplefilter("ignore")
         for module in ("checkpoint.state_dict", "fsdp", "optim", "tensor"):
             import_module(f"torch.distributed.{module}")
-    return run_ranks(partial(everything, folder, free_port()), num_ranks, folder)
+    return run_ranks(work, num_ranks, folder)
 
 
 def found_by(num_ranks, tmp_path_factory):
     """What so many ranks found; the trainings of all tests of this file are made once."""
     folder = tmp_path_factory.mktemp(f"{num_ranks}_ranks")
     name = f"sharded_optimizers_{num_ranks}"
-    return once(tmp_path_factory, name, lambda: start(num_ranks, folder))
+    work = partial(everything, folder, free_port())
+    return once(tmp_path_factory, name, lambda: start(work, num_ranks, folder))
 
 
 @pytest.fixture(scope="module")
@@ -403,7 +416,9 @@ def two_ranks(tmp_path_factory):
 
 
 @pytest.fixture(
-    scope="module", params=[2, pytest.param(4, marks=pytest.mark.slow)], ids="{} ranks".format
+    scope="module",
+    params=[2, pytest.param(4, marks=pytest.mark.full_matrix)],
+    ids="{} ranks".format,
 )
 def found(request, tmp_path_factory):
     """What two and four ranks found."""
@@ -432,9 +447,16 @@ def test_sharded_and_whole_parameters_may_be_in_one_group(found, plugin):
 
 @pytest.mark.compatible(FSDP2)
 def test_any_placement_makes_the_steps_of_whole_parameters(found, plugin):
-    # Cut along the second dimension, copied, copied and cut as in hybrid sharding, and cut along both.
-    placements = ["columns", "copies", *(["hybrid", "plane"] if len(found) == 4 else [])]
-    for kind in placements:
+    for kind in ("columns", "copies"):
+        assert_equal(found, (plugin.name, kind), unsharded(maker(plugin.name)))
+
+
+@pytest.mark.compatible(FSDP2)
+def test_meshes_of_four_ranks_make_the_steps_of_whole_parameters(
+    plugin, tmp_path, tmp_path_factory
+):
+    found = once(tmp_path_factory, "meshes", lambda: start(on_four_ranks, 4, tmp_path))
+    for kind in ("fsdp2", "hybrid", "plane"):
         assert_equal(found, (plugin.name, kind), unsharded(maker(plugin.name)))
 
 

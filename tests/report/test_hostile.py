@@ -107,6 +107,7 @@ def test_columns_of_the_same_name_are_numbered(run):
     assert any("were numbered" in line for line in printed(run))
 
 
+@pytest.mark.slow
 def test_step_0_is_shown_as_step_0(run):
     # A validation before the first step, in the third row of the table.
     (run / "metrics.csv").write_text("step,a,val/loss\n0,1,\n0,2,\n0,,7\n5,,9\n")
@@ -345,6 +346,7 @@ def test_the_umask_decides_who_may_read_the_report(tmp_path, umask, mode):
     assert (tmp_path / "report.html").stat().st_mode & 0o777 == mode
 
 
+@pytest.mark.slow
 def test_a_folder_that_cannot_be_written_is_one_sentence(run):
     (run / "report.html").mkdir()  # as root no folder is read-only
     with pytest.raises(ReportError, match=r"'.*report\.html' cannot be written: .*; copy the run"):

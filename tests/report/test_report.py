@@ -113,6 +113,7 @@ def test_a_run_that_only_diverged(tmp_path, printed):
     assert (tmp_path / "report.png").stat().st_size > 1000
 
 
+@pytest.mark.slow
 def test_the_report_in_the_terminal(run, printed):
     lines = printed(run)
     for expected in (
@@ -137,6 +138,7 @@ def test_the_report_in_the_terminal(run, printed):
     assert not any("auto" in line for line in lines), "what Lightning chose itself is left out"
 
 
+@pytest.mark.slow
 def test_the_plot_is_a_picture(run, printed):
     printed(run)
     assert (run / "report.png").read_bytes().startswith(b"\x89PNG")

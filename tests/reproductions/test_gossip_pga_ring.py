@@ -46,6 +46,7 @@ def test_gossip_pga_is_within_a_point_of_ddp_on_shards_that_are_sorted(steps):
     assert local < ours
 
 
+@pytest.mark.ranks
 def test_a_training_drifts_and_comes_together():
     run = ring.run(1, "Gossip-PGA, H = 6", seed=0)
     assert run.after == 0.0 < run.before

@@ -34,5 +34,6 @@ def test_few_additions_are_lost(published):
     assert all(0.95 <= share <= 1 for share in published["races"].values())
 
 
+@pytest.mark.ranks
 def test_hardly_any_addition_is_lost_here():
     assert 0.95 <= processes.kept(1000, 2000) <= 1

@@ -42,6 +42,7 @@ def test_the_risk_is_that_of_a_simulation(digits):
     assert abs(float(risks.mean()) - exact) < 4 * error
 
 
+@pytest.mark.slow
 def test_sharing_beats_not_sharing_and_skew_costs_more_the_rarer_it_is(digits):
     results = digits.compare(num_epochs=6, num_seeds=1)
     for dealt in digits.SKEWS:

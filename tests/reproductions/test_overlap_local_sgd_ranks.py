@@ -54,6 +54,7 @@ def test_on_sorted_shards_local_sgd_learns_more(period):
 # --- that the code still does what it did
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("method", [COMPENSATED, "CoCoD-SGD", "EASGD"])
 @pytest.mark.slow
 def test_ranks_and_one_process_agree(method):

@@ -54,6 +54,7 @@ def test_with_wrong_labels_draws_without_weights_do_harm(digits, saved):
     assert error("λ 0.5, β 1") < 1.1 * error("uniform")
 
 
+@pytest.mark.slow
 def test_the_script_in_small(digits):
     # One seed, a third of the steps: the default is ahead by then.
     reached = {name: digits.train(name, 0, num_steps=320).reached for name in ("uniform", DEFAULT)}

@@ -165,6 +165,7 @@ def test_nesterov_breaks_where_mass_is_best_on_digits():
     assert mass < sgd < nesterov
 
 
+@pytest.mark.slow
 def test_nesterov_is_ahead_of_mass_at_a_small_step_on_digits():
     nesterov, mass = (
         mass_digits.train(method, 0.03, 0, num_epochs=8).losses[-1]

@@ -14,6 +14,7 @@ from support.rank_processes import run_as_torchrun
 from support.settings import ORDINARY_ALONE
 from support.strategy_training import Run, flat, loader, samples, sgd, spread
 from support.training import Regression, TwoOptimizers, by_hand, loss_of, trainer
+from support.warm_up import warm_up_compiler
 from torch.utils.data import DataLoader, Sampler
 
 pytestmark = pytest.mark.ranks
@@ -286,6 +287,7 @@ def test_fast_dev_run(make, tmp_path):
 
 @pytest.mark.compatible("torch.compile of a module")
 def test_compiled_modules(make, tmp_path):
+    warm_up_compiler()
     module = Regression(sgd)
     module.net[0] = torch.compile(module.net[0], backend="eager")
     assert_equal_at_the_end(Run(tmp_path, make(), module))

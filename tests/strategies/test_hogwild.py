@@ -21,6 +21,7 @@ from support.strategy_training import (
     spread,
 )
 from support.training import Regression, loss_of, network, trainer
+from support.waiting import wait_until
 from torch.utils.data import DataLoader, Sampler, TensorDataset
 
 from lightning_sgd import DiminishingLR, HogwildStrategy
@@ -206,14 +207,17 @@ def test_updates_of_different_rows_are_exact_in_any_order(tmp_path):
 
 
 class Slow(Callback):
-    """Rank 1 takes 20 ms longer for every batch; writes down when each batch ends."""
+    """Rank 1 pauses in mid-epoch until rank 0 has finished; records when each batch ends."""
 
     def __init__(self, folder):
         self.folder, self.times, self.sent = folder, [], 0.0
 
     def on_train_batch_end(self, trainer, *_):
-        time.sleep(0.02 * trainer.global_rank)
+        if (trainer.global_rank, len(self.times)) == (1, 20):
+            wait_until((self.folder / "finished").exists)
         self.times.append(time.monotonic())
+        if trainer.is_last_batch:
+            (self.folder / "finished").touch()
         self.sent = trainer.strategy.traffic.num_bytes
 
     def on_fit_end(self, trainer, pl_module):

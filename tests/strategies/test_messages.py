@@ -141,6 +141,7 @@ def test_strategies_offer_to_callbacks_what_the_protocols_say(make, plugin):
     assert list(strategy.replicas) == []
 
 
+@pytest.mark.ranks
 def test_a_resumed_training_compares_the_bytes_of_this_run(tmp_path):
     make = partial(lightning_sgd.LocalSGDStrategy, period=1, **FORK)
     fit(make, tmp_path / "begun", 2, max_steps=5)

@@ -135,6 +135,7 @@ def test_fragments_have_rounds_of_their_own(tmp_path, name, make):
 # --- checkpoints
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(
     "settings",
     [
@@ -176,6 +177,7 @@ def test_the_outer_state_moves_to_another_number_of_ranks(tmp_path):
     torch.testing.assert_close(one.ranks[0]["trace"][2], expected, rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.ranks
 def test_an_outer_optimizer_begins_at_the_mean_of_a_round_that_began_without(tmp_path):
     fit(partial(local_sgd, period=4), tmp_path / "plain", 2)
     middle = tmp_path / "plain" / f"{INTERRUPTED_AT}.ckpt"

@@ -149,6 +149,7 @@ def test_what_is_left_at_the_end(tmp_path, model):
 # --- checkpoints
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize(
     "settings",
     [

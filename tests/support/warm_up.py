@@ -8,20 +8,15 @@ from importlib import import_module
 
 import torch
 
-from lightning_sgd import _run_log
+from lightning_sgd import DigitsDataModule, _run_log
 from support.training import Regression, batches, loss_of, network, trainer
-
-LAZY_IMPORTS = (
-    "sklearn.datasets",
-    "torch.distributed.algorithms.ddp_comm_hooks",
-)
 
 
 @cache
 def warm_up_training():
     """Import what training imports lazily, and fill its caches."""
-    for name in LAZY_IMPORTS:
-        import_module(name)
+    import_module("torch.distributed.algorithms.ddp_comm_hooks")
+    DigitsDataModule().setup("fit")
     _run_log._versions()
     with tempfile.TemporaryDirectory() as folder, torch.random.fork_rng():
         trainer(folder).fit(Regression(torch.optim.SGD), batches())

@@ -70,6 +70,7 @@ def test_separation_by_hand(norm, expected):
     assert separation_margin(x, norm=norm) == pytest.approx(0.1)
 
 
+@pytest.mark.slow
 def test_separation_of_the_digits():
     # Computed once with NumPy, on a stratified split with another seed: here only that both are near.
     from lightning_sgd.data.digits import _load_digits

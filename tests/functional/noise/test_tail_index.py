@@ -139,6 +139,7 @@ def test_the_stated_error_covers_the_truth(alpha):
         assert 0.85 < ratio < 1.15
 
 
+@pytest.mark.slow
 def test_the_error_allows_for_dependence_within_blocks():
     # Every sample sixteen times over: sixteen times fewer samples, whatever their number says.
     x = normal(200, 2**10)
@@ -147,6 +148,7 @@ def test_the_error_allows_for_dependence_within_blocks():
     assert np.mean([r.standard_error for r in errors]) == pytest.approx(spread, rel=0.15)
 
 
+@pytest.mark.slow
 def test_every_column_is_a_sequence_of_its_own():
     # Scales between columns differ by thousands, and half of the columns are dead.
     x = stable(1.5, (64, 4000)) * normal(4000, seed=1).mul(3).exp()
