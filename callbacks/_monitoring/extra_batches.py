@@ -26,14 +26,12 @@ from torch.utils.data import (
 )
 
 from lightning_sgd._batches import loader_batch_size, loss_of
-from lightning_sgd._batches import num_samples as num_samples  # noqa: PLC0414
 from lightning_sgd.callbacks._monitoring.module_state import iterator_in, module_state_kept
 from lightning_sgd.data.resumable import RepeatableSampler, ResumableDataLoader
 from lightning_sgd.sampling.priority_loader import PriorityDataLoader
 from lightning_sgd.sampling.priority_sampler import PrioritySampler
 
 LossFunction: TypeAlias = Callable[[LightningModule, Any], Tensor]
-size_of_batches = loader_batch_size
 
 
 def seed_transforms(seed: int) -> None:

@@ -25,9 +25,11 @@ def product_seconds(problem: Problem, batch_size: int) -> float:
     return _FORWARDS_PER_PRODUCT * seconds_per_sample(problem.outputs, rows)
 
 
-def affordable_samples(seconds: float) -> int:
-    """Return how many samples to measure if each takes this long."""
-    return max(_FEWEST_SAMPLES, int(MAX_SECONDS / seconds))
+def affordable_samples(num_samples: int, seconds: float) -> int:
+    """Return how many of the samples to measure if each takes this long."""
+    if num_samples * seconds <= MAX_SECONDS:
+        return num_samples
+    return min(num_samples, max(_FEWEST_SAMPLES, int(MAX_SECONDS / seconds)))
 
 
 @dataclass(frozen=True, slots=True)

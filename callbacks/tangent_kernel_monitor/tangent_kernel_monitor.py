@@ -259,7 +259,7 @@ class TangentKernelMonitor(Monitor):
             (seconds,) = reduce_max(trainer, [product_seconds(problem, self.batch_size)])
         seconds *= self.num_products + (_SKETCH_PRODUCTS if self.log_change else 0)
         if self.schedule.max_overhead is not None and self.last is None:
-            self._num_used = min(self._num_used, affordable_samples(seconds))
+            self._num_used = affordable_samples(self._num_used, seconds)
         return seconds * self._num_used
 
     def _compare_kernel(self, kernel: TangentKernelOperator) -> dict[str, float]:
@@ -322,7 +322,10 @@ class TangentKernelMonitor(Monitor):
         if not now.residual:
             return f"at step {now.time} nothing is left to learn.{few}"
         if now.step is None:
-            return f"{begin}; there is no forecast, because {self._no_step(trainer)}.{few}"
+            return (
+                f"{begin}; the top curvature eigenvalue is {now.curve.largest_eigenvalue:.3g}. There is no forecast, "
+                f"because {self._no_step(trainer)}: set `lr` to forecast plain SGD.{few}"
+            )
         low, high = (f"{share:.1%}" for share in now.learned(now.num_steps))
         share = low if low == high else f"{low} to {high}"
         stability = now.step.lr * now.curve.largest_eigenvalue
@@ -349,7 +352,7 @@ class TangentKernelMonitor(Monitor):
     @staticmethod
     def _no_step(trainer: Trainer) -> str:
         names = {type(optimizer).__name__ for optimizer in trainer.optimizers}
-        return f"the step of {' and '.join(sorted(names))} is not along the gradient; set `lr` for an SGD forecast"
+        return f"the step of {' and '.join(sorted(names))} is not along the gradient"
 
     def publish(self, trainer: Trainer) -> str:
         """Publish the figure, if there is an outlook."""
