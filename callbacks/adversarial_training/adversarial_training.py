@@ -310,7 +310,9 @@ class AdversarialTraining(Callback):
             self.curve = RobustCurve(**results["curve"])
             self.load_state_dict(results)
         if self.curve is None:
-            raise RuntimeError("No measurements recorded. Call `plot()` after `Trainer.fit()` with validation.")
+            raise RuntimeError(
+                "No measurements recorded. Call `plot()` after `Trainer.fit()` with validation."
+            )
         return draw_curve(self.curve, self.attack.eps)
 
     # State.

@@ -153,7 +153,9 @@ def _matches(column: Any, values: Sequence[Any]) -> tuple[Matches | None, bool]:
     return _by_whole_length(rows, found, matches), is_single
 
 
-def _by_whole_length(rows: NDArray[Any], values: Sequence[NDArray[Any]], starts: Matches) -> Matches:
+def _by_whole_length(
+    rows: NDArray[Any], values: Sequence[NDArray[Any]], starts: Matches
+) -> Matches:
     """Tell apart items that begin alike, as texts with one prompt do: a row holds the longest item that fits it."""
     if starts.sum(1).max() <= 1:
         return starts
