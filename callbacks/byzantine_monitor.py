@@ -180,7 +180,9 @@ class ByzantineMonitor(Monitor):
     def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return what is watched."""
         if not isinstance(trainer.strategy, ReportsAggregation):
-            return f"nothing to watch with {type(trainer.strategy).__name__}; use ByzantineStrategy"
+            return (
+                f"nothing to measure with {type(trainer.strategy).__name__}; use ByzantineStrategy."
+            )
         alarm = ""
         if self.alarm_share is not None:
             alarm = (

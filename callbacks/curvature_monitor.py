@@ -94,7 +94,7 @@ class CurvatureMonitor(Monitor):
         optimizer = _optimizer(trainer)
         if optimizer is None:
             names = ", ".join(type(optimizer).__name__ for optimizer in trainer.optimizers)
-            return f"nothing to measure with {names or 'no optimizer'}; use MLBFGS"
+            return f"nothing to measure with {names or 'no optimizer'}; use MLBFGS."
         first = min(2 * group["curvature_every_n_steps"] for group in optimizer.param_groups)
         return f"curvature pairs and directions of MLBFGS, whose first pair comes with step {first}"
 

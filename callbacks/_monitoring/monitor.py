@@ -121,6 +121,11 @@ class Monitor(Callback):
         """Return whether a measurement could give a result now, the same on all ranks; if not, it is skipped."""
         return True
 
+    def idle_reason(self, trainer: Trainer, pl_module: LightningModule) -> str:
+        """Return why this run has nothing to measure, once training has started; empty if it has."""
+        sentence = self.describe_start(trainer, pl_module)
+        return sentence if sentence.endswith(".") else ""
+
     def expect_cost(
         self, trainer: Trainer, seconds: float, num_bytes: float, step_seconds: float = 0.0
     ) -> int:

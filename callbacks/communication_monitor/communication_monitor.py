@@ -274,6 +274,10 @@ class CommunicationMonitor(Monitor):
         waits = "" if self._waits is None else "how long each rank works and waits, "
         return f"{waits}{self.source.description}, {distance}"
 
+    def idle_reason(self, trainer: Trainer, pl_module: LightningModule) -> str:
+        """Return that a single rank has no traffic."""
+        return "" if trainer.world_size > 1 else "one rank does not communicate; raise `devices`."
+
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return the means per step, and how far apart the models were."""
         if self._new_steps:

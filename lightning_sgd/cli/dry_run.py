@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from lightning.pytorch import Callback, Trainer
+from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import Checkpoint, EarlyStopping, ModelSummary, ProgressBar
 from lightning.pytorch.cli import SaveConfigCallback
 from lightning.pytorch.loggers import CSVLogger
@@ -25,6 +25,7 @@ from torch.utils._pytree import tree_leaves
 
 from lightning_sgd._distributed import local_part
 from lightning_sgd._preflight import Finding, examine_settings
+from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.cli.training import CommandLine, Preview
 
 NUM_STEPS = 2
@@ -44,8 +45,13 @@ class _Probe(Callback):
     def __init__(self) -> None:
         self.findings: list[Finding] = []
 
-    def on_train_start(self, trainer: Trainer, *_: Any) -> None:
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self.findings += [each for each in examine_settings(trainer) if each.level != "ok"]
+        for callback in trainer.callbacks:  # type: ignore[attr-defined]  # set by a connector
+            if isinstance(callback, Monitor) and (
+                reason := callback.idle_reason(trainer, pl_module)
+            ):
+                self.findings.append(Finding("warning", type(callback).__name__, reason))
 
     def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
         if trainer.global_step >= min(NUM_STEPS, trainer.estimated_stepping_batches):

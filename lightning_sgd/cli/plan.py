@@ -1,4 +1,4 @@
-"""``lightning-sgd plan``: strategy, period, batch size, learning rate and topology from a few numbers, with the reasons."""
+"""``lightning-sgd plan``: strategy, period, batch size, learning rate and topology, each with its formula."""
 
 from __future__ import annotations
 
