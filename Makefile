@@ -15,7 +15,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr $(CORES) + 1)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check test matrix lint docs oldest bench netlab examples reproduce build installs clean
+.PHONY: help demo finetune tables check test matrix lint docs oldest bench netlab examples reproduce build installs clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-9s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -34,9 +34,18 @@ $(VENV)/.dev: $(VENV)/.run
 	@$(COMPILE)
 	@touch $@
 
-demo: $(VENV)/.run ## Train on real data, on 2 ranks with Local SGD, watch the ranks of the weights, show the result
+$(VENV)/.huggingface: $(VENV)/.run
+	@echo "Installing transformers and peft into $(VENV) ..."
+	$(PIP) --editable '.[huggingface]'
+	@touch $@
+
+demo: $(VENV)/.run ## Train a digit classifier on 2 ranks with Local SGD and RankMonitor, and write an HTML report
 	$(BIN)/lightning-sgd fit --config examples/local_sgd.yaml --trainer.callbacks+=RankMonitor --test_after_fit true
 	$(BIN)/lightning-sgd report runs/local_sgd
+
+finetune: $(VENV)/.huggingface ## Fine-tune distilgpt2 with LoRA on 2 ranks and write an HTML report; TEXT=FILE uses your text
+	$(BIN)/lightning-sgd fit --config examples/finetune/config.yaml $(if $(TEXT),--data.path "$$TEXT")
+	$(BIN)/lightning-sgd report runs/finetune
 
 check: lint ## Check style and types, and run the quick tests
 	$(BIN)/python -m pytest -n $(CORES) -m "not slow and not ranks"
@@ -54,6 +63,10 @@ lint: $(VENV)/.dev ## Check style, types and the direction of imports
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
+tables: $(VENV)/.dev ## Regenerate the frozen API surface and the tables of the documentation
+	$(BIN)/python -m pytest -n 0 -q -k test_surface --write-surface --write-compatibility
+	$(BIN)/python docs/_ext/tables.py
+
 docs: $(VENV)/.dev ## Build the documentation, strictly, into docs/_build/html
 	$(BIN)/sphinx-build --fail-on-warning --keep-going --nitpicky --builder html docs docs/_build/html
 
@@ -62,7 +75,7 @@ examples: $(VENV)/.dev ## Run a short form of every example and reproduction, an
 	rm -rf runs/reproductions/quick
 	$(BIN)/lightning-sgd reproduce --quick --jobs 2
 
-reproduce: $(VENV)/.dev ## Repeat the experiments behind the papers' claims, several hours; goes on where it was stopped
+reproduce: $(VENV)/.dev ## Repeat the experiments behind the papers' claims, several hours; resumable
 	$(BIN)/lightning-sgd reproduce
 
 oldest: ## Run the quick tests with the oldest lightning and torch that pyproject.toml allows, in .venv-oldest
@@ -70,9 +83,10 @@ oldest: ## Run the quick tests with the oldest lightning and torch that pyprojec
 	.venv-oldest/bin/python -m pip install --quiet --disable-pip-version-check $(OLDEST) --editable '.[dev]'
 	.venv-oldest/bin/python -m pytest -m "not slow and not ranks"
 
-bench: $(VENV)/.dev ## Time everything beside its peers: one table from one run each, several minutes
+bench: $(VENV)/.dev ## Benchmark every method beside its peers
 	for script in benchmarks/[!_]*.py; do $(BIN)/python $$script || exit 1; done
 	for method in ml_bfgs novograd signprox tail_averaging tra; do $(BIN)/python benchmarks/optimizers.py --method $$method || exit 1; done
+	$(BIN)/python -m benchmarks.pretrained
 
 netlab: $(VENV)/.dev ## Compare strategies on hosts with slow links, in network namespaces (Linux, root), half an hour
 	$(BIN)/python -m benchmarks.netlab
@@ -86,4 +100,4 @@ installs: build ## Train with wheel and sdist in empty environments, with the ol
 	PYTHON=$(PYTHON) bash .ci/try_distributions --constraint constraints.txt torch lightning
 
 clean: ## Remove everything that can be made again
-	rm -rf $(VENV) .venv-oldest build dist docs/_build docs/_generated *.egg-info runs lightning_logs
+	rm -rf $(VENV) .venv-oldest build dist docs/_build *.egg-info runs lightning_logs
