@@ -287,7 +287,7 @@ def test_nothing_about_the_weight_changes():
     [
         ({"measures": []}, "`measures` to be a list of names from"),
         ({"measures": ["srank"]}, "`measures` to be one of"),
-        ({"measures": ["rank"], "method": "cheap"}, "`measures` to be .* another `method`"),
+        ({"measures": ["rank"], "method": "cheap"}, "`measures` to be .* change `method`"),
         ({"tol": []}, "`tol` to be a list of numbers in"),
         ({"tol": 1e-3}, "`tol` to be a list of numbers, got 0.001"),
         ({"tol": [1.0]}, "`tol` to be a list of numbers in"),

@@ -57,6 +57,6 @@ def test_other_matrices_are_refused(matrix, message):
 def test_too_few_steps_are_refused():
     matrix = with_eigenvalues([1 - 1e-4 * i for i in range(300)])
     with pytest.raises(
-        ValueError, match=r"`max_steps` to be enough to converge, got 12\. Raise it"
+        ValueError, match=r"`max_steps` to be enough to converge, got 12\. Increase `max_steps`"
     ):
         lanczos_topk(matrix, 5, max_steps=12)
