@@ -43,10 +43,10 @@ def read_outer_optimizer(
 
     Args:
         outer_optimizer: A name, or a function of parameters that returns an optimizer.
-        lr: Step size in place of that of the name.
+        lr: Overrides the learning rate of a named optimizer.
 
     Raises:
-        ValueError: If there is no such name, the function returns no optimizer, or the step size is not positive.
+        ValueError: If there is no such name, the function returns no optimizer, or ``lr`` is not positive.
 
     Example:
         >>> make = read_outer_optimizer("nesterov", 0.5)
