@@ -134,11 +134,13 @@ METHODS: Mapping[StrategyName, Method] = {
     "local_sgd": Method("LocalSGDStrategy", "period: {}", "R/H", "Stich 2019", 2),
     "gossip_pga": Method(
         *("GossipPGAStrategy", "topology: one_peer_exponential, period: {}"),
-        *("S + (R − S)/H", "Chen et al. 2021", 3),
+        *("S + (R − S)/H", "Chen et al. 2021"),
+        copies=3,
     ),
     "overlap_local_sgd": Method(
         *("OverlapLocalSGDStrategy", "period: {}, lr_compensation: true"),
-        *("max(0, R/H − c)", "Wang et al. 2020", 4),
+        *("max(0, R/H − c)", "Wang et al. 2020"),
+        copies=4,
     ),
 }
 

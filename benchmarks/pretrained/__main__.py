@@ -1,0 +1,167 @@
+"""Time, peak memory, bytes sent and checkpoint size of each plug-in, beside plain Lightning.
+
+python -m benchmarks.pretrained --output docs/results
+"""
+
+from __future__ import annotations
+
+import argparse
+import csv
+import gc
+import logging
+import tempfile
+import time
+import warnings
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from lightning.pytorch import Trainer
+from lightning.pytorch.loggers import CSVLogger
+from lightning.pytorch.profilers import SimpleProfiler
+
+import lightning_sgd
+from benchmarks.pretrained.measure import QUIET, Cost, measure
+from benchmarks.pretrained.workloads import WORKLOADS, FineTune
+from lightning_sgd.catalogue import Plugin, plugins
+
+SETTINGS: dict[str, dict[str, Any]] = {
+    "AdversarialTraining": {"attack": lightning_sgd.LpAttack("linf", 4 / 255, steps=1)},
+    "BatchSizeDoubling": {"every_n_steps": 8},
+    "BiasedSGDLR": {"problem": lightning_sgd.BiasedSGDProblem(m=1.0, L=1e3, G2=1.0), "U0": 1.0},
+    "DiminishingLR": {"mu": 1.0, "L": 1e3},
+    "MLBFGS": {"curvature_every_n_steps": 4},
+    "PrioritySampling": {"warmup_epochs": 0},
+    "TitrationMonitor": {"probes": "noise"},
+    "WeightRescaling": {"every_n_steps": 8},
+}
+"""Required arguments, and intervals short enough to take effect. Everything else is at its default."""
+COMPANIONS = {"CurvatureMonitor": "MLBFGS", "ByzantineMonitor": "ByzantineStrategy"}
+"""Monitors that observe another plug-in, and are measured together with it."""
+PLUGINS = {
+    plugin.name: plugin
+    for kind in ("optimizer", "lr_scheduler", "callback", "strategy")
+    for plugin in plugins(kind)
+}
+ON_TWO_RANKS = [*(p.name for p in plugins("strategy")), "ByzantineMonitor", "CommunicationMonitor"]
+BUDGETED = ("RankMonitor", "TailIndexMonitor", "CriticalBatchSizeMonitor")
+LONG_RUN = 1000
+
+
+def configure(module: FineTune, strategy: str, *chosen: Plugin) -> dict[str, Any]:
+    """Attach plug-ins to the module, and return the Trainer arguments for the others."""
+    settings: dict[str, Any] = {"strategy": strategy}
+    for plugin in chosen:
+        build = partial(getattr(lightning_sgd, plugin.name), **SETTINGS.get(plugin.name, {}))
+        if plugin.kind == "optimizer":
+            module.make_optimizer = partial(build, lr=1e-4)
+        elif plugin.kind == "lr_scheduler":
+            module.make_optimizer = partial(scheduled_sgd, build)
+        elif plugin.kind == "callback":
+            settings["callbacks"] = [build()]
+        else:
+            settings["strategy"] = build()
+    return settings
+
+
+def scheduled_sgd(scheduler: Any, parameters: Any) -> dict[str, Any]:
+    """Build plain SGD, which both schedulers require."""
+    sgd = torch.optim.SGD(parameters)
+    return {"optimizer": sgd, "lr_scheduler": {"scheduler": scheduler(sgd), "interval": "step"}}
+
+
+def compare(module: FineTune, names: list[str], num_ranks: int, num_steps: int) -> Iterator[str]:
+    """Yield the table of plug-ins beside their baseline, which runs again at the end to show the noise."""
+    strategy, baseline = ("auto", "AdamW") if num_ranks == 1 else ("ddp", "DDP")
+
+    def run(*chosen: str) -> Cost | str:
+        build = partial(configure, module, strategy, *(PLUGINS[name] for name in chosen))
+        return measure(module, build, num_ranks, num_steps)
+
+    def sent(cost: Cost) -> str:
+        return f"{cost.sent_bytes / 1e6:.3f}" if num_ranks > 1 else "–"
+
+    plain = run()
+    assert isinstance(plain, Cost), plain
+    yield f"| Ranks: {num_ranks} | Step | Whole run | Peak memory | Checkpoint | MB sent per step |"
+    yield "|---|---:|---:|---:|---:|---:|"
+    yield (
+        f"| {baseline} | {1e3 * plain.step_seconds:.0f} ms | {plain.run_seconds:.1f} s | "
+        f"{plain.peak_bytes / 1e6:.0f} MB | {plain.checkpoint_bytes / 1e6:.0f} MB | {sent(plain)} |"
+    )
+    for chosen in [*([COMPANIONS[n], n] if n in COMPANIONS else [n] for n in names), []]:
+        label, cost = " + ".join(chosen) or f"{baseline}, repeated", run(*chosen)
+        if isinstance(cost, str):
+            print(f"{label}: {cost}")
+            yield f"| {label} | not applicable | | | | |"
+            continue
+        fields = ("step_seconds", "run_seconds", "peak_bytes", "checkpoint_bytes")
+        ratios = (f"{getattr(cost, field) / getattr(plain, field):.2f}×" for field in fields)
+        yield f"| {label} | {' | '.join(ratios)} | {sent(cost)} |"
+
+
+def overhead(module: FineTune) -> Iterator[str]:
+    """Yield the table of monitors at their defaults in one long run, timed by Lightning's profiler."""
+    monitors = [getattr(lightning_sgd, name)() for name in BUDGETED]
+    profiler = SimpleProfiler()
+    with tempfile.TemporaryDirectory() as folder:
+        logger = CSVLogger(folder)
+        start = time.perf_counter()
+        Trainer(
+            max_steps=LONG_RUN, callbacks=[*monitors], logger=logger, profiler=profiler, **QUIET
+        ).fit(module)
+        total = time.perf_counter() - start
+        rows = list(csv.DictReader(Path(logger.log_dir, "metrics.csv").read_text().splitlines()))
+    hooks = profiler.recorded_durations
+    spent = [sum(sum(hooks[hook]) for hook in hooks if name in hook) for name in BUDGETED]
+    training = total - sum(spent)
+    yield f"| {LONG_RUN} steps, {training:.0f} s | Measurements | Last after step | Overhead |"
+    yield "|---|---:|---:|---:|"
+    for name, monitor, seconds in zip(BUDGETED, monitors, spent, strict=True):
+        steps = [int(row["step"]) + 1 for row in rows if any(map(row.get, monitor.metric_keys))]
+        yield f"| {name} | {len(set(steps))} | {max(steps)} | {seconds / training:.1%} |"
+
+
+def main() -> None:
+    """Print the tables of each model."""
+    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--models", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
+    parser.add_argument("--only", nargs="+", choices=PLUGINS, default=PLUGINS, metavar="PLUGIN")
+    parser.add_argument(
+        "--steps", type=int, default=8, help="timed steps; three times as many on two ranks"
+    )
+    parser.add_argument(
+        "--overhead", action="store_true", help=f"monitors over {LONG_RUN} steps instead"
+    )
+    parser.add_argument("--output", type=Path, metavar="FOLDER", help="keep the tables as Markdown")
+    args = parser.parse_args()
+    torch.set_num_threads(1)
+    warnings.simplefilter("ignore")
+    logging.disable(logging.WARNING)
+    alone = [name for name in args.only if name not in ON_TWO_RANKS]
+    paired = [name for name in ON_TWO_RANKS if name in args.only]
+    groups = [(paired, 2, 3 * args.steps), (alone, 1, args.steps)]
+    for model in args.models:
+        torch.manual_seed(0)
+        module = WORKLOADS[model]()
+        gc.freeze()  # a full collection in a forked rank would copy the parent's pages
+        tables = [compare(module, *group) for group in groups if group[0]]
+        lines = []
+        for table in [overhead(module)] if args.overhead else tables:
+            print(f"\n{model}")
+            for line in table:
+                print(line, flush=True)
+                lines.append(line)
+            lines.append("")
+        if args.output:
+            name = f"pretrained_{model}{'_overhead' if args.overhead else ''}.md"
+            (args.output / name).write_text("\n".join(lines), encoding="utf-8")
+        gc.unfreeze()
+        del module, tables
+        gc.collect()  # or the next model's peak would include this one
+
+
+if __name__ == "__main__":
+    main()
