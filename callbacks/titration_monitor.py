@@ -194,6 +194,7 @@ class TitrationMonitor(Monitor):
             "top_class": math.nan if self.curve.top_class is None else self.curve.top_class,
             "lift": self.curve.lift,
         }
+        self.history.discard(trainer.global_step)  # the final measurement may repeat a smaller one
         self.history.add(trainer.global_step, values)
         levels = zip(self.curve.sigmas, self.curve.joint, strict=True)
         values |= {f"joint/{sigma:g}": share for sigma, share in levels}

@@ -64,12 +64,14 @@ class AttackedBatch:
     @property
     def inputs(self) -> Tensor:
         """Those of the samples."""
-        return value_at(self.content, self.places.inputs)[self.rows]
+        inputs: Tensor = value_at(self.content, self.places.inputs)
+        return inputs[self.rows]
 
     @property
     def targets(self) -> Tensor:
         """Those of the samples."""
-        return value_at(self.content, self.places.targets)[self.rows]
+        targets: Tensor = value_at(self.content, self.places.targets)
+        return targets[self.rows]
 
     @property
     def generator(self) -> torch.Generator:

@@ -171,7 +171,9 @@ def _by_whole_length(
 def _has_concatenation(rows: NDArray[Any], values: Sequence[NDArray[Any]], starts: Matches) -> bool:
     """Return whether a row begins with an item and continues with more than an end token and padding."""
     for row, candidates in zip(rows, starts, strict=True):
-        end = max((len(values[each]) for each in np.flatnonzero(candidates)), default=len(row))
+        end = max(
+            (len(values[each]) for each in np.flatnonzero(candidates).tolist()), default=len(row)
+        )
         if len(np.unique(row[end:])) > 2:
             return True
     return False
