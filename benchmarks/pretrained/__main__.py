@@ -34,7 +34,6 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "DiminishingLR": {"mu": 1.0, "L": 1e3},
     "MLBFGS": {"curvature_every_n_steps": 4},
     "PrioritySampling": {"warmup_epochs": 0},
-    "TitrationMonitor": {"probes": "noise"},
     "WeightRescaling": {"every_n_steps": 8},
 }
 """Required arguments, and intervals short enough to take effect. Everything else is at its default."""

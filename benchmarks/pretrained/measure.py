@@ -23,6 +23,8 @@ from lightning_sgd import NoEffectWarning
 WARM_UP = 2
 QUIET: dict[str, Any] = {
     "accelerator": "cpu",
+    "num_sanity_val_steps": 0,
+    "limit_val_batches": 1,
     "enable_checkpointing": False,
     "enable_progress_bar": False,
     "enable_model_summary": False,

@@ -37,6 +37,8 @@ class FineTune(LightningModule):
         """Return the loss."""
         return self(**batch).loss
 
+    validation_step = training_step
+
     def configure_optimizers(self) -> Any:
         """Pass all parameters, frozen ones included."""
         return self.make_optimizer(self.parameters())
@@ -44,6 +46,10 @@ class FineTune(LightningModule):
     def train_dataloader(self) -> DataLoader[Any]:
         """Shuffle the samples."""
         return DataLoader(self.samples, self.batch_size, shuffle=True)
+
+    def val_dataloader(self) -> DataLoader[Any]:
+        """Provide the probes of TitrationMonitor."""
+        return DataLoader(self.samples, self.batch_size)
 
 
 def distilgpt2() -> FineTune:
