@@ -26,7 +26,7 @@ ADVICE = "Check the data and hardware of the workers named."
 
 @read_numbers
 class ByzantineMonitor(Monitor):
-    """Log how ``ByzantineStrategy`` treats the gradient of each rank, and name the rank that it keeps rejecting.
+    """Log how ``ByzantineStrategy`` weights each worker's gradient, and report workers that it keeps rejecting.
 
     Workers are the ranks, ``rank_0`` and so on, or the micro-batches of one device, ``micro_batch_0`` and so on.
 
@@ -36,21 +36,20 @@ class ByzantineMonitor(Monitor):
         * - key
           - meaning
         * - ``byzantine/weight/<worker>``
-          - its share in the last gradient; NaN for rules without weights
+          - weight of the worker in the last aggregate; NaN for rules without weights
         * - ``byzantine/distance/<worker>``
-          - distance of its gradient from the gradient that was used
+          - distance of the worker's gradient from the aggregate
         * - ``byzantine/rejected/<worker>``
-          - fraction of the last ``horizon`` steps in which it was rejected
+          - fraction of the last ``horizon`` steps in which the worker was rejected
         * - ``byzantine/num_rejected``
-          - workers that were rejected in the last step
+          - number of workers rejected in the last step
 
-    A worker is rejected if its gradient was dropped as not finite or far too long, or got less than a tenth of the
-    median weight. For rules without weights, and for rules such as Krum that give most workers none, it is rejected if
-    its distance is more than three times the median; then only measured steps count, because distances are
-    measured there alone.
+    A worker counts as rejected if its gradient was dropped for being non-finite or far too large, or got less than a
+    tenth of the median weight. For rules without weights, and rules such as Krum that give most workers zero weight,
+    the criterion is a distance above three times the median; then only measured steps count.
 
-    The end message names the workers that were rejected more often than chance allows and twice as often as the median
-    one, or, of rules without weights, those that were too far from the result for chance.
+    The closing message names workers that were rejected significantly more often than by chance and twice as often as
+    the median worker. For rules without weights, it names those significantly far from the aggregate.
 
     A rank that was rejected in ``alarm_share`` of the last ``horizon`` steps, and at least twice as often as the median
     rank, is named once in a warning, with its host. Other strategies report nothing, and NaN is logged.
@@ -62,7 +61,7 @@ class ByzantineMonitor(Monitor):
         every_n_steps: Optimizer steps between measurements; 50 by default.
         every_n_epochs: Epochs between measurements, instead of ``every_n_steps``.
         alarm_share: Fraction of rejected steps at which a rank is reported; null disables this.
-        horizon: Number of last steps over which rejections are counted.
+        horizon: Number of recent steps over which rejections are counted.
         max_overhead: Largest fraction of training time spent measuring; the interval is stretched to fit; null
             never stretches it.
 
@@ -92,7 +91,7 @@ class ByzantineMonitor(Monitor):
     ) -> None:
         super().__init__(every_n_steps, every_n_epochs, max_overhead, default_every_n_steps=50)
         fits = alarm_share is None or 0 < alarm_share <= 1
-        expect(fits, "alarm_share", "in (0, 1]", alarm_share, "null never names a rank.")
+        expect(fits, "alarm_share", "in (0, 1]", alarm_share, "Use null to disable the warning.")
         expect(horizon >= 1, "horizon", "at least 1", horizon, "50 is the default.")
         self.alarm_share, self.horizon = alarm_share, horizon
         self.hosts: list[str] = []
@@ -178,7 +177,7 @@ class ByzantineMonitor(Monitor):
         return {f"byzantine/{name}": value for name, value in values.items()}
 
     def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return what is watched."""
+        """Describe what is measured."""
         if not isinstance(trainer.strategy, ReportsAggregation):
             return (
                 f"nothing to measure with {type(trainer.strategy).__name__}; use ByzantineStrategy."

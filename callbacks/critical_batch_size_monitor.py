@@ -36,7 +36,7 @@ BLUE, ORANGE, GREY = "#0072B2", "#D55E00", "#555555"
 
 @read_numbers
 class CriticalBatchSizeMonitor(GradientMonitor):
-    r"""Log the batch size at which noise and signal in the gradients are equal, and recommend one at the end.
+    r"""Log the gradient noise scale, an estimate of the critical batch size, and recommend a batch size.
 
     Several gradients :math:`g_i` of b samples each are taken at the current weights. Products of two of them have the
     mean :math:`\|G\|^2`, their squares :math:`\|G\|^2 + \mathrm{Tr}(\Sigma)/b`.
@@ -50,7 +50,7 @@ class CriticalBatchSizeMonitor(GradientMonitor):
           - :math:`\mathrm{Tr}(\Sigma)/\|G\|^2` in samples, pooled over ``window`` measurements; infinite if the
             mean gradient cannot be told from zero
         * - ``critical_batch_size/low``, ``critical_batch_size/high``
-          - the noise scale less and plus two standard errors
+          - the noise scale minus and plus two standard errors
         * - ``critical_batch_size/noise_trace``
           - Tr(Σ) at this measurement
         * - ``critical_batch_size/gradient_sq``
@@ -58,9 +58,9 @@ class CriticalBatchSizeMonitor(GradientMonitor):
         * - ``critical_batch_size/noise_scale/<parameter>``
           - noise scale of one parameter, with ``log_layers``
 
-    Batches far below the noise scale may be doubled for nearly half the steps; far above it, doubling saves nothing.
-    The end message compares the batch of a step with the noise scale, recommends the nearest power of two, and says
-    what that does to steps, samples and the learning rate. A figure shows the same.
+    Far below the noise scale, doubling the batch size nearly halves the number of steps; far above it, doubling saves
+    nothing. The closing message compares the effective batch size with the noise scale, recommends the nearest power of
+    two, and gives the effect on steps, samples and the learning rate. A figure shows the same.
 
     Cost: up to ``num_batches`` forward and backward passes per measurement, split over the ranks. To fit
     ``max_overhead``, a measurement shrinks to as few as 2 gradients, and the final one to 8.
@@ -69,8 +69,8 @@ class CriticalBatchSizeMonitor(GradientMonitor):
     Args:
         num_batches: Gradients per full measurement [m].
         batch_size: Samples per gradient [b]; by default that of training.
-        num_coordinates: Width of the sketch that is kept of a gradient; null keeps whole gradients.
-        train_mode: Whether dropout and batch statistics are as in training, or as in evaluation.
+        num_coordinates: Dimension of each gradient's sketch; null keeps full gradients.
+        train_mode: Run dropout and batch norm in training mode rather than evaluation mode.
         loss_fn: Function of module and batch that returns the loss; by default what ``training_step`` returns, with
             logging switched off. Manual optimization needs it.
         log_layers: Also log ``critical_batch_size/noise_scale/<parameter>``.

@@ -32,12 +32,12 @@ class CurvatureMonitor(Monitor):
         * - ``ml_bfgs/skipped_pairs``
           - fraction of all pairs so far that did not enter the history
         * - ``ml_bfgs/norm_ratio``
-          - length of the last direction, relative to that of the gradient
+          - norm of the last update direction, relative to the gradient norm
         * - ``ml_bfgs/cosine``
-          - cosine of the angle between both; 1 where the method is SGD
+          - cosine between the update direction and the gradient; 1 when the method acts as SGD
 
-    Values are NaN before the first pair, and with other optimizers. Of several optimizers the first ``MLBFGS`` is
-    watched.
+    Values are NaN before the first pair, and with other optimizers. With several optimizers, the first ``MLBFGS`` is
+    monitored.
 
     Cost: one pass over the last direction at each measurement.
 
@@ -74,7 +74,7 @@ class CurvatureMonitor(Monitor):
         super().__init__(every_n_steps, every_n_epochs, max_overhead, default_every_n_steps=50)
 
     def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
-        """Read what the optimizer knows."""
+        """Read the optimizer's curvature statistics."""
         stats = _stats(trainer)
         if stats is None:
             return dict.fromkeys(self.metric_keys, math.nan)
@@ -90,7 +90,7 @@ class CurvatureMonitor(Monitor):
         return dict(zip(self.metric_keys, values, strict=True))
 
     def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return what is watched."""
+        """Describe what is measured."""
         optimizer = _optimizer(trainer)
         if optimizer is None:
             names = ", ".join(type(optimizer).__name__ for optimizer in trainer.optimizers)

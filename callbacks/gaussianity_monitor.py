@@ -45,7 +45,7 @@ CURVES = {
 
 @read_numbers
 class GaussianityMonitor(GradientMonitor):
-    r"""Log in how many directions gradient noise is not Gaussian, and in how many Gaussian noise would seem so.
+    r"""Test gradient noise for normality along random directions and coordinates, against a Gaussian baseline.
 
     Gradients :math:`g_i` of several batches are taken at the current weights. Their noise
     :math:`u_i = g_i - \bar g` is projected on random directions v, and :math:`\langle u_1, v\rangle, …,
@@ -67,22 +67,22 @@ class GaussianityMonitor(GradientMonitor):
         * - ``gaussianity/p_value``
           - calibrated p-value of the fraction
         * - ``gaussianity/coordinate_rejected``, ``…_expected``, ``…_limit``, ``…_p_value``
-          - the same for single coordinates: a random direction is a sum over all coordinates, which looks Gaussian
-            whatever the law of each
+          - the same for single coordinates; a random projection sums over all coordinates, and can appear Gaussian
+            even if they are not
         * - ``gaussianity/statistic``
           - mean of the test statistic over random directions
         * - ``gaussianity/expected_statistic``
-          - its mean for Gaussian noise and as many gradients; the statistic means nothing without it
+          - baseline of the statistic: its mean for Gaussian noise at the same sample size
         * - ``gaussianity/rejected_anderson_darling``
           - fraction rejected by the paper's second test
         * - ``gaussianity/norm_kurtosis``
-          - how much lengths of the noise differ, as excess kurtosis of random projections
+          - variability of the noise norm, as the excess kurtosis of random projections
         * - ``gaussianity/effective_dimension``
-          - over how many directions the noise spreads
+          - effective number of dimensions of the noise
         * - ``gaussianity/rejected/<parameter>``
           - fraction of rejected random directions of one parameter, with ``log_layers``
 
-    The end message has the verdict with its reason. A figure has a QQ plot.
+    The closing message gives the verdict and its evidence. A figure shows a QQ plot.
 
     Cost: up to ``num_batches`` forward and backward passes per measurement, split over the ranks. To fit
     ``max_overhead``, a measurement shrinks to as few as 20 gradients, and the final one to 60. The tests take
@@ -91,14 +91,15 @@ class GaussianityMonitor(GradientMonitor):
 
     Args:
         num_batches: Gradients per full measurement [M], 20 to 5000.
-        batch_size: Samples per gradient [b], by default that of training; the answer is for this size alone.
-        num_directions: Random directions, and as many coordinates [R].
+        batch_size: Samples per gradient [b]; defaults to the training batch size. The verdict applies only to this
+            size.
+        num_directions: Number of random directions to test, and of coordinates [R].
         test: Test on one direction: ``"shapiro_wilk"``, ``"anderson_darling"`` or ``"jarque_bera"``.
-        level: Level of the test on one direction.
-        false_alarm_rate: How often the verdict on Gaussian noise may be another, at one measurement.
+        level: Significance level of the test on each direction.
+        false_alarm_rate: Probability that one measurement reports Gaussian noise as non-Gaussian.
         num_bootstraps: Samples of Gaussian noise for the calibration [B].
         num_coordinates: About how many coordinates to keep, spread over all parameters; null for all.
-        train_mode: Whether dropout and batch statistics are as in training, or as in evaluation.
+        train_mode: Run dropout and batch norm in training mode rather than evaluation mode.
         loss_fn: Function of module and batch that returns the loss; by default what ``training_step`` returns, with
             logging switched off. Manual optimization needs it.
         log_layers: Also log ``gaussianity/rejected/<parameter>``.
@@ -167,7 +168,7 @@ class GaussianityMonitor(GradientMonitor):
         source: GradientSource = "extra",
     ) -> None:
         between = f"between {MIN_GRADIENTS} and {MAX_SAMPLES}"
-        remedy = "Fewer show nothing, and for more the p-values are not valid; the default is 256."
+        remedy = "The tests lack power below this range, and their p-values are invalid above it; the default is 256."
         enough = MIN_GRADIENTS <= num_batches <= MAX_SAMPLES
         expect(enough, "num_batches", between, num_batches, remedy)
         self.settings = GaussianitySettings(

@@ -31,7 +31,7 @@ from lightning_sgd.functional.step_size.compression import (
 
 @read_numbers
 class GradientErrorMonitor(Monitor):
-    r"""Log the error that a compressor makes on the gradients of this run, and an error model that covers it.
+    r"""Log the error that gradient compression would cause in this run, and fit an error model to it.
 
     After an optimizer step, the gradient :math:`u` that it used, reduced over ranks, accumulated, unscaled and clipped,
     is compressed to :math:`C(u)`. The error is :math:`e = C(u) - u`.
@@ -48,7 +48,7 @@ class GradientErrorMonitor(Monitor):
         * - ``gradient_error/delta``, ``gradient_error/c``
           - δ and c of a model ‖e‖² ≤ δ²‖u‖² + c² of the last measurements
         * - ``gradient_error/floor``
-          - with ``problem``: the squared distance to the optimum below which no learning rate is certain to lead
+          - with ``problem``, the smallest squared distance to the optimum that any learning rate guarantees
 
     Every parameter's gradient is compressed on its own. Training uses the exact gradients: the monitor shows whether
     one could compress, and which errors :class:`~lightning_sgd.BiasedSGDLR` should allow for. Nothing is logged before
@@ -61,9 +61,10 @@ class GradientErrorMonitor(Monitor):
         compressor: ``bf16``, ``int8``, ``int4``, ``sign`` (times mean magnitude), ``topk``, or a function that returns
             the compressed gradient of one parameter.
         topk_fraction: Fraction of the numbers that ``topk`` keeps.
-        problem: What is known about the objective; for the floor, and for the best trade of δ against c.
-        quantile: Fraction of the last measurements that the model must cover.
-        window: Number of last measurements that the model must cover.
+        problem: Known constants of the objective, used for the error floor and for the best trade-off between δ and
+            c.
+        quantile: Fraction of the recent measurements that the error model must cover.
+        window: Number of recent measurements to fit the error model to.
         every_n_steps: Interval in optimizer steps; by default 50, or a quarter of the run if that is shorter.
         every_n_epochs: Interval in epochs, instead of ``every_n_steps``.
         max_overhead: Time budget as a fraction of the training time. The first and the final measurement are made

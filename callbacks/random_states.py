@@ -17,15 +17,15 @@ from lightning_sgd._validation import expect_lightning
 
 
 class RandomStates(Callback):
-    """Save and restore the global random generators, so that dropout goes on exactly after a restart.
+    """Save and restore the global RNG states, so that dropout and shuffling resume exactly.
 
-    Lightning does not save the generators of PyTorch (CPU and GPU), NumPy and Python. A resumed training therefore
-    draws other dropout masks than one that was not interrupted, and another order of samples in the next epoch. With
-    this callback, every rank saves its own states, and gets them back on the same number of ranks. The position in the
-    data is another matter: :class:`~lightning_sgd.ResumableDataLoader` keeps it.
+    Lightning does not save the RNG states of PyTorch (CPU and GPU), NumPy and Python, so a resumed run gets different
+    dropout masks and a different sample order in the next epoch. This callback saves each rank's states and restores
+    them when resuming on the same number of ranks. To also restore the position in the data, use
+    :class:`~lightning_sgd.ResumableDataLoader`.
 
-    ``lightning-sgd fit`` adds this callback by itself. Strategies of this package keep the states already, and it does
-    nothing beside them. Augmentations that draw from the global generators are exact in worker processes only.
+    ``lightning-sgd fit`` adds this callback automatically. It has no effect with this package's strategies, which save
+    the states themselves. Augmentations that use the global generators resume exactly only in worker processes.
 
     Example:
         >>> from lightning.pytorch import Trainer

@@ -53,37 +53,38 @@ class TeacherAlignmentMonitor(Monitor):
         * - key
           - meaning
         * - ``teacher_alignment/max_angle``, ``teacher_alignment/mean_angle``
-          - angle of a student to its teacher, in radians, the largest and the mean one
+          - largest and mean angle between a student and its teacher, in radians
         * - ``teacher_alignment/covered``
           - fraction of the teachers with a student within ``angle_threshold``
         * - ``teacher_alignment/mass``
           - Σ‖w‖² over the students
         * - ``teacher_alignment/far_mass``
-          - Σ‖w‖²δ² over the students: what is far from all teachers
+          - Σ‖w‖²δ² over the students: their mass weighted by misalignment
         * - ``teacher_alignment/neuron_error``
-          - largest distance of a teacher to the sum of its students, each times its norm; it is for
-            ``TeacherStudent``, where it falls to 0, and says little about other layers
+          - largest distance between a teacher and the norm-weighted sum of its students; meaningful mainly for
+            ``TeacherStudent``, where it falls to 0
 
-    Students of norm 0 have no angle and are left out. With several ranks the values are those of the first one.
+    Students with zero norm are skipped. With several ranks, the values of rank 0 are logged.
 
     Cost: m·r·d multiplications per measurement for m students and r teachers with d inputs.
 
     Args:
         weights: Name of the weight, such as ``encoder.0.weight``; by default the first one that is trained.
             Convolutions are unfolded, one row per output channel.
-        teacher: Name of the reference, a buffer or parameter of the module, or with ``teacher_ckpt`` of the weight
-            there, by default the name of ``weights``.
-        teacher_ckpt: Checkpoint with the reference, of Lightning or a saved ``state_dict``.
+        teacher: Name of the reference buffer or parameter in the module. With ``teacher_ckpt``, its name in that
+            checkpoint, which defaults to ``weights``.
+        teacher_ckpt: Lightning checkpoint or saved ``state_dict`` that holds the reference.
         angle_threshold: Largest angle at which a teacher counts as covered, in radians.
-        up_to_sign: Whether opposite directions are equal, as they are for the absolute value; for ReLU they are not.
+        up_to_sign: Treat opposite directions as equal. Appropriate for the absolute value activation, but not for
+            ReLU.
         every_n_steps: Measurement interval in optimizer steps; 100 by default.
         every_n_epochs: Measurement interval in epochs, instead of ``every_n_steps``.
         max_overhead: Time budget, as a fraction of the training time; null measures at every interval.
-        save_figure: Save a figure of the angles in the log folder at the end, and hand it to loggers that take figures;
-            needs the extra ``report``.
+        save_figure: Save a figure to the log directory and to loggers that support figures. Requires the ``report``
+            extra.
 
     Raises:
-        ValueError: If an argument is out of range, or a name leads to no weight with as many inputs.
+        ValueError: If an argument is out of range, a name is not found, or the two weights differ in input size.
 
     Example:
         >>> from lightning.pytorch import Trainer
@@ -131,7 +132,7 @@ class TeacherAlignmentMonitor(Monitor):
         self.reset()
 
     def reset(self) -> None:
-        """Forget the angles, and the weights of the beginning."""
+        """Clear the angles and the initial weights."""
         self.angles, self.summary = TimeSeries(), TimeSeries()
         self._first: Tensor | None = None
 

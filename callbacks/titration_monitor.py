@@ -62,14 +62,14 @@ class TitrationMonitor(Monitor):
         * - ``titration/joint/<σ>``
           - fraction of predictions that changed and are confident, at noise of σ standard deviations of the inputs [T]
         * - ``titration/area``
-          - its mean over the levels: how sensitive to noise the model is
+          - mean of ``joint`` over the noise levels: the model's sensitivity to noise
         * - ``titration/concentration``
           - fraction of the top class among confident predictions where noise is at least as strong as the signal [κ];
             NaN if there are none
         * - ``titration/top_class``
-          - that class
+          - most frequent class among the confident predictions under strong noise
         * - ``titration/lift``
-          - that fraction, divided by the frequency of the class among all predictions there
+          - ``concentration`` divided by the frequency of the top class among all predictions under strong noise
 
     A sample gets the same noise at every measurement, whatever the number of ranks and the training batch size.
 
@@ -77,7 +77,7 @@ class TitrationMonitor(Monitor):
     samples to stay within ``max_overhead``. Training stays bitwise identical.
 
     Args:
-        sigmas: Noise levels, in standard deviations of the inputs, of images by channel [σ].
+        sigmas: Noise levels [σ], in standard deviations of the inputs (per channel for images).
         gamma: A prediction is confident if its probability is larger [γ].
         temperature: Divides the logits [τ].
         repeats: Draws of noise per sample [R].
@@ -90,8 +90,8 @@ class TitrationMonitor(Monitor):
         every_n_steps: Interval in optimizer steps; give this or ``every_n_epochs``.
         every_n_epochs: Interval in epochs; 1 by default.
         max_overhead: Time budget as a fraction of the training time; null measures in full at every interval.
-        save_figure: Save a figure in the log folder at the end, and hand it to loggers that take figures; needs the
-            extra ``report``.
+        save_figure: Save a figure to the log directory and to loggers that support figures. Requires the ``report``
+            extra.
 
     Raises:
         ValueError: If an argument is out of range, or the module does not return logits.
@@ -144,7 +144,7 @@ class TitrationMonitor(Monitor):
         self.reset()
 
     def reset(self) -> None:
-        """Clear what was found."""
+        """Clear the results."""
         self.curve: TitrationCurve | None = None
         self.history = TimeSeries()
 
@@ -157,7 +157,7 @@ class TitrationMonitor(Monitor):
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Reject sharded parameters: ranks make different numbers of forward passes."""
         super().on_fit_start(trainer, pl_module)
-        remedy = "Use a strategy that replicates parameters, such as `ddp`, or `titration_curve` after the training."
+        remedy = "Use a strategy that replicates parameters, such as `ddp`, or `titration_curve` after training."
         refuse_sharded_model(pl_module, "TitrationMonitor", remedy)
 
     def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
@@ -236,7 +236,7 @@ class TitrationMonitor(Monitor):
         )
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return where strong noise leads, and how sensitive the model is."""
+        """Describe the top class under strong noise, and the model's sensitivity to noise."""
         if self.curve is None:
             reason = _obstacle(trainer)
             because = f", because {reason}." if reason else f".{self.too_few(trainer, 0)}"
@@ -265,7 +265,7 @@ class TitrationMonitor(Monitor):
         return publish_if_possible(trainer, self.plot, "titration", "titration/curves")
 
     def plot(self) -> Figure:
-        """Draw the curves of the last measurement, and where strong noise leads.
+        """Plot the curves of the last measurement, and the predicted classes under strong noise.
 
         Raises:
             ModuleNotFoundError: If matplotlib is not installed.
@@ -335,7 +335,7 @@ def draw_titration(curve: TitrationCurve) -> Figure:
     right.bar(range(len(curve.classes)), curve.classes, color=colors)
     right.axhline(1 / len(curve.classes), color="#999999", linewidth=0.8)
     right.set(xlabel="class", ylabel="fraction of confident predictions")
-    right.set_title("where strong noise leads (line: uniform)", loc="left", fontsize="medium")
+    right.set_title("classes under strong noise (line: uniform)", loc="left", fontsize="medium")
     return figure
 
 
@@ -369,7 +369,7 @@ def _obstacle(trainer: Trainer) -> str | None:
     if loader is None:
         return "there is no DataLoader for validation"
     if isinstance(loader.dataset, IterableDataset):
-        return "the validation data can only be iterated, and samples are drawn by their numbers"
+        return "the validation data set is iterable, and sampling needs a map-style one"
     if not draws_from_all_rows(trainer, loader):
         return "the validation loader chooses or prepares its samples itself"
     return None

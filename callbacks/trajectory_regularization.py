@@ -35,10 +35,10 @@ from lightning_sgd.optimizers._tensors import refuse_sharded, refuse_sparse
 
 @read_numbers
 class TrajectoryRegularization(Callback):
-    r"""Cuts training into stages, each with a pull towards its start and falling steps, for very small batches.
+    r"""Stabilize small-batch training in stages, each with a proximal pull to its start and a decaying learning rate.
 
-    What :class:`~lightning_sgd.TRSGD` is for SGD, for any optimizer: a stage has ``inner_steps`` [S] optimizer steps,
-    k = 0, …, S − 1. With a, the parameters w at the start of the stage, the optimizer gets
+    Applies the method of :class:`~lightning_sgd.TRSGD` to any optimizer. A stage has ``inner_steps`` [S] optimizer
+    steps, k = 0, …, S − 1. With the anchor a, the parameters w at the start of the stage, the optimizer gets
 
     .. math:: g + \frac{2\lambda_w}{\eta}\,(w - a) \quad\text{and}\quad \frac{\eta}{k+1}
 
@@ -49,8 +49,8 @@ class TrajectoryRegularization(Callback):
     With ``torch.optim.SGD`` it makes the steps of ``TRSGD``, with one difference: clipping comes after the pull
     and clips it too. Every callback after this one and all loggers of gradients see the gradient with the pull.
 
-    A parameter group may carry a ``lambda_w`` of its own. If weights are exchanged from outside within a stage, call
-    :meth:`reset_stage`. Several optimizers are staged each for itself.
+    A parameter group may set its own ``lambda_w``. Call :meth:`reset_stage` after replacing weights within a stage.
+    Each optimizer has its own stages.
 
     Cost: one copy of the trainable parameters, and per step three passes over them, except in the first step
     of a stage. The anchors are in the checkpoint, so training resumes exactly at any position.
@@ -58,7 +58,7 @@ class TrajectoryRegularization(Callback):
     Args:
         lambda_w: Strength of the pull per unit of learning rate [λ_w]; by default a tenth of each group's rate,
             before any warm-up.
-        inner_steps: Steps of a stage [S].
+        inner_steps: Optimizer steps per stage [S].
         inner_lr_decay: ``harmonic`` divides the learning rate by k + 1 within a stage, ``none`` leaves it.
         reset_each_epoch: Start a stage with every epoch, as the authors' code does.
 
@@ -87,7 +87,7 @@ class TrajectoryRegularization(Callback):
             "lambda_w",
             "a number ≥ 0",
             lambda_w,
-            "Leave it out for a tenth of the learning rate.",
+            "Omit it to use a tenth of the learning rate.",
         )
         check_stages(inner_steps, inner_lr_decay, lambda_w)
         self.lambda_w, self.inner_steps = lambda_w, inner_steps
@@ -119,13 +119,13 @@ class TrajectoryRegularization(Callback):
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Refuse staged optimizers, and sharded parameters and gradients."""
-        remedy = "Leave the callback out and use TRSGD or TRAdam, or a strategy such as `ddp`."
+        remedy = "Use TRSGD or TRAdam instead, or a strategy such as `ddp`."
         refuse_cut_gradients(trainer, "TrajectoryRegularization", remedy)
         for optimizer in trainer.optimizers:
             if isinstance(optimizer, StagedOptimizer):
                 raise ValueError(
-                    "Expected the optimizer beside TrajectoryRegularization to be one without stages, got "
-                    f"{type(optimizer).__name__}. Leave the callback out, or use torch's SGD or Adam."
+                    "Expected the optimizer used with TrajectoryRegularization to be one without stages, got "
+                    f"{type(optimizer).__name__}. Remove the callback, or use torch's SGD or Adam."
                 )
             for group in optimizer.param_groups:
                 refuse_sharded(group["params"], "TrajectoryRegularization", remedy)
@@ -140,8 +140,8 @@ class TrajectoryRegularization(Callback):
         for loop in self._loops:
             before, after = partial(self._before_step, loop), partial(self._after_step, loop)
             self._handles += [
-                # Hooks of the optimizer: schedules and loggers, which run outside of its step, see the learning rate of the
-                # schedule.
+                # Hooks of the optimizer: schedules and loggers, which run outside of its step, see the
+                # scheduled learning rate.
                 loop.optimizer.register_step_pre_hook(before),
                 loop.optimizer.register_step_post_hook(after),
             ]
@@ -211,7 +211,7 @@ class TrajectoryRegularization(Callback):
     def _announcement(self) -> str:
         strengths = dict.fromkeys(f"{s:g}" for loop in self._loops for s in loop.strengths)
         params = [param for loop in self._loops for param in loop.params if param.requires_grad]
-        memory = "as many bytes as the parameters will have"  # lazy modules have no shapes yet
+        memory = "one copy of the trainable parameters"  # lazy modules have no shapes yet
         if not any(map(is_lazy, params)):
             memory = f"{sum(p.numel() * p.element_size() for p in params) / 2**20:.1f} MiB"
         decay = "falling as 1/(k + 1)" if self.inner_lr_decay == "harmonic" else "constant"
@@ -226,7 +226,7 @@ class InnerLoop:
 
     Args:
         optimizer: The optimizer.
-        lambda_w: Strength for groups that have no ``lambda_w`` of their own; ``None`` for a tenth of their learning rate.
+        lambda_w: Strength for groups without their own ``lambda_w``; ``None`` for a tenth of their learning rate.
     """
 
     def __init__(self, optimizer: Optimizer, lambda_w: float | None) -> None:

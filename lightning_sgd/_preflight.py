@@ -130,10 +130,10 @@ def refuse_unequal(counts: Sequence[float], needed: float = math.inf) -> None:
     expect(
         len(set(counts)) == 1 or needed <= fewest,
         "train_dataloader",
-        "as long on every rank",
+        "the same length on every rank",
         [_count(count) for count in counts],
-        f"Set `limit_train_batches` to {_count(fewest)}, or give every rank as many samples. Else some ranks would "
-        "wait for the others at the end of the epoch.",
+        f"Set `limit_train_batches` to {_count(fewest)}, or give every rank the same number of samples. Otherwise "
+        "some ranks would hang at the end of the epoch.",
     )
 
 
@@ -146,7 +146,7 @@ def about_batches(counts: Sequence[float], needed: float = math.inf) -> Finding:
 
     Example:
         >>> print(about_batches([8, 8]))
-        ok       batches: 8 in an epoch, on each of 2 ranks
+        ok       batches: 8 per epoch, on each of 2 ranks
         >>> about_batches([8, 7]).level
         'warning'
     """
@@ -159,8 +159,8 @@ def about_batches(counts: Sequence[float], needed: float = math.inf) -> Finding:
         return Finding("warning", "batches", text)
     if math.isinf(max(counts)):
         must = ", which must be the same on all ranks" if len(counts) > 1 else ""
-        return Finding("ok", "batches", f"the data set does not tell their number{must}")
-    return Finding("ok", "batches", f"{_count(min(counts))} in an epoch{ranks}")
+        return Finding("ok", "batches", f"unknown number per epoch{must}")
+    return Finding("ok", "batches", f"{_count(min(counts))} per epoch{ranks}")
 
 
 def _count(number: float) -> int | str:
@@ -182,19 +182,13 @@ def about_schedule(scheduler: Any, interval: str, num_calls: float) -> Finding:
     """
     name = type(scheduler).__name__
     planned = getattr(scheduler, "total_steps", None) or getattr(scheduler, "T_max", None)
-    moves = f"{name} moves every {interval}"
+    moves = f"{name} is stepped every {interval}"
     other = "epoch" if interval == "step" else "step"
     if getattr(scheduler, "interval", interval) != interval:
         return Finding("warning", "learning rate", f"{moves}; set `interval: {other}`")
     if isinstance(planned, int) and not 1 / FAR_OFF <= num_calls / planned <= FAR_OFF:
-        often = (
-            "more often than this run can tell"
-            if math.isinf(num_calls)
-            else f"{num_calls:.0f} times"
-        )
-        text = (
-            f"{moves}, {often}, and plans {planned} moves; set `interval: {other}`, or its length"
-        )
+        often = "an unknown number of times" if math.isinf(num_calls) else f"{num_calls:.0f} times"
+        text = f"{moves}, {often}, but is configured for {planned} steps; set `interval: {other}`, or change its length"
         return Finding("ok" if math.isinf(num_calls) else "warning", "learning rate", text)
     return Finding("ok", "learning rate", moves)
 
@@ -221,23 +215,23 @@ def about_looks(intervals: Mapping[str, float], num_steps: float) -> Finding:
 
     Example:
         >>> print(about_looks({"RankMonitor": 500, "TailIndexMonitor": 10}, 60))
-        warning  looks: RankMonitor every 500 of 60 steps, too rarely to say much; set `every_n_steps` to 20 or less
+        warning  monitors: RankMonitor every 500 of 60 steps, too rarely for a trend; set `every_n_steps` to 20 or less
     """
     wanted = max(num_steps // ENOUGH_LOOKS, 1)
     rare = {name: every for name, every in intervals.items() if every > wanted}
     of = "" if math.isinf(num_steps) else f" of {num_steps:.0f}"
     each = ", ".join(f"{name} every {every:.0f}" for name, every in (rare or intervals).items())
     if not rare:
-        return Finding("ok", "looks", f"{each}{of} steps")
-    remedy = f"too rarely to say much; set `every_n_steps` to {wanted:.0f} or less"
-    return Finding("warning", "looks", f"{each}{of} steps, {remedy}")
+        return Finding("ok", "monitors", f"{each}{of} steps")
+    remedy = f"too rarely for a trend; set `every_n_steps` to {wanted:.0f} or less"
+    return Finding("warning", "monitors", f"{each}{of} steps, {remedy}")
 
 
 def _about_batch_sizes(trainer: Trainer) -> Iterator[Finding]:
     callbacks: list[Any] = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
     planners = [type(each).__name__ for each in callbacks if isinstance(each, PlansSteps)]
     if len(planners) > 1:
-        text = f"{' and '.join(planners)} undo each other's; leave one of them out"
+        text = f"{' and '.join(planners)} override each other; remove one of them"
         yield Finding("warning", "batch size", text)
 
 
@@ -249,8 +243,8 @@ def _about_beginnings(trainer: Trainer) -> Iterator[Finding]:
             first, setting = plugin.first_effect(trainer)
             if first > num_steps:
                 text = (
-                    f"{type(plugin).__name__} begins with step {first:.0f}, and the training ends with step "
-                    f"{num_steps:.0f}; set `{setting}` to less"
+                    f"{type(plugin).__name__} starts at step {first:.0f}, but the run ends at step "
+                    f"{num_steps:.0f}; lower `{setting}`"
                 )
                 yield Finding("warning", "settings", text)
 
@@ -265,8 +259,8 @@ def about_position(loaders: Iterable[object]) -> Finding:
     if not forgetful:
         return Finding("ok", "data", "the training loader resumes in the middle of an epoch")
     text = (
-        f"{forgetful[0]} forgets its position: a training that is resumed in the middle of an epoch sees samples "
-        "twice or never; use `lightning_sgd.ResumableDataLoader`, which takes the same arguments"
+        f"{forgetful[0]} does not save its position: a run resumed mid-epoch repeats or skips samples; use "
+        "`lightning_sgd.ResumableDataLoader`, which takes the same arguments"
     )
     return Finding("warning", "data", text)
 
@@ -286,7 +280,7 @@ def about_random_states(trainer: Trainer) -> Finding:
     if keepers:
         return Finding("ok", "random states", f"{keepers[0]} keeps them in checkpoints")
     text = (
-        "not in checkpoints: after a resume, dropout and shuffling go another way; add the callback "
+        "not in checkpoints: dropout and shuffling will differ after resuming; add the callback "
         "`lightning_sgd.RandomStates`"
     )
     return Finding("warning", "random states", text)

@@ -45,7 +45,7 @@ BOUNDS = ("adaptive_warmup_steps", "min_period", "max_period")
 
 @read_numbers
 class GossipPGAStrategy(ParameterAveragingStrategy):
-    r"""Trains a model on each rank and mixes it with the neighbours' after every step, and with all from time to time.
+    r"""Gossip SGD: averages each rank's model with its neighbours after every step, and globally at intervals.
 
     After every step of its own optimizer rank i continues from
 
@@ -67,14 +67,14 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
     or more, or 16), and every H steps an all-reduce instead; a copy of the parameters in memory, one more for what is
     sent and one for each neighbour.
 
-    Logged every ``log_every_n_steps`` batches that stepped:
+    Logged every ``log_every_n_steps`` steps, where a step is a batch that ends with an optimizer update:
 
     =================================  ======================================================================
     Key                                Meaning, for the logging rank
     =================================  ======================================================================
-    ``comm/bytes_per_step``            bytes sent, per batch that stepped
-    ``comm/messages_per_step``         messages sent to other ranks, per batch that stepped
-    ``comm/blocked_seconds_per_step``  seconds spent waiting for communication, per batch that stepped
+    ``comm/bytes_per_step``            bytes sent per step
+    ``comm/messages_per_step``         messages sent to other ranks per step
+    ``comm/blocked_seconds_per_step``  seconds spent waiting for communication per step
     ``gossip/consensus_distance``      distance of this rank's model from the mean at the last global average
     ``gossip/period``                  period until the next global average, with ``adaptive``
     =================================  ======================================================================
@@ -82,28 +82,28 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
     Args:
         topology: Which ranks exchange models: ``ring``, ``torus``, ``exponential``, ``one_peer_exponential``,
             ``hypercube``, ``complete``, or a graph object such as ``FromGraph``.
-        period: Optimizer steps from one global average to the next [H]; null for gossip alone. With ``adaptive``, where
-            it starts [H₀].
+        period: Optimizer steps between global averages [H]; null for gossip only. With ``adaptive``, the initial
+            period [H₀].
         adaptive: Let the period grow as the loss falls.
-        adaptive_warmup_steps: Number of first steps in which the period stays as it is, and the losses at global
-            averages make the reference [F₀]. A twentieth of all steps is a good choice.
+        adaptive_warmup_steps: Number of initial steps with a fixed period. The losses at their global averages set
+            the reference loss [F₀]. Try 5% of all steps.
         min_period: Lower bound of the adaptive period.
         max_period: Upper bound of the adaptive period.
-        loss_smoothing: Weight of the past in the moving average of the losses of a rank, in [0, 1).
-        order: ``adapt_then_combine`` mixes the models after the step; ``overlap`` mixes the models before the step,
-            during it.
-        wire_dtype: Type of messages between neighbours: ``full``, or ``bfloat16`` for half the bytes. Gossip then
-            brings models no closer to each other than about 2⁻⁸ of the largest weight; the mean and global averages
+        loss_smoothing: Decay of the moving average of each rank's loss, in [0, 1).
+        order: ``adapt_then_combine`` mixes the models after the step; ``overlap`` mixes the pre-step models while
+            the step runs.
+        wire_dtype: Precision of messages between neighbours: ``full``, or ``bfloat16`` to halve the traffic. With
+            ``bfloat16``, gossip reaches consensus only to about 2⁻⁸ of the largest weight; the mean and global averages
             stay exact.
-        buffers: What happens to floating-point buffers, such as the statistics of batch normalisation, at global
-            averages: ``average`` them too, keep each rank's own (``local``), or take those of ``rank0``.
+        buffers: How to treat floating-point buffers, such as batch norm statistics, at global averages: ``average``
+            them, keep them ``local``, or copy from ``rank0``.
         optimizer_state: What happens to each rank's optimizer state, such as momentum, at global averages: ``keep`` it,
             ``reset`` it, or ``average`` it too.
-        initial_weights: ``broadcast`` those of rank 0, or only ``verify`` that all ranks have the same.
-        sigterm_every_n_batches: How often all ranks agree, in the background, whether to stop on SIGTERM; no rank is
-            two intervals ahead. 0 for never: a rank stops alone.
-        process_group_backend: As of ``DDPStrategy``; by default NCCL on GPUs and gloo elsewhere.
-        timeout: How long a rank waits for the others before it gives up.
+        initial_weights: ``broadcast`` the weights of rank 0, or only ``verify`` that they match on all ranks.
+        sigterm_every_n_batches: Interval in batches at which the ranks agree, asynchronously, whether to stop on
+            SIGTERM. Ranks stay less than two intervals apart. With 0, each rank stops independently.
+        process_group_backend: As in ``DDPStrategy``; defaults to NCCL on GPUs and gloo elsewhere.
+        timeout: How long a rank waits for the others before raising an error.
         start_method: How processes are started on one machine; ``popen`` for scripts, ``fork`` for notebooks.
 
     Raises:
@@ -168,10 +168,12 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         self.topology = NAMED[topology]() if isinstance(topology, str) else topology
         period, loss_smoothing = plain_number(period), plain_number(loss_smoothing)
         if period is not None:
-            expect_whole(period, 1, "period", "null means never; 6 is the default.")
-        remedy = "Give the period where it starts, such as 4."
+            expect_whole(
+                period, 1, "period", "Use null to disable global averaging; the default is 6."
+            )
+        remedy = "Set the initial period, such as 4."
         expect(not adaptive or period is not None, "period", "a number", period, remedy)
-        remedy = "0 takes the last loss alone, 0.9 is the default."
+        remedy = "Use 0 to disable smoothing; the default is 0.9."
         expect(0 <= loss_smoothing < 1, "loss_smoothing", "in [0, 1)", loss_smoothing, remedy)
         self.period, self.adaptive, self.loss_smoothing = period, adaptive, loss_smoothing
         self._warned = False
@@ -179,7 +181,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         self.wire_dtype = torch.bfloat16 if wire_dtype == "bfloat16" else None
         self._bounds = plain_number((adaptive_warmup_steps, min_period, max_period))
         for name, bound in zip(BOUNDS, self._bounds, strict=True):
-            expect_whole(bound, 0, name, "Leave it out.")
+            expect_whole(bound, 0, name, "Omit it for the default.")
         if adaptive:
             self._adaptive_period()
         self._reset()
@@ -242,8 +244,8 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         if replica.loss is None and not self._warned:
             self._warned = True
             warn_no_effect(
-                "adaptive=True needs the losses, which manual optimization does not return; the period stays. "
-                "Give a closure that returns the loss to `step`."
+                "adaptive=True needs the losses, which manual optimization does not return; the period stays "
+                "fixed. Pass `step` a closure that returns the loss."
             )
         self._periods[replica.index].update(replica.num_steps, loss)
 

@@ -47,9 +47,9 @@ WhatToAverage: TypeAlias = Literal["last", "tail"]
 class LocalSGDStrategy(ParameterAveragingStrategy):
     r"""Trains a model on each rank; every ``period`` steps all ranks continue from the mean of their models.
 
-    Between two averages rank i takes H steps of its own optimizer on its own data, then
-    :math:`x_i \leftarrow \frac1n \sum_j x_j`. Gradients are never exchanged, so that a rank sends an H-th of what DDP
-    sends, and waits for the others an H-th as often. With H = 1, SGD with momentum and weight decay trains as with DDP.
+    Between averages, rank i takes H optimizer steps on its own data, then :math:`x_i \leftarrow \frac1n \sum_j x_j`.
+    Gradients are not exchanged, so traffic and the number of synchronizations are 1/H of DDP's. With H = 1, SGD with
+    momentum and weight decay matches DDP.
 
     An ``outer_optimizer`` takes the mean displacement since the last average, :math:`z - \frac1n \sum_j x_j`, as its
     gradient at the shared weights z, and all ranks continue from its result. With Nesterov momentum this is DiLoCo.
@@ -62,40 +62,40 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
     the parameters in memory, one more during validation, and for ``average="tail"`` one more throughout. An outer
     optimizer keeps one more copy and its state.
 
-    Logged every ``log_every_n_steps`` batches that stepped:
+    Logged every ``log_every_n_steps`` steps, where a step is a batch that ends with an optimizer update:
 
     =================================  ===============================================================
     Key                                Meaning, for the logging rank
     =================================  ===============================================================
-    ``comm/bytes_per_step``            bytes sent, per batch that stepped
-    ``comm/messages_per_step``         messages sent to other ranks, per batch that stepped
-    ``comm/blocked_seconds_per_step``  seconds spent waiting for communication, per batch that stepped
-    ``comm/peak_bytes``                largest number of bytes sent in one optimizer step since the last time
+    ``comm/bytes_per_step``            bytes sent per step
+    ``comm/messages_per_step``         messages sent to other ranks per step
+    ``comm/blocked_seconds_per_step``  seconds spent waiting for communication per step
+    ``comm/peak_bytes``                largest number of bytes sent in one step of the logging interval
     =================================  ===============================================================
 
     Args:
-        period: Optimizer steps from one average to the next [H]; or a table of periods by the step from which they
-            hold, such as ``{0: 1, 1000: 8}``; null averages once, at the end.
-        warmup_steps: Number of first steps in which gradients are averaged, as in DDP, instead of models.
-        average: With ``period`` null, what enters the one average: the ``last`` model of each rank, or the ``tail``,
-            the mean of its models from ``tail_start`` on.
-        tail_start: Where the tail begins: a step, or a fraction of all steps.
-        buffers: What happens to floating-point buffers, such as the statistics of batch normalisation, when models are
-            averaged: ``average`` them too, keep each rank's own (``local``), or take those of ``rank0``.
+        period: Optimizer steps between averages [H], or a mapping from start step to period, such as
+            ``{0: 1, 1000: 8}``. Null averages once, at the end.
+        warmup_steps: Number of initial steps that average gradients, as in DDP, instead of models.
+        average: What to average when ``period`` is null: each rank's ``last`` model, or its ``tail`` average from
+            ``tail_start`` on.
+        tail_start: Start of the tail, as a step or a fraction of all steps.
+        buffers: How to treat floating-point buffers, such as batch norm statistics, when models are averaged:
+            ``average`` them, keep them ``local``, or copy from ``rank0``.
         optimizer_state: What happens to each rank's optimizer state, such as momentum, when models are averaged during
             training: ``keep`` it, ``reset`` it, or ``average`` it too.
-        initial_weights: ``broadcast`` those of rank 0, or only ``verify`` that all ranks have the same, which saves
-            the traffic if all ranks build the model from one seed.
-        sigterm_every_n_batches: How often all ranks agree, in the background, whether to stop on SIGTERM; no rank is
-            two intervals ahead. 0 for never: a rank stops alone.
-        process_group_backend: As of ``DDPStrategy``; by default NCCL on GPUs and gloo elsewhere.
-        timeout: How long a rank waits for the others before it gives up.
+        initial_weights: ``broadcast`` the weights of rank 0, or only ``verify`` that they match on all ranks.
+            Verifying saves the traffic, and requires the same seed on all.
+        sigterm_every_n_batches: Interval in batches at which the ranks agree, asynchronously, whether to stop on
+            SIGTERM. Ranks stay less than two intervals apart. With 0, each rank stops independently.
+        process_group_backend: As in ``DDPStrategy``; defaults to NCCL on GPUs and gloo elsewhere.
+        timeout: How long a rank waits for the others before raising an error.
         start_method: How processes are started on one machine; ``popen`` for scripts, ``fork`` for notebooks.
         outer_optimizer: Continue from the ``average`` itself, or from a step of ``nesterov`` or ``adam`` along the mean
             displacement; or the class of any optimizer, with its settings.
         outer_lr: Learning rate of ``nesterov`` or ``adam``; null for 0.7 and 0.01.
-        fragments: Number of parts of the weights that are averaged in turns, each every ``period`` steps, so that a
-            step sends only one of them.
+        fragments: Number of fragments to split the weights into. Each is averaged every ``period`` steps, staggered
+            so that a step sends at most one.
 
     Raises:
         ValueError: If an argument is out of range, or arguments contradict each other.
@@ -182,12 +182,12 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         return f"{begin}averaged every {every}{parts}{outer}"
 
     def describe_alone(self) -> str:
-        """Describe the steps of an outer optimizer, or the average of a tail, which one rank has, too."""
+        """Describe what also applies on a single rank: the outer optimizer or the tail average."""
         acts = self.make_outer is not None or self.average_of == "tail"
         return self.describe() if acts else ""
 
     def first_effect(self, trainer: Trainer) -> tuple[float, str]:
-        """Return the step after which the first round ends, and the setting that says so."""
+        """Return the step at which the first round ends, and the argument that controls it."""
         is_idle = self.exchange is None and self.make_outer is None
         if is_idle or not isinstance(self.period, int):
             return 0, "period"
@@ -253,7 +253,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         return self._tail(replica).values if is_in_tail else None
 
     def own_metrics(self) -> dict[str, float]:
-        """Return the largest number of bytes that one step has sent since the last time."""
+        """Return the peak bytes sent in one step since the last logged step."""
         return self._peak_bytes.take()
 
     def shared_state(self) -> dict[str, Any]:

@@ -52,10 +52,10 @@ def test_all_plugins_share_one_block_before_their_own_lines(tmp_path, caplog):
     with caplog.at_level("INFO"):
         trainer(tmp_path, callbacks=callbacks, max_epochs=3).fit(Regression(sgd), batches())
     found = examined(caplog)
-    assert list(found) == ["batches", "looks", "data", "random states"]
-    assert found["batches"] == ("ok", "7 in an epoch")
-    looks = "GradientErrorMonitor every 500 of 21 steps, too rarely to say much; set `every_n_steps` to 7 or less"
-    assert found["looks"] == ("warning", looks)
+    assert list(found) == ["batches", "monitors", "data", "random states"]
+    assert found["batches"] == ("ok", "7 per epoch")
+    looks = "GradientErrorMonitor every 500 of 21 steps, too rarely for a trend; set `every_n_steps` to 7 or less"
+    assert found["monitors"] == ("warning", looks)
     assert found["data"][0] == found["random states"][0] == "warning"
     ours = [text for text in caplog.messages if text.startswith((HEADING, "TrajectoryReg"))]
     assert ours[0].startswith(HEADING)
@@ -69,8 +69,8 @@ def test_where_all_is_well_nothing_is_a_warning(tmp_path, caplog):
         trainer(tmp_path, callbacks=[RandomStates(), monitor], max_epochs=1).fit(module, loader)
     found = examined(caplog)
     assert {level for level, _ in found.values()} == {"ok"}
-    assert found["looks"][1] == "RankMonitor every 2 of 7 steps"
-    assert found["learning rate"][1] == "LambdaLR moves every epoch"
+    assert found["monitors"][1] == "RankMonitor every 2 of 7 steps"
+    assert found["learning rate"][1] == "LambdaLR is stepped every epoch"
 
 
 def test_settings_that_never_act_are_named(tmp_path, caplog):
@@ -79,10 +79,10 @@ def test_settings_that_never_act_are_named(tmp_path, caplog):
         trainer(tmp_path, callbacks=callbacks, max_epochs=1).fit(Regression(sgd), batches())
     (block,) = (text for text in caplog.messages if text.startswith(HEADING))
     beginnings = [line.partition(": ")[2] for line in block.splitlines() if " settings: " in line]
-    end = "and the training ends with step 7; set"
+    end = "but the run ends at step 7; lower"
     assert beginnings == [
-        f"TailAveraging begins with step 501, {end} `start` to less",
-        f"BatchSizeDoubling begins with step 1001, {end} `every_n_steps` to less",
+        f"TailAveraging starts at step 501, {end} `start`",
+        f"BatchSizeDoubling starts at step 1001, {end} `every_n_steps`",
     ]
 
 
@@ -117,7 +117,7 @@ def test_ranks_with_models_of_their_own_need_as_many_batches(tmp_path, limit):
     if limit:  # the remedy
         run.fit(Uneven(sgd))
         return
-    expected = r"to be as long on every rank, got \[3, 2\]. Set `limit_train_batches` to 2, or give"
+    expected = r"to be the same length on every rank, got \[3, 2\]. Set `limit_train_batches` to 2, or give"
     with pytest.raises(Exception, match=expected):
         run.fit(Uneven(sgd))
 
@@ -125,7 +125,7 @@ def test_ranks_with_models_of_their_own_need_as_many_batches(tmp_path, limit):
 def test_a_training_that_ends_before_the_shorter_rank_is_not_refused():
     refuse_unequal([3, 2], needed=2)
     assert about_batches([3, 2], needed=2).level == "ok"
-    with pytest.raises(ValueError, match="as long on every rank"):
+    with pytest.raises(ValueError, match="the same length on every rank"):
         refuse_unequal([3, 2], needed=3)
 
 
@@ -148,9 +148,9 @@ def test_a_rank_that_does_not_come_is_told_before_the_timeout(tmp_path, monkeypa
 @pytest.mark.parametrize(
     ("make", "interval", "num_calls", "expected"),
     [
-        (lambda o: OneCycleLR(o, 0.1, total_steps=700), "epoch", 10, "plans 700 moves"),
+        (lambda o: OneCycleLR(o, 0.1, total_steps=700), "epoch", 10, "configured for 700 steps"),
         (lambda o: OneCycleLR(o, 0.1, total_steps=700), "step", 700, None),
-        (lambda o: CosineAnnealingLR(o, T_max=10), "step", 700, "plans 10 moves"),
+        (lambda o: CosineAnnealingLR(o, T_max=10), "step", 700, "configured for 10 steps"),
         (lambda o: CosineAnnealingLR(o, T_max=10), "epoch", 10, None),
         (lambda o: DiminishingLR(o, mu=0.5, L=1.0), "epoch", 10, "set `interval: step`"),
         (lambda o: DiminishingLR(o, mu=0.5, L=1.0), "step", 700, None),
@@ -162,4 +162,4 @@ def test_a_schedule_that_is_called_at_the_wrong_interval_is_named(
     scheduler = make(SGD([torch.nn.Parameter(torch.ones(1))], lr=0.1))
     found = about_schedule(scheduler, interval, num_calls)
     assert found.level == ("ok" if expected is None else "warning")
-    assert (expected or "moves every") in found.text
+    assert (expected or "is stepped every") in found.text

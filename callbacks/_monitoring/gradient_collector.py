@@ -105,7 +105,7 @@ class GradientCollector:
         remedy = "Noise is measured by differences between gradients."
         expect(num_gradients >= 2, "num_gradients", "at least 2", num_gradients, remedy)
         for name, value in (("num_coordinates", num_coordinates), ("batch_size", batch_size)):
-            remedy = "None takes all coordinates, or the batch size of training."
+            remedy = "Use None for all coordinates, or for the training batch size."
             expect(value is None or value >= 1, name, "at least 1", value, remedy)
         remedy = "The default is 'extra', extra passes."
         expect_one_of(source, GradientSource, "source", remedy)
@@ -141,7 +141,7 @@ class GradientCollector:
     def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
         """Return the reason why nothing can be collected in this training; ``None`` if there is none."""
         if not holds_whole_model(trainer):
-            return f"{type(trainer.strategy).__name__} leaves no rank a whole gradient"
+            return f"{type(trainer.strategy).__name__} shards the gradients"
         if any(map(is_lazy, pl_module.parameters())):
             return (
                 "lazy modules have no weights before the first batch; measurements begin after it"

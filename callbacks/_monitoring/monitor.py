@@ -72,7 +72,7 @@ class Monitor(Callback):
         expect(
             every_n_steps is None or every_n_epochs is None,
             "every_n_epochs",
-            "left out beside `every_n_steps`",
+            "unset when `every_n_steps` is set",
             every_n_epochs,
             "Choose one interval.",
         )

@@ -56,10 +56,8 @@ class StepGradients:
             return
         changes = any(isinstance(c, GradientAccumulationScheduler) for c in trainer.callbacks)  # type: ignore[attr-defined]  # set by a connector
         num = trainer.accumulate_grad_batches * trainer.world_size
-        remedy = (
-            "A step is made of one batch. Set accumulate_grad_batches to 2 or more, or use 'extra'."
-        )
-        others = "'extra' where nothing is accumulated"
+        remedy = "Each step has only one batch. Set accumulate_grad_batches to 2 or more, or use 'extra'."
+        others = "'extra' without gradient accumulation"
         expect(changes or num > 1, "source", others, self.source, remedy)
 
     @staticmethod

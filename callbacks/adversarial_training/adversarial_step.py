@@ -231,9 +231,9 @@ class AdversarialStep:
         def with_second_term(original: Callable[..., Any], given: Any, *more: Any) -> Any:
             output = original(given, *more)
             inputs = value_at(given, batch.places.inputs)
-            remedy = "Another callback has taken samples out of the batch; leave it out."
+            remedy = "Another callback dropped samples from the batch; remove that callback."
             is_whole = len(inputs) == len(perturbed)
-            expect(is_whole, "batch", "whole for `trades`", len(inputs), remedy)
+            expect(is_whole, "batch", "complete for `trades`", len(inputs), remedy)
             # By a function that PrioritySampling knows, so that it weights both terms of a sample.
             term = self.beta * kl_div(
                 self._log_probabilities(batch.model(perturbed)),

@@ -45,8 +45,8 @@ if TYPE_CHECKING:
 class AdversarialTraining(Callback):
     r"""Train and evaluate on adversarial examples, without changes to the module.
 
-    In every step the adversary searches for each sample x a point :math:`\tilde x` near it where the loss of the
-    current model is large, and the step is made there:
+    In every step, the attack finds a high-loss point :math:`\tilde x` near each sample x, and the model is trained on
+    it:
 
     ============== =============================================================== =====================================
     ``objective``  minimises                                                       cost of a batch, beside its own step
@@ -60,8 +60,8 @@ class AdversarialTraining(Callback):
     The model is ``module(x)``, and its loss that of the attack, cross-entropy by default. ``training_step`` gets a
     batch of the same structure with :math:`\tilde x` in place of x; other callbacks see the batch as it was.
 
-    At the end the attack is tried at several radii on one batch of the last validation. A warning follows if the
-    numbers speak for masked gradients: then the attack fails, and the model is not robust.
+    After training, one batch of the last validation is attacked at several radii. A warning is issued if the results
+    suggest gradient masking, where the attack fails although the model is not robust.
 
     ===================== ==============================================================================================
     key                   meaning
@@ -72,22 +72,24 @@ class AdversarialTraining(Callback):
     ===================== ==============================================================================================
 
     Args:
-        attack: The adversary.
-        objective: What is minimised, see above.
-        ratio: Fraction of the samples that are perturbed; the others are trained on as they are.
-        warmup: Fraction of the run over which ε rises evenly from 0.
-        eps_schedule: Instead of ``warmup``: a function from the fraction of the run that is done to a factor on ε.
+        attack: The attack used in training.
+        objective: Training objective: ``madry``, ``trades``, ``fast`` or ``free``.
+        ratio: Fraction of the samples to perturb; the others stay clean.
+        warmup: Fraction of the run over which ε rises linearly from 0.
+        eps_schedule: Function that maps training progress in [0, 1] to a multiplier of ε. Replaces ``warmup``.
         beta: Weight of the second term of ``trades`` [β].
-        eval_attack: The adversary of validations and tests; by default ``attack``, from which the best point is taken.
-        num_eval_batches: Batches that are attacked in each of them; all by default, 0 for none.
+        eval_attack: The attack used in validation and testing. Defaults to ``attack``, keeping its strongest
+            iterate.
+        num_eval_batches: Number of batches to attack per evaluation; all by default, 0 for none.
         input_key: Index, key or attribute of the inputs in a batch, as ``image`` or ``0.x``, if they cannot be found.
         target_key: The same for the targets.
         forward_fn: Function of module and inputs that returns the outputs, if ``forward`` does not.
-        save_figure: Save the robust curve in the log folder at the end, and hand it to loggers that take figures;
-            needs the extra ``report``.
+        save_figure: Save the robustness curve to the log directory and to loggers that support figures. Requires
+            the ``report`` extra.
 
     Raises:
-        ValueError: If an argument is out of range, the inputs cannot be found, or the training cannot be served.
+        ValueError: If an argument is out of range, the inputs cannot be found, or the training setup is
+            unsupported.
 
     Example:
         >>> from lightning.pytorch import Trainer
@@ -173,7 +175,7 @@ class AdversarialTraining(Callback):
         preflight(trainer, self)
         if self._is_passive:
             rank_zero_info(
-                "AdversarialTraining: an earlier one in the list of callbacks does it all."
+                "AdversarialTraining: inactive, because an earlier instance is in `callbacks`."
             )
             return
         self.schedule.begin(trainer)
@@ -268,7 +270,7 @@ class AdversarialTraining(Callback):
         """Release the loop, draw the robust curve, and announce what was found."""
         self._patches.restore()
         if self._is_passive:
-            rank_zero_info("AdversarialTraining: see the earlier one.")
+            rank_zero_info("AdversarialTraining: see the earlier instance.")
             return
         figure = ""
         if self.validations and self._evaluation is not None:
@@ -276,8 +278,8 @@ class AdversarialTraining(Callback):
             signs = [] if self.curve is None else self.curve.signs_of_masking()
             if signs:
                 rank_zero_warn(
-                    f"Gradient masking is likely: {'; '.join(signs)}. The attack fails then, and the model is not as "
-                    "robust as it seems: try AutoAttack on `attack.exported(module)`."
+                    f"Gradient masking is likely: {'; '.join(signs)}. Robustness may be overestimated: try "
+                    "AutoAttack on `attack.exported(module)`."
                 )
             if self.save_figure:
                 figure = publish_if_possible(trainer, self.plot, STEM, "robust/curve")
@@ -341,9 +343,9 @@ class AdversarialTraining(Callback):
         attack, passes = self.attack, self.attack.steps
         part = "" if self.ratio == 1 else f" of {self.ratio:.0%} of the samples"
         cost = {
-            "madry": f"{passes} forward and backward passes more for each batch",
-            "trades": f"{passes + 2} forward and backward passes more for each batch",
-            "fast": "one forward and backward pass more for each batch",
+            "madry": f"{passes} extra forward and backward passes per batch",
+            "trades": f"{passes + 2} extra forward and backward passes per batch",
+            "fast": "one extra forward and backward pass per batch",
             "free": f"{passes} optimizer steps on each batch",
         }[self.objective]
         if not self.ratio:

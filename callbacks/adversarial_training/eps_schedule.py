@@ -24,7 +24,7 @@ class EpsSchedule:
     def __init__(self, warmup: float, function: Callable[[float], float] | None) -> None:
         expect(0 <= warmup <= 1, "warmup", "in [0, 1]", warmup, "It is a fraction of the run.")
         if function is not None and warmup != WARMUP:
-            warn_no_effect("`warmup` has no effect beside `eps_schedule`.")
+            warn_no_effect("`warmup` has no effect when `eps_schedule` is set.")
         self.warmup, self.function = warmup, function
         self.num_steps = math.inf
 
@@ -39,9 +39,9 @@ class EpsSchedule:
         expect(
             self.function is None or self._is_finite or trainer.max_steps > 0,
             "eps_schedule",
-            "left out where the length of training is unknown",
+            "unset when the length of training is unknown",
             self.function,
-            "Give max_steps to the Trainer.",
+            "Set `max_steps` on the Trainer.",
         )
 
     def factor(self, trainer: Trainer) -> float:
@@ -52,7 +52,7 @@ class EpsSchedule:
             progress = max(progress, trainer.global_step / trainer.max_steps)
         if self.function is not None:
             factor = self.function(progress)
-            remedy = "It is a factor on ε."
+            remedy = "It multiplies ε."
             fits = is_finite_at_least(factor, 0)
             expect(fits, "eps_schedule", "a function with values ≥ 0", factor, remedy)
             return factor
@@ -64,8 +64,8 @@ class EpsSchedule:
         if not self.warmup:
             return ""
         if not self._is_finite:
-            return ", from the start because the length of the training is not known"
-        return f", after a linear warm-up over {self.warmup:.0%} of the training"
+            return ", without warm-up because the length of the run is unknown"
+        return f", after a linear warm-up over {self.warmup:.0%} of the run"
 
     @property
     def _is_finite(self) -> bool:

@@ -40,7 +40,7 @@ def check_settings(
     if num_eval_batches is not None:
         expect_whole(num_eval_batches, 0, "num_eval_batches", "Omit it for all.")
     if objective == "trades":
-        remedy = "At the inputs themselves the difference of the outputs has no gradient."
+        remedy = "The KL term has zero gradient at the clean inputs."
         expect(attack.random_start, "random_start", "True for `trades`", False, remedy)
     elif beta != BETA:
         warn_no_effect(f"`beta` has no effect on objective={objective!r}.")
@@ -65,5 +65,5 @@ def refuse_unsupported(trainer: Trainer, pl_module: LightningModule, objective: 
         expect(is_automatic, "automatic_optimization", expected, is_automatic, remedy)
     if objective == "free":
         num = trainer.accumulate_grad_batches
-        remedy = "Each batch makes several steps here: use larger ones, or another objective."
+        remedy = "`free` takes several steps per batch: use larger batches, or another objective."
         expect(num == 1, "accumulate_grad_batches", "1 for `free`", num, remedy)

@@ -52,12 +52,11 @@ DEFAULT_EVERY = 1000
 class BatchSizeDoubling(Callback):
     r"""Double the batch size during training, so that a run takes fewer optimizer steps.
 
-    Early steps are limited by the distance to the solution, and small batches bring them fastest. Late steps are
-    limited by noise, which a larger batch removes as well as a smaller learning rate does, in fewer steps.
+    Early in training, progress is limited by the distance to the solution, and small batches are most efficient. Later
+    it is limited by gradient noise, which a larger batch reduces as much as a lower learning rate does, in fewer steps.
 
-    Batch sizes are those of a step: samples of all ranks and of all accumulated batches. They are exact: a size changes
-    only where a step begins that can have as many batches, and the last step of an epoch, which may have fewer, takes
-    the mean of those that it has.
+    All sizes are effective batch sizes, summed over ranks and accumulated batches. The size changes only at the start
+    of a step that can be filled. The last step of an epoch may be smaller, and averages the batches it has.
 
     .. list-table::
         :header-rows: 1
@@ -65,33 +64,32 @@ class BatchSizeDoubling(Callback):
         * - key
           - meaning
         * - ``batch_size_doubling/batch_size``
-          - samples of a step, logged at the start and whenever it changes
+          - effective batch size, logged at the start and whenever it changes
         * - ``batch_size_doubling/lr_factor``
-          - by which the learning rate of the schedule is multiplied
+          - multiplier of the scheduled learning rate
 
-    With ``lr="scale"`` the learning rate grows with the batch size b as the largest one does on least squares, in
-    proportion to :math:`b / (b + b^* - 2)` with the critical batch size :math:`b^*`. Schedulers and loggers see it
-    without that factor. A scheduler that plans a number of steps needs the number that is left.
+    With ``lr="scale"`` the learning rate is proportional to :math:`b / (b + b^* - 2)` for batch size b and critical
+    batch size :math:`b^*`, like the largest stable learning rate on least squares. Schedulers and loggers see the
+    unscaled rate. A scheduler with a fixed length needs the reduced number of steps.
 
     Args:
-        every_n_steps: Double after so many optimizer steps; 1000 by default.
-        every_n_epochs: Double after so many epochs; instead of ``every_n_steps``.
-        plan: Batch sizes by the optimizer step from which they hold, such as ``{0: 64, 1000: 128, 3000: 512}``; with
-            ``every_n_epochs`` by the epoch. Instead of doubling.
-        when: ``planned``, or as soon as ``noise_scale`` says that a larger batch pays, which CriticalBatchSizeMonitor
-            measures, and ``every_n_steps`` have passed since the last time.
-        max_batch_size: Largest number of samples of a step; by default one epoch.
-        mode: ``accumulate`` batches, or ``reload`` the data between two epochs, with a larger ``batch_size`` of the
-            data module, where there is memory for it.
+        every_n_steps: Doubling interval in optimizer steps; 1000 by default.
+        every_n_epochs: Doubling interval in epochs, instead of ``every_n_steps``.
+        plan: Explicit schedule that replaces doubling: a mapping from start step to batch size, such as
+            ``{0: 64, 1000: 128, 3000: 512}``. With ``every_n_epochs``, the keys are epochs.
+        when: ``planned`` follows the interval. ``noise_scale`` doubles when the gradient noise scale from
+            CriticalBatchSizeMonitor favors a larger batch, at most once per ``every_n_steps``.
+        max_batch_size: Maximum effective batch size; defaults to one epoch.
+        mode: ``accumulate`` gradients, or ``reload`` the data between epochs with a larger ``batch_size`` on the
+            data module, which needs more memory.
         remainder: What happens to the last step of an epoch if it has fewer batches than the others: ``rescale`` its
             gradient to their mean, or ``drop`` it.
         lr: ``keep`` the learning rate, or ``scale`` it with the batch size.
-        critical_batch_size: Up to which the learning rate may grow nearly as fast as the batch size; by default what
-            CriticalBatchSizeMonitor measures, with linear scaling until its first measurement.
+        critical_batch_size: Batch size up to which the learning rate scales almost linearly. Defaults to the
+            estimate of CriticalBatchSizeMonitor, with linear scaling until its first measurement.
 
     Raises:
-        ValueError: If arguments are out of range or contradict each other, or the training accumulates batches in a way
-            of its own.
+        ValueError: If arguments are out of range or conflict, or something else controls gradient accumulation.
 
     Example:
         >>> from lightning.pytorch import Trainer
@@ -122,7 +120,7 @@ class BatchSizeDoubling(Callback):
         both = every_n_steps is not None and every_n_epochs is not None
         remedy = "Choose one interval."
         expect(
-            not both, "every_n_epochs", "left out beside `every_n_steps`", every_n_epochs, remedy
+            not both, "every_n_epochs", "unset when `every_n_steps` is set", every_n_epochs, remedy
         )
         self.unit: Literal["step", "epoch"] = "step" if every_n_epochs is None else "epoch"
         self.every = every_n_steps or every_n_epochs or DEFAULT_EVERY
@@ -135,8 +133,8 @@ class BatchSizeDoubling(Callback):
                 expect_whole(number, 1, name, "Omit it for the default.")
         expect_one_of(when, When, "when", "The default is 'planned'.")
         if when == "noise_scale":
-            expected = "left out with when='noise_scale'"
-            remedy = "Steps are counted there: give `every_n_steps`."
+            expected = "unset with when='noise_scale'"
+            remedy = "Use `every_n_steps` instead."
             expect(every_n_epochs is None, "every_n_epochs", expected, every_n_epochs, remedy)
         expect_one_of(mode, Mode, "mode", "The default is 'accumulate'.")
         expect_one_of(remainder, Remainder, "remainder", "The default is 'rescale'.")
@@ -146,7 +144,7 @@ class BatchSizeDoubling(Callback):
         expect(is_size, "critical_batch_size", "at least 1", critical_batch_size, remedy)
         if plan is not None:
             valid = 0 in plan and all(is_whole(k) and is_whole(v, 1) for k, v in plan.items())
-            remedy = "Give samples by position, such as {0: 64, 1000: 128}."
+            remedy = "Map start steps to batch sizes, such as {0: 64, 1000: 128}."
             expect(valid, "plan", "batch sizes from step 0 on", plan, remedy)
             expect(when == "planned", "when", "'planned' with a plan", when, "Remove one of them.")
             for name, number in (
@@ -154,7 +152,7 @@ class BatchSizeDoubling(Callback):
                 ("max_batch_size", max_batch_size),
             ):
                 if number is not None:
-                    warn_no_effect(f"`{name}` has no effect beside `plan`, which names every size.")
+                    warn_no_effect(f"`{name}` has no effect when `plan` is set.")
         if lr == "keep" and critical_batch_size is not None:
             warn_no_effect("`critical_batch_size` has no effect with lr='keep': set lr='scale'.")
         self.plan, self.max_batch_size, self.critical = plan, max_batch_size, critical_batch_size
@@ -185,11 +183,11 @@ class BatchSizeDoubling(Callback):
 
     @property
     def batch_size(self) -> int:
-        """Samples of a step now, on all ranks together; 0 before the first training."""
+        """The current effective batch size over all ranks; 0 before the first run."""
         return self._batch_size * self._factor
 
     def num_planned_steps(self, trainer: Trainer) -> float:
-        """Return the optimizer steps of the whole training; an upper bound if the noise scale decides."""
+        """Return the total number of optimizer steps; an upper bound with ``when="noise_scale"``."""
         growth, num_epochs = self._prepare(trainer), trainer.max_epochs
         num_batches = self._num_loaded / self._accumulated
         known = num_epochs is not None and num_epochs >= 0 and math.isfinite(num_batches)
@@ -205,7 +203,7 @@ class BatchSizeDoubling(Callback):
         return min(num_steps, trainer.max_steps) if trainer.max_steps >= 0 else num_steps
 
     def first_effect(self, trainer: Trainer) -> tuple[float, str]:
-        """Return the first step of another size, and the setting that says so."""
+        """Return the step at which the batch size first changes, and the argument that controls it."""
         self._prepare(trainer)
         positions = [self.every] if self.plan is None else sorted(self.plan)[1:]
         position = positions[0] if positions else 0
@@ -367,11 +365,11 @@ class BatchSizeDoubling(Callback):
             plan = self.plan and multiples(self.plan, self._batch_size, largest)
             if self.max_batch_size is not None:
                 size, given = self._batch_size, self.max_batch_size
-                remedy = f"A step has {size} samples from the beginning."
+                remedy = f"The initial effective batch size is {size}."
                 expect(given >= size, "max_batch_size", f"at least {size}", given, remedy)
                 largest = min(largest, given // size)
             if plan and self.mode == "reload":
-                remedy = "The first epoch is loaded as the data module says."
+                remedy = "The first epoch uses the data module's batch size."
                 size = self._batch_size
                 expect(plan[0] == 1, "plan", f"one that begins with {size}", self.plan, remedy)
             self._growth = Growth(self.every, self.unit, largest, plan)
@@ -430,10 +428,10 @@ class BatchSizeDoubling(Callback):
         if self.plan is not None:
             how = describe_plan(self.plan, self.unit)
         elif self.when == "noise_scale":
-            how = f"doubled where the noise scale is above, at most after every {every}"
+            how = f"doubled when the noise scale exceeds it, at most once every {every}"
         by = "by accumulating batches" if self.mode == "accumulate" else "by loading larger batches"
         lr = "learning rate as scheduled" if self.lr == "keep" else "learning rate scaled with it"
-        return f"{self.batch_size} samples a step, {how}, {by}; {lr}"
+        return f"{self.batch_size} samples per step, {how}, {by}; {lr}"
 
 
 def _restore_lr(optimizer: Optimizer, *_: Any) -> None:

@@ -121,11 +121,11 @@ def multiples(plan: Mapping[int, int], batch_size: int, largest: int) -> dict[in
         ValueError: If a batch size is no multiple, or larger than an epoch.
     """
     for size in plan.values():
-        remedy = f"A step has {batch_size} samples, on all ranks together: round to a multiple, or lower `batch_size`."
+        remedy = f"The effective batch size over all ranks is {batch_size}: round to a multiple, or lower `batch_size`."
         expect(size % batch_size == 0, "plan", f"multiples of {batch_size}", size, remedy)
         limit = largest * batch_size
         remedy = "A step cannot have more samples than an epoch."
-        expect(size <= limit, "plan", f"of at most {limit} samples", size, remedy)
+        expect(size <= limit, "plan", f"limited to {limit} samples", size, remedy)
     return {position: size // batch_size for position, size in sorted(plan.items())}
 
 
@@ -137,4 +137,4 @@ def describe_plan(plan: Mapping[int, int], unit: Unit) -> str:
         'then 8 from step 100'
     """
     sizes = [f"{size} from {unit} {begin}" for begin, size in sorted(plan.items())][1:]
-    return f"then {', '.join(sizes)}" if sizes else "and no others"
+    return f"then {', '.join(sizes)}" if sizes else "held constant"

@@ -28,7 +28,9 @@ class ReloadedData:
             (x for x in sources if isinstance(getattr(x, "batch_size", None), int)), None
         )
         got = Words("'reload' for data without the attribute `batch_size`")
-        remedy = "Give it to the data module, and use it in `train_dataloader`, or accumulate."
+        remedy = (
+            "Add it to the data module and use it in `train_dataloader`, or set mode='accumulate'."
+        )
         expect(found is not None, "mode", "'accumulate'", got, remedy)
         self._source = found
         self._batch_size: int = found.batch_size

@@ -43,13 +43,13 @@ def refuse_unsupported(trainer: Trainer, pl_module: LightningModule, mode: Mode)
     expect(is_automatic, "model", "one with automatic optimization", got, remedy)
     callbacks = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
     others = any(isinstance(each, GradientAccumulationScheduler) for each in callbacks)
-    got = Words("GradientAccumulationScheduler beside BatchSizeDoubling")
+    got = Words("both GradientAccumulationScheduler and BatchSizeDoubling")
     expect(
         not others,
         "callbacks",
-        "free of others that accumulate batches",
+        "limited to one that controls gradient accumulation",
         got,
-        "Leave one of them out.",
+        "Remove one of them.",
     )
     strategy = trainer.strategy
     # Micro-batches that are workers of a robust rule must be as many in every step.
@@ -57,7 +57,13 @@ def refuse_unsupported(trainer: Trainer, pl_module: LightningModule, mode: Mode)
         strategy.handles_gradient_accumulation or getattr(strategy, "workers", "rank") != "rank"
     )
     got = Words(f"{type(strategy).__name__}, which counts accumulated batches itself")
-    expect(not is_alone, "strategy", "one that leaves them to the Trainer", got, remedy)
+    expect(
+        not is_alone,
+        "strategy",
+        "one that leaves gradient accumulation to the Trainer",
+        got,
+        remedy,
+    )
 
 
 def refuse_missing_gradients(trainer: Trainer) -> None:

@@ -52,7 +52,7 @@ MAX_HOST_NAME = 255
 
 @read_numbers
 class CommunicationMonitor(Monitor):
-    r"""Log what ranks send, who keeps the others waiting, and how far apart their models are.
+    r"""Log communication volume, waiting time and consensus distance, and report stragglers and hangs.
 
     Means over the ranks and over the steps since the last measurement:
 
@@ -62,32 +62,31 @@ class CommunicationMonitor(Monitor):
         * - key
           - meaning
         * - ``comm/bytes_per_step``, ``comm/messages_per_step``
-          - sent by a rank
+          - bytes and messages sent per rank and step
         * - ``comm/blocked_seconds_per_step``
           - seconds in which a rank waited for an exchange
         * - ``comm/blocked_share``
-          - the same as a fraction of the training time
+          - fraction of the training time spent waiting for communication
         * - ``comm/work_seconds_per_step/rank_*``
-          - seconds in which that rank did not wait; of up to 64 ranks
+          - seconds per step that the rank spent working; logged for up to 64 ranks
         * - ``comm/consensus_distance``
           - :math:`\sqrt{\frac1n \sum_i \|x_i - \bar x\|^2}` over the n models
 
-    A step is a batch, or an accumulated group of batches, that ends with an update, whatever the number of optimizers.
-    Strategies of this package count for themselves and log the first three under the same keys, every
-    ``log_every_n_steps``; then the monitor leaves these to them. Beside other strategies it times itself how long each
-    rank waits, on a GPU by marks in its queue. Of DDP it knows the bytes of gradients and buffers, too, if there is no
-    communication hook. The rest is NaN, and the start message says so.
+    A step is a batch, or an accumulated group of batches, that ends with an update, regardless of the number of
+    optimizers. This package's strategies log the first three keys themselves, every ``log_every_n_steps``. With other
+    strategies the monitor times the waits, using CUDA events on a GPU. For DDP without a communication hook it also
+    reports the bytes of gradients and buffers. Unavailable values are NaN, as the start message says.
 
-    **Stragglers.** All ranks of DDP or FSDP take equally long for a step, because they wait for the slowest. A rank
-    whose own work takes longer than that of most, by a tenth of the time and a tenth of a second in each of two
-    successive intervals, is named in the log, with its host.
+    **Stragglers.** Under DDP or FSDP all ranks have the same step time, because they wait for the slowest. A rank is
+    reported, with its host, if its own work exceeds that of most ranks by both 10% of the time and 0.1 s in two
+    consecutive intervals.
 
     **Hangs.** When no batch begins or ends for ``hang_seconds``, one line in the log says where each rank is, which
     exchange was its last one, and which rank gives no answer. Training is not ended: that is left to the time limit of
     the process group.
 
-    ``trainer.callback_metrics`` also has all five under ``communication/`` instead of ``comm/``, as earlier versions
-    called them. These names are deprecated; loggers no longer get them.
+    ``trainer.callback_metrics`` also holds the five keys that are not per rank under the deprecated prefix
+    ``communication/``. These aliases are not sent to loggers.
 
     Cost: under a millisecond per step, a gather of four numbers per measurement. The distance takes an all-reduce and a
     temporary float64 copy of the trainable parameters, and is skipped when that would exceed
@@ -96,13 +95,13 @@ class CommunicationMonitor(Monitor):
     Args:
         every_n_steps: Optimizer steps between measurements; 50 by default.
         every_n_epochs: Epochs between measurements, instead of ``every_n_steps``.
-        distance_every_n_looks: Compute the distance at every n-th measurement, from the first; 0 for never. It is
-            zero right after an average: an interval that shares no factor with the period sees all of a round.
+        distance_every_n_looks: Compute the consensus distance at every n-th measurement, starting with the first; 0
+            disables it. It is zero right after an average, so choose an interval coprime to the period.
         max_overhead: Largest fraction of training time spent measuring; the interval is stretched to fit; null
             never stretches it.
         save_table: Save a table, one row per rank, as ``communication.md`` in the log folder at the end.
-        hang_seconds: Report where every rank is after this many seconds without progress; null never does. More than the
-            longest validation batch, checkpoint or compilation takes.
+        hang_seconds: Report where every rank is after this many seconds without progress; null disables this. Set
+            it above the duration of the longest validation batch, checkpoint or compilation.
 
     Raises:
         ValueError: If an argument is out of range, or both intervals are given.
@@ -142,10 +141,12 @@ class CommunicationMonitor(Monitor):
             "distance_every_n_looks",
             "at least 0",
             distance_every_n_looks,
-            "0 never takes the distance.",
+            "Use 0 to skip the consensus distance.",
         )
         is_time = hang_seconds is None or hang_seconds > 0
-        expect(is_time, "hang_seconds", "above 0", hang_seconds, "null never reports a hang.")
+        expect(
+            is_time, "hang_seconds", "above 0", hang_seconds, "Use null to disable hang reports."
+        )
         self.distance_every_n_looks, self.save_table = distance_every_n_looks, save_table
         self.hang_seconds = hang_seconds
         self.schedule.has_cheap_look = self.schedule.is_cheap_look_free = True
@@ -168,7 +169,7 @@ class CommunicationMonitor(Monitor):
         self._last_step = 0  # optimizer steps so far
 
     def identity(self) -> dict[str, Any]:
-        """Return the intervals of looks and of the distance."""
+        """Return the intervals of the measurements and of the consensus distance."""
         return {**super().identity(), "distance_every_n_looks": self.distance_every_n_looks}
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -238,11 +239,11 @@ class CommunicationMonitor(Monitor):
             watch.end()
 
     def cheap_look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
-        """Gather what the ranks have sent and waited."""
+        """Gather the traffic and waiting time of all ranks."""
         return self._to_log(trainer, self._traffic_of_all(trainer))
 
     def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
-        """Gather what the ranks have sent and waited, and compare their models, if it is time to."""
+        """Gather the traffic and waiting time of all ranks, and the consensus distance when it is due."""
         values = self._traffic_of_all(trainer)
         every = self.distance_every_n_looks
         if every and self.num_looks % every == 0 and holds_whole_model(trainer):
@@ -270,7 +271,7 @@ class CommunicationMonitor(Monitor):
         looks = "every measurement" if every == 1 else f"every {every} measurements"
         distance = f"the distance between models at {looks}" if every else "no distance"
         if every and not holds_whole_model(trainer):
-            distance = "no distance, because ranks hold parts of the model"
+            distance = "no distance, because the model is sharded"
         waits = "" if self._waits is None else "how long each rank works and waits, "
         return f"{waits}{self.source.description}, {distance}"
 
@@ -304,7 +305,7 @@ class CommunicationMonitor(Monitor):
         num = -(-self.num_looks // every) if every else 0
         if trainer.world_size > 1 and num < ENOUGH_LOOKS:
             # Before the first step all models are equal.
-            return f"{found}.{advice}{self.too_few(trainer, num, at=' at the distance between models')}"
+            return f"{found}.{advice}{self.too_few(trainer, num, at=' of the distance between models')}"
         found += (
             f", consensus distance at most {self.largest_distance:.4g}, finally {self.distance:.4g}"
         )
@@ -324,7 +325,7 @@ class CommunicationMonitor(Monitor):
         return said  # noqa: RET504  # the block before may end early
 
     def table(self) -> str:
-        """Return what every rank has sent and waited until the last measurement, in Markdown."""
+        """Return a Markdown table of each rank's traffic and waiting time up to the last measurement."""
         hosts = self.hosts or ["not known"] * len(self.ranks)
         return rank_table([as_traffic(row, self.num_steps) for row in self.ranks], hosts)
 

@@ -86,7 +86,7 @@ class StandstillWatch(Thread):
                 ranks_at.setdefault(reports.read(rank), []).append(rank)
         except Exception:  # torch has no one type of error for a store that is gone
             return ""
-        silent = "no answer: stopped, killed, or out of reach"
+        silent = "no answer: stopped, killed, or unreachable"
         said = (
             f"{name_ranks(ranks, self.hosts)}: {place or silent}"
             for place, ranks in ranks_at.items()

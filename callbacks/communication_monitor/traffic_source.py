@@ -102,6 +102,4 @@ def find_source(trainer: Trainer) -> TrafficSource:
         return CountedTraffic(strategy)
     if isinstance(strategy.model, DistributedDataParallel):
         return ReducedGradients(strategy.model, trainer.world_size)
-    return FixedTraffic(
-        math.nan, f"what {type(strategy).__name__} sends cannot be known without its private parts"
-    )
+    return FixedTraffic(math.nan, f"{type(strategy).__name__} does not report its traffic")

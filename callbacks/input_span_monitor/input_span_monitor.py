@@ -71,13 +71,14 @@ class InputSpanMonitor(Monitor):
         * - key
           - meaning
         * - ``input_span/rank``
-          - dimension of the span, mean over the layers; of a convolution that of its patches, added up over groups
+          - dimension of the input span, averaged over layers; for a convolution, that of its patches, summed over
+            groups
         * - ``input_span/orthogonal_norm``
           - Frobenius norm of the part of the weight that is orthogonal to the span
         * - ``input_span/orthogonal_ratio``
           - the same, relative to the norm of the whole weight
         * - ``input_span/<quantity>/<layer>``
-          - of one layer, with ``log_layers``
+          - the value for one layer, with ``log_layers``
 
     Trainable linear layers and convolutions are measured, LoRA factors included; frozen ones only if no selected layer
     is trainable. Every measurement uses the same samples and random numbers, so changes come from the weights. Batch
@@ -93,7 +94,7 @@ class InputSpanMonitor(Monitor):
         tol: Eigenvalues of the inputs' Gram matrix up to this fraction of the largest count as zero; by default the
             rounding error of float64.
         include: Patterns such as ``encoder.*``; only layers whose weight matches one are measured. By default all.
-        exclude: Patterns of names to leave out.
+        exclude: Patterns of names to exclude.
         max_inputs: Skip layers with more inputs, with a warning. Null measures them all, regardless of ``max_cost``.
         loss_fn: Function of module and batch that returns the loss; by default what ``training_step`` returns, with
             logging switched off. Manual optimization needs it.
@@ -143,9 +144,9 @@ class InputSpanMonitor(Monitor):
             "None sets no limit.",
         )
         expect(max_batches >= 1, "max_batches", "at least 1", max_batches, "The default is 64.")
-        remedy = "None takes the rounding of float64; try 1e-4 for inputs in bfloat16."
+        remedy = "None uses the rounding error of float64; try 1e-4 for inputs in bfloat16."
         expect(tol is None or 0 <= tol < 1, "tol", "in [0, 1)", tol, remedy)
-        remedy = "None watches layers of any size."
+        remedy = "None measures layers of any size."
         expect(
             max_inputs is None or max_inputs >= 1, "max_inputs", "at least 1", max_inputs, remedy
         )
@@ -195,9 +196,9 @@ class InputSpanMonitor(Monitor):
         if large:
             name, size = max(large.items(), key=lambda item: item[1])
             warn_outside_intended_use(
-                f"InputSpanMonitor leaves out {len(large)} of {len(layers)} layers, which have more than {limit} "
-                f"inputs, such as `{name}` with {size}, whose Gram matrix takes {8e-6 * size**2:.0f} MB. Raise "
-                "`max_inputs` to watch them."
+                f"InputSpanMonitor skips {len(large)} of {len(layers)} layers with more than {limit} inputs, such "
+                f"as `{name}` with {size}, whose Gram matrix takes {8e-6 * size**2:.0f} MB. Raise `max_inputs` to "
+                "measure them."
             )
         return [layer for layer in layers if layer.name not in large]
 
@@ -233,7 +234,7 @@ class InputSpanMonitor(Monitor):
         return f"spans of the inputs of {_count(len(self.layers))}, from up to {self._num_batches} batches"
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return the layer whose inputs leave out the largest part of its weight, and what became of that part."""
+        """Describe the layer with the largest orthogonal component, and how that component changed."""
         few = self.too_few(trainer, len(self.looks), enough=2)
         if not self.layers:
             return "all layers were skipped. Raise `max_batches`, or set `max_cost=None`."

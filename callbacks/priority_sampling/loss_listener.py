@@ -102,8 +102,8 @@ class LossListener:
             return
         self.logged = None
         rank_zero_warn(
-            "PrioritySampling gave no weight to a loss of a batch, because `training_step` only logged it in the batch "
-            "before, and returns it now. From now on losses that are logged get weights too."
+            "PrioritySampling did not weight a loss in this batch: `training_step` returned it, but only logged "
+            "it in the previous batch. From now on, logged losses are weighted too."
         )
 
     def _note(self, part: nn.Module, inputs: Any, output: Any) -> None:

@@ -73,8 +73,8 @@ class PrioritySampling(Callback):
     8 bytes per sample. Scores, generator and prefetched draws are in the checkpoint, so training resumes exactly in
     mid-epoch.
 
-    Logged every ``log_every_n_steps`` of the Trainer, and the last two at the end of every epoch and of the training;
-    the ten hardest samples are named at the end:
+    Metrics are logged every ``log_every_n_steps``, the last two at the end of each epoch and of the run. The closing
+    message lists the ten hardest samples.
 
     ================================== =================================================================================
     key                                meaning
@@ -94,30 +94,30 @@ class PrioritySampling(Callback):
             ignored; use it for text, where the other scores grow with length. ``grad_norm``: exact, with one backward
             pass per sample. ``rho``: loss minus ``irreducible_losses``. Or a function of batch and outputs.
         beta: 1 for an unbiased gradient, 0 for no weights [β].
-        beta_end: Let β change evenly from ``beta`` to this over the training.
+        beta_end: Anneal β linearly from ``beta`` to this value over the run.
         uniform_mix: Fraction of draws that are uniform; weights are at most its −β-th power [λ]. With ``beta: 1`` and a
             large learning rate take 0.5 or more.
         alpha: Exponent of the scores [α]; 0.5 to 0.7 for losses.
-        offset: What is added to every score, in units of their mean [ε].
+        offset: Offset added to every score, relative to the mean score [ε].
         order: ``proportional`` to the score, by ``rank``, or the ``top`` scores alone; the latter two change once per
             epoch.
-        pressure: By rank: how many times likelier the first is than the last [s_e].
-        pressure_end: Let the pressure change by equal factors to this over the epochs.
-        top: By ``top``: fraction of the samples that are drawn.
+        pressure: With order ``rank``, the ratio of the highest to the lowest probability [s_e].
+        pressure_end: Anneal ``pressure`` geometrically to this value over the epochs.
+        top: With order ``top``, the fraction of samples to draw from.
         weight_norm: Divide weights by the ``mean`` of the batch or the ``max`` possible one; both make them biased.
-        stratified: Draw one sample from each of equal parts of the probability.
-        warmup_epochs: Uniform epochs at the start.
-        half_life: Epochs in which a score that is not measured comes half of the way to the mean; ``null`` for never.
-        unseen: Score of samples without one after the warm-up: the ``mean`` or the ``max`` of the others.
-        refresh_every_n_epochs: Measure all scores anew every so many epochs, by a pass over the data.
+        stratified: Use stratified sampling, which lowers the variance.
+        warmup_epochs: Number of initial epochs with uniform sampling.
+        half_life: Half-life in epochs with which stale scores decay towards the mean; ``null`` disables the decay.
+        unseen: Score of samples not seen during the warm-up: the ``mean`` or the ``max`` of the others.
+        refresh_every_n_epochs: Recompute all scores at this interval, with a pass over the data.
         selection: Score more samples than are trained on, and choose: a
             :class:`~lightning_sgd.Presampling` or an :class:`~lightning_sgd.InBatchSelection`. Batches are drawn
             uniformly then, and β, λ and the like have no effect.
-        irreducible_losses: For ``rho``: file, written by ``torch.save``, of a tensor with one loss for each sample, of
-            a model trained on other data.
+        irreducible_losses: For ``rho``: path to a tensor of per-sample losses, saved with ``torch.save``, from a
+            model trained on held-out data.
         seed: Random seed for sampling.
-        save_figure: Save a figure in the log folder at the end, and hand it to loggers that take figures; needs the
-            extra ``report``.
+        save_figure: Save a figure to the log directory and to loggers that support figures. Requires the ``report``
+            extra.
 
     Raises:
         ValueError: If an argument is out of range, or the data loader cannot be used.
@@ -234,7 +234,9 @@ class PrioritySampling(Callback):
         """Announce the settings, and reject ranks with different data sets."""
         preflight(trainer, self)
         if self._is_passive:
-            rank_zero_info("PrioritySampling: an earlier one in the list of callbacks does it all.")
+            rank_zero_info(
+                "PrioritySampling: inactive, because an earlier instance is in `callbacks`."
+            )
             return
         sampler = self._running.sampler
         sizes = [int(size) for (size,) in gather_numbers(trainer, [sampler.num_in_dataset])]
@@ -243,7 +245,7 @@ class PrioritySampling(Callback):
             "dataset",
             "the same on all ranks",
             sizes,
-            "Priority sampling deals one data set out to all ranks.",
+            "Priority sampling splits one data set among all ranks.",
         )
         self._warn_if_warm_up_is_all(trainer)
         announce(trainer, "PrioritySampling", "start", self._announcement(trainer, pl_module))
@@ -287,13 +289,13 @@ class PrioritySampling(Callback):
         if self._running.sampler.num_not_finite and not self._warned:
             self._warned = True
             rank_zero_warn(
-                "PrioritySampling met losses that are not finite; they count as the largest known score."
+                "PrioritySampling found losses that are not finite; they count as the largest known score."
             )
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Announce the effective sample size and the hardest samples, and save the figure."""
         if self._is_passive:
-            rank_zero_info("PrioritySampling: see the earlier one.")
+            rank_zero_info("PrioritySampling: see the earlier instance.")
         else:
             if self._told_at != trainer.global_step:
                 # The training ended within an epoch.
@@ -451,7 +453,7 @@ class PrioritySampling(Callback):
         norms = any(
             isinstance(m, torch.nn.modules.batchnorm._BatchNorm) for m in pl_module.modules()
         )
-        advice = "statistics of batch normalisation follow the hard samples; " if norms else ""
+        advice = "batch norm statistics are biased towards hard samples; " if norms else ""
         return (
             f"{sampler.num_in_dataset} samples in batches of {size} by {score}: {what}; {exchange}{advice}values go to "
             f"{logger_names(trainer)}."
@@ -468,7 +470,7 @@ class PrioritySampling(Callback):
         trial = getattr(trainer, "fast_dev_run", False) or self.selection is not None
         if not trial and epochs is not None and 0 < epochs <= warmup:
             warn_no_effect(
-                f"PrioritySampling has no effect: all {epochs} epochs are warm-up. Set `warmup_epochs` to less."
+                f"PrioritySampling has no effect: all {epochs} epochs are warm-up. Lower `warmup_epochs`."
             )
 
 

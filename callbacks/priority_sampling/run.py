@@ -139,8 +139,7 @@ class PriorityRun:
         draw, sampler = self._draw, self.sampler
         if draw is None or self._scores is None:
             raise RuntimeError(
-                "Expected the strategy to call `training_step`, got another way of training. Leave "
-                "PrioritySampling out."
+                "Expected the strategy to call `training_step`, got one that bypasses it. Remove PrioritySampling."
             )
         scores, token_losses = self._exchange(self._scores, self._token_losses)
         if token_losses is not None:
@@ -342,9 +341,9 @@ class PriorityRun:
         got += " that it returns" if recorder.unreached else ""
         if rows and self._draw is not None and not self._rows.is_known:
             raise RuntimeError(
-                f"Expected `collate_fn` to make one row for each of the {recorder.num_samples} samples where it cannot "
-                f"be followed, got {got}. Drop samples with torch.utils.data.Subset instead; give packed sequences "
-                "`position_ids`."
+                f"Expected `collate_fn` to make one row for each of the {recorder.num_samples} samples when rows "
+                f"cannot be traced to samples, got {got}. Drop samples with torch.utils.data.Subset instead; give "
+                "packed sequences `position_ids`."
             )
         raise RuntimeError(
             f"Expected `training_step` to compute its loss by one of {NAMES} with one row for each of the "

@@ -52,13 +52,11 @@ def check_settings(given: Mapping[str, Any]) -> None:
     """
     score = given["score"]
     if not callable(score):
-        remedy = (
-            "Give one of them or a function, or leave it out for the bound of the gradient norm."
-        )
+        remedy = "Pass one of these or a function; the default is 'grad_norm_bound'."
         expect_one_of(score, ScoreName, "score", remedy)
     for name in ("beta", "beta_end"):
         value = given[name]
-        remedy = "1 is unbiased, 0 without weights."
+        remedy = "Use 1 for an unbiased gradient, or 0 for no weights."
         expect(value is None or 0 <= value <= 1, name, "in [0, 1]", value, remedy)
     expect_one_of(given["weight_norm"], WeightNorm, "weight_norm")
     for name, remedy in _AT_LEAST_ONE.items():
@@ -107,7 +105,7 @@ def refuse_unsupported(trainer: Trainer, pl_module: LightningModule) -> None:
     expect(
         trainer.overfit_batches == 0,  # type: ignore[attr-defined]  # set by a connector
         "overfit_batches",
-        "0 beside PrioritySampling",
+        "0 with PrioritySampling",
         trainer.overfit_batches,  # type: ignore[attr-defined]  # set by a connector
         "Lightning replaces the sampler for it.",
     )
@@ -119,15 +117,15 @@ def refuse_unsupported(trainer: Trainer, pl_module: LightningModule) -> None:
     expect(
         not finders,
         "callbacks",
-        "without a finder beside PrioritySampling",
+        "without a finder when using PrioritySampling",
         finders,
-        "It trains on trial, without the hooks of callbacks. Run it in a Trainer of its own first.",
+        "Its trial runs skip callback hooks. Run it in a separate Trainer first.",
     )
     ranks = (trainer.distributed_sampler_kwargs or {"num_replicas": 1})["num_replicas"]
     expect(
         ranks == trainer.world_size,
         "strategy",
-        "one that deals the data out to all ranks",
+        "one that splits the data among all ranks",
         type(trainer.strategy).__name__,
         "Use one GPU, or a strategy such as ddp.",
     )

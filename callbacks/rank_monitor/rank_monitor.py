@@ -72,7 +72,7 @@ class RankMonitor(Monitor):
         * - key
           - meaning
         * - ``rank/<measure>``
-          - mean over the matrices that are alive, such as ``rank/stable_rank``, ``rank/effective_rank``, or
+          - mean over the matrices that are not dead, such as ``rank/stable_rank``, ``rank/effective_rank``, or
             ``rank/rank_0.01`` for ``rank`` with the threshold 0.01
         * - ``rank/frobenius_norm``
           - mean Frobenius norm, always logged: the other measures do not depend on the scale
@@ -83,7 +83,8 @@ class RankMonitor(Monitor):
         * - ``rank/<measure>/<matrix>``
           - the measure of one matrix, with ``log_layers``
         * - ``rank/bound_<eps>``, ``rank/bound_vacuous_<eps>``
-          - with ``log_bound``, see there
+          - with ``log_bound``, the theoretical bound on the relative rank, and the fraction of matrices for which it
+            is vacuous
 
     The closing message reports how much of r the adapters use and which rank fell most. A heat map shows all matrices.
 
@@ -97,8 +98,8 @@ class RankMonitor(Monitor):
             ``effective_rank``, ``participation_ratio``, ``nuclear_ratio``, ``intrinsic_dimension``, ``spectral_norm``.
         tol: Thresholds of ``rank`` [τ]; the number means nothing without its threshold.
         tol_norm: Norm that the thresholds refer to: ``fro`` as in the paper, or ``spectral``.
-        include: Patterns such as ``encoder.*``; only matrices whose name matches one are watched. By default all.
-        exclude: Patterns of names to leave out.
+        include: Patterns such as ``encoder.*`` that select the matrices to measure; all by default.
+        exclude: Patterns of names to exclude.
         min_side: Minimum number of rows and of columns of a matrix; an adapter's r may be smaller.
         every_n_steps: Measurement interval in optimizer steps, instead of ``every_n_epochs``.
         every_n_epochs: Measurement interval in epochs; by default 1, or a quarter of a short run.
@@ -113,8 +114,8 @@ class RankMonitor(Monitor):
             without a GradScaler.
         bound_eps: Thresholds of the bound [ε].
         max_overhead: Time budget, as a fraction of the training time; null measures everything at every interval.
-        save_figure: Save a heat map, matrices by time, in the log folder at the end, and hand it to loggers that take
-            figures; needs the extra ``report``.
+        save_figure: Save a heat map to the log directory and to loggers that support figures. Requires the
+            ``report`` extra.
         include_frozen: Also measure frozen matrices, and include them in the means.
 
     Raises:

@@ -40,7 +40,7 @@ def average_of(
         checkpoint = torch.load(checkpoint, map_location="cpu", weights_only=True)
         assert isinstance(checkpoint, Mapping)
     states = averages_in(checkpoint)
-    remedy = "Train with the callback `TailAveraging`, and save more than the weights."
+    remedy = "Train with the `TailAveraging` callback, and save with `save_weights_only=False`."
     expect(len(states) > 0, "checkpoint", "one with an average", Words("one without"), remedy)
     if key is None:
         remedy = f"Choose one of {', '.join(map(repr, states))}."
@@ -49,7 +49,7 @@ def average_of(
         key = next(iter(states))
     expect(key in states, "key", f"one of {', '.join(map(repr, states))}", key, "Copy one of them.")
     state = states[key]
-    remedy = "Take a later checkpoint, or the weights as they were trained, `state_dict`."
+    remedy = "Use a later checkpoint, or the unaveraged weights in `state_dict`."
     got = Words(f"one of step {checkpoint.get('global_step')}")
     is_begun = state["num_updates"] > 0
     expected = f"one from after step {state['start']}, where the average begins"

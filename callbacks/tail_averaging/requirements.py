@@ -30,6 +30,6 @@ def refuse_other_averages(trainer: Trainer, own: Callback, use_for: Sequence[str
             got = Words(f"{both} twice")
             expect(not both, "use_for", "different for each average", got, remedy)
         if any(kind.__name__ in AVERAGES for kind in type(other).__mro__):
-            got = Words(f"{type(other).__name__} beside {type(own).__name__}")
-            remedy = "Leave one of them out."
-            expect(False, "callbacks", "free of other averages", got, remedy)
+            got = Words(f"both {type(other).__name__} and {type(own).__name__}")
+            remedy = "Remove one of them."
+            expect(False, "callbacks", "limited to one kind of weight averaging", got, remedy)

@@ -50,39 +50,38 @@ START, DECAY, NUM_BATCHES = 0.5, 0.999, 100
 
 @read_numbers
 class TailAveraging(Callback):
-    r"""Average the weights after the steps of the last part of a run, and evaluate the average.
+    r"""Average the weights over the last part of a run (as in SWA) or exponentially (EMA), and evaluate the average.
 
     With the weights :math:`w_t` after step t of T, the average is
 
     .. math:: \bar w = \frac{1}{T-s} \sum_{t=s+1}^{T} w_t,
 
-    which removes the noise that keeps the weights moving at a constant learning rate. Training proceeds as without this
-    callback: the average is in place of the weights only while it is evaluated, and no error or signal leaves it there.
-    After the training, too, the module holds the last weights.
+    which removes the noise of training at a constant learning rate. Training is unaffected: the average is swapped in
+    only for evaluation, and is swapped out even after an error or signal. After training, the module holds the last
+    weights.
 
-    In a checkpoint ``state_dict`` is the trained model, from which training resumes exactly, and the average is in the
-    state of this callback: :func:`average_of` reads it. Where the average has not begun yet, the weights as they are
-    trained are evaluated.
+    A checkpoint's ``state_dict`` holds the unaveraged weights, for resuming. The average is in this callback's state;
+    read it with :func:`average_of`. Until averaging starts, the current weights are evaluated.
 
-    If a finished training is continued, the average is that of the longer training, as far as its tail has not begun
-    yet; otherwise it continues. With a strategy that trains a model on each rank, the average is that of all ranks.
+    When a finished run is extended, averaging restarts at the tail of the longer run if that still lies ahead, and
+    continues otherwise. With a strategy that trains a model on each rank, the average covers all ranks.
 
     Cost: a copy of the trained parameters in 32 bits or more, two for ``anytime``, up to twice as many in runs of
     more than 65,536 updates, and one more during evaluation; less time per update than a step of SGD. For
     ``recalibrate`` forward passes of extra batches, where the model has batch normalisation.
 
     Args:
-        start: Where the average begins: a step, or a fraction of all steps, of all batches in manual optimization [s].
+        start: Start of averaging [s], as a step or a fraction of all steps (of all batches under manual
+            optimization).
         every_n_steps: Optimizer steps between updates of the average.
-        kind: ``tail`` is the mean above. ``anytime`` does not need to know the length of the training: it averages
-            between the last half and the last three quarters of the steps so far. ``ema`` is the exponential average.
-        decay: With ``ema``, how much of the average an update keeps.
+        kind: ``tail`` is the uniform mean from ``start`` on. ``anytime`` averages the last half to three quarters
+            of the steps so far, and does not need the length of the run. ``ema`` is the exponential moving average.
+        decay: Decay per update, for ``ema``.
         batch_norm: Where the statistics of batch normalisation come from: ``recalibrate`` estimates them for the
             averaged weights from extra training batches, before each evaluation and checkpoint; ``average`` averages
             those of training; ``keep`` takes those of the last step.
         num_batches: Batches for ``recalibrate``, on all ranks together; at most one epoch.
-        use_for: When the average takes the place of the weights: ``validate``, also during ``fit``, ``test``,
-            ``predict``.
+        use_for: Stages that use the averaged weights: ``validate`` (also during ``fit``), ``test``, ``predict``.
 
     Raises:
         ValueError: If an argument is out of range, parameters are sharded, another callback would evaluate an average
@@ -119,7 +118,9 @@ class TailAveraging(Callback):
         if kind != "ema" and decay != DECAY:
             warn_no_effect(f"`decay` has no effect with kind='{kind}': set kind='ema'.")
         if kind == "anytime" and start != START:
-            warn_no_effect("`start` has no effect with kind='anytime', which finds its own.")
+            warn_no_effect(
+                "`start` has no effect with kind='anytime', which chooses it automatically."
+            )
         if batch_norm != "recalibrate" and num_batches != NUM_BATCHES:
             warn_no_effect(f"`num_batches` has no effect with batch_norm='{batch_norm}'.")
         self.start, self.every_n_steps = start, every_n_steps
@@ -153,14 +154,14 @@ class TailAveraging(Callback):
         return self._weights.num_updates
 
     def first_effect(self, trainer: Trainer) -> tuple[float, str]:
-        """Return the first step after which weights are included, and the setting that says so."""
+        """Return the step at which averaging starts, and the argument that controls it."""
         # A share ends before the training does.
         start = 0 if isinstance(self.start, float) or self.kind == "anytime" else self.start
         return start + self.every_n_steps, "start" if start else "every_n_steps"
 
     @contextmanager
     def in_place(self, pl_module: LightningModule) -> Iterator[None]:
-        """Put the average in place of the weights for a block, to export the model, for example.
+        """Context manager that swaps in the averaged weights, for example to export the model.
 
         Args:
             pl_module: The module that was trained.
@@ -351,8 +352,8 @@ class TailAveraging(Callback):
         self._put_in_place(trainer, pl_module)
         if not is_fit:
             rank_zero_info(
-                f"TailAveraging: the weights are the average of {_count(self.num_averaged)}. Leave '{entry}' out of "
-                "`use_for` for those of the last step."
+                f"TailAveraging: the weights are the average of {_count(self.num_averaged)}. Remove '{entry}' "
+                "from `use_for` to use the last weights."
             )
 
     def _put_in_place(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -393,7 +394,7 @@ class TailAveraging(Callback):
             "anytime": f"mean of the weights after every {every} of the last half or more",
             "ema": f"exponential average of the weights {since}, decay {self.decay:g}",
         }[self.kind]
-        used = f"in place for {', '.join(self.use_for)}" if self.use_for else "evaluated nowhere"
+        used = f"used for {', '.join(self.use_for)}" if self.use_for else "not used for evaluation"
         statistics = ""
         if any(layer.training for layer in batch_norms(pl_module).values()):
             how = describe_statistics(self.batch_norm, self.num_batches, self._obstacle)

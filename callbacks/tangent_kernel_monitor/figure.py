@@ -45,7 +45,7 @@ def _draw_future(axes: Axes, outlooks: Sequence[Outlook]) -> None:
         axes.plot(steps, low, color=color, label=f"from step {outlook.time}")
     axes.axvline(length, color="#999999", linewidth=0.8)
     axes.annotate(
-        "as long as\nthis training",
+        "length of\nthis run",
         (length, 1),
         xycoords=("data", "axes fraction"),
         xytext=(-3, -4),
@@ -58,7 +58,7 @@ def _draw_future(axes: Axes, outlooks: Sequence[Outlook]) -> None:
     axes.set(
         xscale="log", xlabel="further steps", ylabel="fraction of the error left", ylim=(0, 1.03)
     )
-    axes.set_title("outlook, if the kernel stays", loc="left", fontsize="medium")
+    axes.set_title("forecast for a fixed kernel", loc="left", fontsize="medium")
     axes.legend(fontsize="small", loc="lower left")
 
 

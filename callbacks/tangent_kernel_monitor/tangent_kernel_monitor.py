@@ -58,7 +58,7 @@ _SKETCH_PRODUCTS = 80  # roughly what `log_change` adds
 
 @read_numbers
 class TangentKernelMonitor(Monitor):
-    r"""Log how much of the remaining error further training can learn, and how soon.
+    r"""Forecast from the neural tangent kernel (NTK) how much of the remaining error training can remove, and how soon.
 
     Near the current weights, a step of gradient descent multiplies the residual r of some training samples by
     :math:`I - \eta K`, with learning rate η and tangent kernel :math:`K = JJ^\top/N` of the network. Directions of
@@ -74,21 +74,21 @@ class TangentKernelMonitor(Monitor):
           - mean squared error of the samples; with cross-entropy the mean of 1/p − 1, for the probability p of the
             right class
         * - ``tangent_kernel/learnable_low``, ``…_high``
-          - bounds on the fraction of it that the remaining steps remove
+          - bounds on the fraction of the residual that the remaining steps remove
         * - ``tangent_kernel/prolonged_low``, ``…_high``
-          - the same for as many steps as the whole training has, as if it began again from here
+          - the same bounds for another full run, starting from the current weights
         * - ``tangent_kernel/left``
           - fraction of the previous residual that remains
         * - ``tangent_kernel/left_low``, ``…_high``
-          - its forecast; where less is left, the network has learned by changing its kernel
+          - forecast of ``left``; a lower outcome means that the network learned by changing its kernel
         * - ``tangent_kernel/lambda_max``
           - largest eigenvalue of K, in units of the loss: the largest curvature of the Gauss–Newton matrix
         * - ``tangent_kernel/stability``
-          - η times that; above 2, with momentum μ above 2 (1 + μ), the fastest direction grows instead of shrinking
+          - learning rate times ``lambda_max``; unstable above 2, or above 2 (1 + μ) with momentum μ
         * - ``tangent_kernel/drift``
-          - with ``log_change``, how far K is from that of the first measurement, relative to it
+          - with ``log_change``, the relative change of K since the first measurement
         * - ``tangent_kernel/overlap``
-          - with ``log_change``, the fraction of its top eigenvectors then that lies in those now
+          - with ``log_change``, the overlap of the top eigenspace of K with that of the first measurement
 
     The bounds are proved for the mean squared error, a constant learning rate, no momentum and a fixed K. With
     cross-entropy they hold to first order and underestimate early progress; with momentum they are estimates. K covers
@@ -114,8 +114,8 @@ class TangentKernelMonitor(Monitor):
         every_n_steps: Interval in optimizer steps; give this or ``every_n_epochs``.
         every_n_epochs: Interval in epochs; 1 by default.
         max_overhead: Time budget as a fraction of the training time; null measures in full at every interval.
-        save_figure: Save a figure in the log folder at the end, and hand it to loggers that take figures; needs the
-            extra ``report``.
+        save_figure: Save a figure to the log directory and to loggers that support figures. Requires the ``report``
+            extra.
 
     Raises:
         ValueError: If an argument is out of range, parameters are sharded, or outputs and targets do not fit.
@@ -181,7 +181,7 @@ class TangentKernelMonitor(Monitor):
         self.reset()
 
     def reset(self) -> None:
-        """Clear what was found."""
+        """Clear the results."""
         self.first: Outlook | None = None
         self.last: Outlook | None = None
         self.outcomes: list[list[float]] = []
@@ -206,7 +206,7 @@ class TangentKernelMonitor(Monitor):
         refuse_sharded_model(pl_module, "TangentKernelMonitor", remedy)
 
     def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
-        """Measure the residual, and how it will shrink; on every rank, and the first one's numbers count."""
+        """Measure the residual and forecast its decay. Runs on every rank; the values of rank 0 are used."""
         if self._obstacle(trainer) is not None:
             return {}
         step, scales = descent_step(trainer, pl_module, self.lr)
@@ -310,7 +310,7 @@ class TangentKernelMonitor(Monitor):
         )
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return how much more steps would learn, and whether they are too large."""
+        """Describe what further steps would learn, and whether the learning rate is too high."""
         few, now = self.too_few(trainer, self._num_looks), self.last
         if now is None:
             reason = self._obstacle(trainer)
@@ -355,7 +355,7 @@ class TangentKernelMonitor(Monitor):
         return f"the step of {' and '.join(sorted(names))} is not along the gradient"
 
     def publish(self, trainer: Trainer) -> str:
-        """Publish the figure, if there is an outlook."""
+        """Publish the figure, if there is a forecast."""
         if not self.save_figure or self.last is None or self.last.step is None:
             return ""
         return publish_if_possible(trainer, self.plot, KEY, f"{KEY}/outlook")

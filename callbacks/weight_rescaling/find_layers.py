@@ -73,8 +73,8 @@ def find_layers(
     dependent = find_dependent(layers, granularity, outputs, evaluate)
     if dependent:
         warn_at_user_line(
-            f"WeightRescaling leaves out {', '.join(layer.name for layer in dependent)}: what the model computes "
-            "depends on the norm of the weight. The output is used elsewhere, too, not only by the normalisation."
+            f"WeightRescaling skips {', '.join(layer.name for layer in dependent)}: the weight is not "
+            "scale-invariant, because the layer's output is also used outside the normalisation."
         )
     own = [[layer.names, layer.norm_names] for layer in candidates if layer not in dependent]
     # Batches differ between ranks, and with them what a module may compute; norms must stay equal.
@@ -83,7 +83,7 @@ def find_layers(
     if is_first and not common:
         named = "" if patterns is None else f" that matches {', '.join(patterns)}"
         warn_no_effect(
-            f"WeightRescaling has no effect: no layer{named} is followed at once by a normalisation."
+            f"WeightRescaling has no effect: no layer{named} is directly followed by a normalisation."
         )
     agreed = [NormalizedLayer(module, (names, norm_names)) for names, norm_names in common]
     frozen = [layer for layer in agreed if layer.is_frozen]
@@ -102,7 +102,7 @@ def _refuse_common_norms(names: list[str]) -> None:
         "granularity",
         f"'layer' where filters are normalised together, as those of {', '.join(names)}",
         "filter",
-        "Or name other layers by `layers`.",
+        "Or select other layers with `layers`.",
     )
 
 

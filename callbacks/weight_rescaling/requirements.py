@@ -48,8 +48,8 @@ def refuse_training(trainer: Trainer, module: LightningModule, settings: Setting
     for plugin in plugins:
         if isinstance(plugin, _REMEMBERING):
             raise ValueError(
-                "Expected what trains beside WeightRescaling to keep no weights of earlier steps, got "
-                f"{type(plugin).__name__}. Leave one of them out."
+                "Expected plug-ins used with WeightRescaling to keep no weights of earlier steps, got "
+                f"{type(plugin).__name__}. Remove one of them."
             )
     for optimizer in trainer.optimizers:
         _refuse_optimizer(optimizer, settings)
@@ -57,7 +57,7 @@ def refuse_training(trainer: Trainer, module: LightningModule, settings: Setting
         settings.target != "equilibrium"
         or not isinstance(trainer.strategy, ParameterAveragingStrategy),
         "target",
-        f"another than 'equilibrium' with {type(trainer.strategy).__name__}, whose ranks have gradients of their own",
+        f"other than 'equilibrium' with {type(trainer.strategy).__name__}, which does not synchronize gradients",
         settings.target,
         "Give a number, or use a strategy such as `ddp`.",
     )
@@ -71,7 +71,7 @@ def _refuse_steps(module: LightningModule) -> None:
         "validation_step",
         "defined with manual optimization",
         Words("a module without it"),
-        "WeightRescaling examines the layers by it, because `training_step` would train.",
+        "WeightRescaling calls it to find the layers, because `training_step` would update the weights.",
     )
     takes_iterator = is_param_in_hook_signature(
         module.training_step, "dataloader_iter", explicit=True
@@ -93,22 +93,22 @@ def _refuse_optimizer(optimizer: Optimizer, settings: Settings) -> None:
         "momentum",
         f"'keep' with {name}",
         settings.momentum,
-        "The states of torch's SGD, Adam and AdamW can be changed.",
+        "Other values require torch's SGD, Adam or AdamW.",
     )
     expect(
         not settings.lr_compensation or has_known_states,
         "lr_compensation",
         f"False with {name}",
         settings.lr_compensation,
-        "It is known for torch's SGD, Adam and AdamW.",
+        "It requires torch's SGD, Adam or AdamW.",
     )
     is_sgd = isinstance(optimizer, SGD)
     expect(
         settings.target != "equilibrium" or is_sgd,
         "target",
-        f"another than 'equilibrium' with {name}",
+        f"other than 'equilibrium' with {name}",
         settings.target,
-        "The balance is known for torch's SGD. Give a number.",
+        "The equilibrium is known only for torch's SGD. Pass a number instead.",
     )
 
 
@@ -137,7 +137,7 @@ def refuse_decay(decays: Iterable[float], optimizer: Optimizer, settings: Settin
         expect(
             min(found, default=1.0) > 0,
             "weight_decay",
-            "above 0 in the optimizer for `target='equilibrium'`, which is the norm that it leads to",
+            "above 0 in the optimizer for `target='equilibrium'`, which is derived from it",
             min(found, default=1.0),
             "Try 5e-4, or give `target` a number.",
         )

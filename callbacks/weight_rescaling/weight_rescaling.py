@@ -45,24 +45,23 @@ LARGE_EPS = 1e-2
 
 @read_numbers
 class WeightRescaling(Callback):
-    r"""Sets the norms of weights whose scale does not matter, in place of weight decay.
+    r"""Periodically reset the norms of scale-invariant weights, as a replacement for weight decay.
 
-    A normalisation that follows a layer makes the scale of its weight w irrelevant. Steps of SGD then only make w
-    longer, and a longer weight turns less: by a multiple of the effective learning rate :math:`\eta/\|w\|^2`, for Adam
-    :math:`\eta/\|w\|`. Instead of leaving the norm to a balance of steps and weight decay, this callback sets it to the
-    ``target`` [ν] at regular intervals,
+    A layer followed by a normalisation is invariant to the scale of its weight w. SGD steps then only increase the norm
+    of w, which lowers the effective learning rate :math:`\eta/\|w\|^2` (:math:`\eta/\|w\|` for Adam). Instead of
+    relying on weight decay to balance this growth, the callback resets the norm to ``target`` [ν] at regular intervals,
 
     .. math:: w \leftarrow \frac{\nu}{\|w\|}\,w ,
 
-    with bias and running statistics, so that the model computes in evaluation what it computed before.
+    and rescales the bias and running statistics to match, so that the outputs in evaluation mode do not change.
 
-    It finds the layers by itself: the output of a linear layer or convolution must be the input of a batch, layer,
-    group, instance or RMS normalisation. With the first batch it makes forward passes as in evaluation, one with other
-    norms. Layers whose norm turns out to matter, because their output is used elsewhere, too, are left out with a
-    warning. Frozen layers are never changed; a layer that is unfrozen later is checked and rescaled from then on.
+    Layers are found automatically: a linear layer or convolution qualifies if it feeds a batch, layer, group, instance
+    or RMS normalisation. Forward passes on the first batch, in evaluation mode, verify scale invariance. Layers that
+    fail because their output is also used elsewhere are skipped with a warning. Frozen layers are never changed; a
+    layer that is unfrozen later is checked and rescaled from then on.
 
-    The weight decay of these layers, and only theirs, is taken off for the time of each step. Schedulers, checkpoints
-    and other callbacks see the parameter groups as they were made.
+    Weight decay is disabled for these layers only, for the duration of each step. Schedulers, checkpoints and other
+    callbacks see the original parameter groups.
 
     .. list-table::
         :header-rows: 1
@@ -72,28 +71,28 @@ class WeightRescaling(Callback):
         * - ``weight_rescaling/effective_lr``
           - effective learning rate of the next step, the geometric mean over the layers
         * - ``weight_rescaling/effective_lr/<layer>``
-          - that of each layer, with ``log_layers``
+          - effective learning rate of one layer, with ``log_layers``
         * - ``weight_rescaling/norm``
           - norm of the weights, the geometric mean over the layers
 
     They are logged every ``log_every_n_steps`` of the Trainer.
 
-    Cost: about that of an SGD step each time; with the first batch two forward passes and, for their time, a copy of
-    the trainable parameters.
+    Cost: about one SGD step per rescaling. The first batch adds two forward passes and a temporary copy of the
+    trainable parameters.
 
     Args:
-        target: The norm [ν]: ``unit`` for 1, ``init`` for that of the beginning, ``equilibrium`` for the one to which
-            the optimizer's ``weight_decay`` would lead, settled the first time from the gradients until then, or a
-            number. Null changes nothing and only logs.
+        target: Target norm [ν]: a number, ``unit`` for 1, ``init`` for the initial norm, or ``equilibrium`` for the
+            norm that the optimizer's ``weight_decay`` would reach, estimated from the gradients before the first
+            rescaling. Null only logs.
         granularity: Set the norm of each ``layer``, or of each ``filter``, where a batch normalisation follows.
         every_n_steps: Interval in steps of an optimizer. A step that a GradScaler skips is not counted.
         every_n_epochs: Interval in epochs; 1 if no interval is given.
         layers: Patterns such as ``encoder.*``; only layers whose name matches one are rescaled.
         momentum: What happens to the momentum, whose gradients belong to the old norm: ``keep`` it, ``rescale`` it,
             too, or ``reset`` it to zero.
-        lr_compensation: Multiply the learning rate of a layer so that its effective one does not change.
-        weight_decay: ``off`` takes the decay of these layers off, ``keep`` leaves it, ``refuse`` raises if there is
-            one.
+        lr_compensation: Scale each layer's learning rate to keep its effective learning rate unchanged.
+        weight_decay: ``off`` disables weight decay for these layers, ``keep`` leaves it on, ``refuse`` raises an
+            error if it is nonzero.
         log_layers: Log the effective learning rate of each layer.
 
     Raises:
@@ -140,13 +139,13 @@ class WeightRescaling(Callback):
         expect_switch(log_layers, "log_layers")
         _check_interval(every_n_steps, every_n_epochs)
         is_list = layers is None or (isinstance(layers, (list, tuple)) and bool(layers))
-        expect(is_list, "layers", "a list of patterns", layers, "Put brackets around it.")
+        expect(is_list, "layers", "a list of patterns", layers, "Wrap a single pattern in a list.")
         expect(
             not lr_compensation or granularity == "layer",
             "granularity",
             "'layer' with `lr_compensation`",
             granularity,
-            "Filters cannot have learning rates of their own.",
+            "Per-filter learning rates are not supported.",
         )
         is_observer = target is None
         self.settings = Settings(
@@ -379,10 +378,10 @@ class WeightRescaling(Callback):
         if not num and self._unchecked:
             return "all normalised layers are frozen; nothing is rescaled until one is unfrozen."
         if not num:
-            return "found no layer that is followed at once by a normalisation."
+            return "found no layer that is directly followed by a normalisation."
         what = f"{num} layer{'' if num == 1 else 's'} followed by a normalisation ({self._layers[0].name}, …)"
         if self.settings.target is None:
-            return f"watches {what}, and changes nothing; {values}"
+            return f"monitors {what} without rescaling; {values}"
         norm = {
             "unit": "1",
             "init": "its initial value",
@@ -412,7 +411,7 @@ def _check_interval(every_n_steps: int | None, every_n_epochs: int | None) -> No
     expect(
         every_n_steps is None or every_n_epochs is None,
         "every_n_epochs",
-        "left out beside `every_n_steps`",
+        "unset when `every_n_steps` is set",
         every_n_epochs,
         "Choose one interval.",
     )

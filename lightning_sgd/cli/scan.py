@@ -102,7 +102,7 @@ def _files(paths: Sequence[str]) -> list[Path]:
     if paths and len(found) < MIN_REFERENCES:
         raise UsageError(
             f"'--reference' needs {MIN_REFERENCES} clean models or more, got {len(found)}: train more with other "
-            "seeds, or leave it out for a ranking of the classes alone"
+            "seeds, or omit it to only rank the classes"
         )
     return found
 
@@ -225,7 +225,7 @@ def _verdict(
 ) -> str:
     """Say what was found, what was compared with what, and what that does not mean."""
     share = curve.class_shares[top]
-    seen = f"{share:.0%} of its predictions for noise images are class {top}, with confidence"
+    seen = f"{share:.0%} of its predictions for noise images are class {top}, with high confidence"
     if math.isnan(share):
         return f"{name} cannot be judged: its predictions for noise images are not finite."
     if screen is None:

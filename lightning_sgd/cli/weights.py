@@ -40,9 +40,9 @@ PLACES = ("state_dict", "model_state_dict", "model", "module")
 """Keys below which a checkpoint holds its weights; otherwise it is the dictionary of weights."""
 LEGEND = {
     "Rank": "singular values above 0.001 of the Frobenius norm",
-    "99 %": "how many singular values hold 99 % of their squares' sum",
+    "99 %": "number of singular values that hold 99 % of the squared Frobenius norm",
     "Stable": "stable rank, Σσ²/σ₁²",
-    "Tail": f"power-law exponent of the largest eigenvalues of WᵀW, from {MIN_EIGENVALUES} on",
+    "Tail": f"power-law exponent of the largest eigenvalues of WᵀW; needs at least {MIN_EIGENVALUES}",
 }
 """What the columns mean. In trained layers of large models the tail tends to be 2 to 6, in random ones larger."""
 
@@ -165,7 +165,7 @@ def read_checkpoint(file: Path) -> object:
     # the code of the file.
     except Exception as error:
         raise UsageError(
-            f"'{file}' is damaged, is no checkpoint, or runs code when it is read: nothing was run"
+            f"'{file}' is damaged, is not a checkpoint, or would run code when loaded: nothing was run"
         ) from error
 
 

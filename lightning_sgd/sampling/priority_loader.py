@@ -131,7 +131,7 @@ def check_rows(rows: BatchRows) -> None:
     remedy = (
         "Mix samples in `training_step` or `on_after_batch_transfer`, or remove PrioritySampling."
     )
-    expected = "one that makes every row of one sample"
+    expected = "one that builds each row from a single sample"
     expect(False, "collate_fn", expected, Words(rows.problem), remedy)
 
 
@@ -168,14 +168,14 @@ def _checked(loader: object, num_ranks: int) -> DataLoader[Any]:
     expect(
         not isinstance(loader.dataset, IterableDataset),
         "dataset",
-        "one with indices",
+        "a map-style data set",
         type(loader.dataset).__name__,
-        "Priorities belong to samples that can be asked for again; a stream has none.",
+        "Priority sampling needs random access to the samples.",
     )
     expect(
         not _own_methods(type(loader)),
         "train_dataloader",
-        "a DataLoader without an iterator or a length of its own",
+        "a DataLoader that does not override `__iter__` or `__len__`",
         type(loader).__name__,
         "Priority sampling replaces the iterator, and resumes in mid-epoch by itself: use a plain DataLoader, and "
         "change batches in `on_before_batch_transfer`.",
@@ -183,9 +183,9 @@ def _checked(loader: object, num_ranks: int) -> DataLoader[Any]:
     expect(
         type(loader.batch_sampler) is BatchSampler and loader.batch_size is not None,
         "batch_sampler",
-        "the plain one of a DataLoader with `batch_size`",
+        "the default of a DataLoader with `batch_size`",
         type(loader.batch_sampler).__name__,
-        "Priority sampling decides itself what is in a batch.",
+        "Priority sampling builds its own batches.",
     )
     expect(
         getattr(loader, "in_order", True),
@@ -220,7 +220,7 @@ def _check_sampler(sampler: object, dataset: Any, num_ranks: int) -> None:
         "sampler",
         "one that takes every sample once per epoch",
         type(sampler).__name__,
-        "It is replaced, so what it leaves out has to be left out by torch.utils.data.Subset.",
+        "Priority sampling replaces the sampler; exclude samples with torch.utils.data.Subset instead.",
     )
     if isinstance(sampler, DistributedSampler):
         expect(
@@ -228,5 +228,5 @@ def _check_sampler(sampler: object, dataset: Any, num_ranks: int) -> None:
             "num_replicas",
             f"the number of ranks, {num_ranks}",
             sampler.num_replicas,
-            "All ranks must hold the same data set, which priority sampling deals out.",
+            "All ranks must hold the same data set; priority sampling splits the batches among them.",
         )

@@ -25,7 +25,7 @@ from lightning_sgd.sampling.priority_table import (
 
 @read_numbers
 class PrioritySampler(DistributedSampler[int]):
-    r"""Draws samples with probabilities that follow their scores, with replacement, while training changes the scores.
+    r"""Samples with replacement according to per-sample scores that are updated during training.
 
     With the score :math:`s_i` of sample i, :math:`v_i = (s_i + \epsilon)^\alpha` and their sum V,
 
@@ -34,12 +34,13 @@ class PrioritySampler(DistributedSampler[int]):
     where N is the size of the data set and :math:`\lambda` is ``uniform_mix``. The first ``warmup_epochs`` are uniform
     permutations, in the order of ``torch.utils.data.DistributedSampler``, and give every sample a score.
 
-    All ranks hold all scores and draw the batch of all ranks together, index for index what one process would draw;
-    rank r gets the r-th part. They must all make the same calls of :meth:`update`, with the scores of all. Being a
-    ``DistributedSampler``, it is left alone by Lightning, which calls ``set_epoch``.
+    Every rank holds all scores and draws the same global batch as a single process would; rank r takes the r-th part.
+    All ranks must make the same :meth:`update` calls, with the scores of the global batch. Because this is a
+    ``DistributedSampler``, Lightning does not replace it and calls ``set_epoch``.
 
-    For every batch that arrives call :meth:`take`, for indices, probabilities and weights as they were drawn, whatever
-    was prefetched since, and :meth:`update` with the scores. :class:`~lightning_sgd.PrioritySampling` does all that.
+    For each batch, call :meth:`take` to get its indices, probabilities and weights at the time of sampling, regardless
+    of prefetching, then :meth:`update` with the new scores. :class:`~lightning_sgd.PrioritySampling` does this
+    automatically.
 
     Cost: 25 to 41 bytes per sample on every rank; a batch of 256 of ten million samples takes 0.1 ms to draw and to
     update.
@@ -47,22 +48,21 @@ class PrioritySampler(DistributedSampler[int]):
     Args:
         dataset: Data set with a length, or its length.
         batch_size: Samples per batch and rank.
-        num_replicas: Number of ranks; by default of the process group, or 1.
-        rank: Number of this one.
-        seed: Seed of the draws, the same on all ranks.
-        drop_last: Leave out an incomplete batch at the end of a warm-up epoch, and make the others as short.
+        num_replicas: Number of ranks; defaults to the world size, or 1.
+        rank: Rank of the current process.
+        seed: Random seed for sampling; must be the same on all ranks.
+        drop_last: Drop the last incomplete batch of a warm-up epoch, and shorten later epochs to match.
         order: Draw in proportion to scores, by their ``rank``, or the ``top`` ones alone; the latter two change once
             per epoch.
         uniform_mix: Fraction of draws that are uniform [λ].
         alpha: Exponent of the scores [α].
-        offset: What is added to every score, in units of their mean [ε].
-        stratified: Draw one sample from each of equal parts of the probability, which lowers the variance.
-        warmup_epochs: Uniform epochs at the start.
-        half_life: Epochs in which a score that is not measured comes half of the way to the mean of all; ``null``
-            for never.
-        unseen: What samples that have no score yet get, the ``mean`` or the ``max``.
-        pressure: By rank: how many times likelier the first is than the last [s_e].
-        top: By ``top``: fraction of the samples that are drawn.
+        offset: Offset added to every score, relative to the mean score [ε].
+        stratified: Use stratified sampling, which lowers the variance.
+        warmup_epochs: Number of initial epochs with uniform sampling.
+        half_life: Half-life in epochs with which stale scores decay towards the mean; ``null`` disables the decay.
+        unseen: Score of unseen samples: the ``mean`` or the ``max`` of the others.
+        pressure: With order ``rank``, the ratio of the highest to the lowest probability [s_e].
+        top: With order ``top``, the fraction of samples to draw from.
 
     Raises:
         ValueError: If an argument is out of range, or the data set has no length.
@@ -159,13 +159,13 @@ class PrioritySampler(DistributedSampler[int]):
             yield from batch
 
     def batches(self) -> Iterator[list[int]]:
-        """Iterate over the batches of indices of this rank; each is drawn when it is asked for."""
+        """Iterate over this rank's batches of indices, drawing each lazily."""
         yield from [self._own(draw) for draw in self._begin_epoch()]
         while self._num_drawn < self.num_batches:
             yield self._own(self.draw())
 
     def draw(self) -> Draw:
-        """Draw the next batch of all ranks."""
+        """Draw the next global batch."""
         if self.is_warming_up:
             draw = self._next_of_permutation()
         else:
@@ -176,7 +176,7 @@ class PrioritySampler(DistributedSampler[int]):
         return draw
 
     def take(self) -> Draw:
-        """Return the draw of the batch that has just arrived; in the order of the draws."""
+        """Return the oldest pending draw, which belongs to the batch that just arrived."""
         if not self.pending:
             raise RuntimeError(
                 "Expected a batch to come from PrioritySampler, got one that it did not draw. Let one DataLoader use "
@@ -185,12 +185,12 @@ class PrioritySampler(DistributedSampler[int]):
         return self.pending.popleft()
 
     def update(self, draw: Draw, scores: Tensor) -> None:
-        """Enter the scores of a batch of all ranks, on all ranks alike.
+        """Update the scores of a global batch. Must be called with the same values on all ranks.
 
         Args:
-            draw: Of that batch.
-            scores: One for each of its samples; ``-inf`` keeps the old one, and what else is not finite counts as the
-                largest known one.
+            draw: The draw of that batch.
+            scores: One score per sample. ``-inf`` keeps the old score; other non-finite values count as the largest
+                known score.
         """
         self.num_not_finite += self.table.update_drawn(draw, scores)
 
@@ -255,7 +255,7 @@ class PriorityBatchSampler:
     """The batches of a :class:`PrioritySampler` as lists of indices, for ``DataLoader(batch_sampler=…)``.
 
     Args:
-        sampler: Where they come from.
+        sampler: The sampler that draws the batches.
 
     Example:
         >>> batches = PriorityBatchSampler(PrioritySampler(5, batch_size=2))
@@ -293,7 +293,7 @@ def check_sampler_settings(warmup_epochs: float, **table_settings: Any) -> None:
         "warmup_epochs",
         "at least 0",
         warmup_epochs,
-        "1 gives every sample a score first.",
+        "Use 1 to score every sample before prioritizing.",
     )
 
 
@@ -301,9 +301,15 @@ def _check_data(data: Any, batch_size: int) -> None:
     expect(
         not isinstance(data, IterableDataset) and hasattr(data, "__len__"),
         "dataset",
-        "one with indices and a length",
+        "a map-style data set with a length",
         type(data).__name__,
-        "Priorities belong to samples that can be asked for again; a stream has none.",
+        "Priority sampling needs random access to the samples.",
     )
-    expect(len(data) >= 1, "dataset", "not empty", len(data), "Give it samples.")
-    expect(batch_size >= 1, "batch_size", "at least 1", batch_size, "It counts samples per rank.")
+    expect(len(data) >= 1, "dataset", "not empty", len(data), "Pass at least one sample.")
+    expect(
+        batch_size >= 1,
+        "batch_size",
+        "at least 1",
+        batch_size,
+        "It is the number of samples per rank.",
+    )

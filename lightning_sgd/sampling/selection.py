@@ -91,19 +91,20 @@ class Selection(ABC):
 
 @read_numbers
 class Presampling(Selection):
-    r"""Draw several times as many candidates, and train on a batch of them by importance, while that pays.
+    r"""Score a larger batch of candidates and importance-sample from it, whenever the gain outweighs the cost.
 
-    Katharopoulos and Fleuret's rule: B = ``factor`` · b uniform candidates, scores s by a forward pass without
-    gradients, :math:`\gamma = s/\sum s`, b of the candidates drawn with replacement by γ, weights
-    :math:`1/(B\gamma)`; unbiased. The gain :math:`\tau = \sqrt{n \sum \gamma^2}`, averaged over time, switches it on
-    above ``threshold`` and off below; while it is off it is measured on what is trained.
+    Draws B = ``factor`` · b candidates uniformly and computes their scores s in a forward pass without gradients. It
+    then draws b of them with replacement, with probabilities :math:`\gamma = s/\sum s` and unbiased weights
+    :math:`1/(B\gamma)`. Presampling is active while the moving average of the gain
+    :math:`\tau = \sqrt{n \sum \gamma^2}` exceeds ``threshold``; otherwise the gain is measured on the training batches.
 
     Cost while it is on: one forward pass of ``factor`` batches per step.
 
     Args:
         factor: Candidates per trained sample [B / b].
-        threshold: Gain from which scoring pays [τ_th]; by default (B + 3b) / (3b), where backward costs two forward.
-        decay: Of the average of the gain [a].
+        threshold: Gain above which presampling is active [τ_th]. The default, (B + 3b) / (3b), assumes that a
+            backward pass costs two forward passes.
+        decay: Decay of the moving average of the gain [a].
 
     Raises:
         ValueError: If an argument is out of range.
@@ -161,7 +162,7 @@ class Presampling(Selection):
         return self._num(self.batch_size) if self.is_on else self.batch_size
 
     def is_due(self, progress: float, step: int, num_rows: int) -> bool:
-        """Choose while the rule is on, from batches that were drawn for it: workers may have prefetched others."""
+        """Return whether presampling is active and the batch holds candidates; prefetched batches may not."""
         return self.is_on and num_rows > self.batch_size
 
     def choose(self, scores: Tensor, numbers: Tensor) -> tuple[Tensor, Tensor | None]:
@@ -179,7 +180,7 @@ class Presampling(Selection):
             )
 
     def describe(self) -> str:
-        """Name the number of candidates and the threshold."""
+        """Describe the number of candidates and the threshold."""
         return (
             f"{self._num(self.batch_size)} candidates per rank for batches of {self.batch_size} while their gain is "
             f"above {self.threshold_for(self.batch_size):.3g}"
@@ -209,13 +210,13 @@ class InBatchSelection(Selection):
     Cost: a forward pass of the whole batch, in evaluation mode, when it is active.
 
     Args:
-        keep: Fraction of the rows that is trained on.
-        rule: How they are chosen.
-        start: Fraction of the run at which it begins.
-        end: Fraction of the run at which it ends.
-        interrupt: Every how many batches one is left whole; 0 for none.
-        floor: ``percentile``: smallest probability [p_min].
-        num_history: ``percentile``: how many scores are remembered.
+        keep: Fraction of each batch to train on.
+        rule: Selection rule: ``quantile``, ``percentile`` or ``top``.
+        start: Fraction of the run at which selection starts.
+        end: Fraction of the run at which selection ends.
+        interrupt: Train on the full batch at this interval in batches; 0 disables this.
+        floor: With ``percentile``, the minimum selection probability [p_min].
+        num_history: With ``percentile``, the number of recent scores to keep.
 
     Raises:
         ValueError: If an argument is out of range.
@@ -251,7 +252,7 @@ class InBatchSelection(Selection):
         expect(
             0 <= start <= end <= 1, "start, end", "0 ≤ start ≤ end ≤ 1", (start, end), "Try 0, 1."
         )
-        expect(interrupt >= 0, "interrupt", "at least 0", interrupt, "0 is for none.")
+        expect(interrupt >= 0, "interrupt", "at least 0", interrupt, "Use 0 to disable it.")
         expect(0 <= floor <= 1, "floor", "in [0, 1]", floor, "It is a probability.")
         expect(num_history >= 1, "num_history", "at least 1", num_history, "1024 is usual.")
         self.keep, self.rule, self.start, self.end = keep, rule, start, end
@@ -289,9 +290,9 @@ class InBatchSelection(Selection):
             self.history = torch.cat([self.history, scores])[-self.num_history :]
 
     def describe(self) -> str:
-        """Name the share, the rule and the time."""
-        but = f", but for every {self.interrupt}. batch" if self.interrupt else ""
-        when = f"from {self.start:.0%} to {self.end:.0%} of the training{but}"
+        """Describe the fraction kept, the rule and the schedule."""
+        but = f", except for one batch in {self.interrupt}" if self.interrupt else ""
+        when = f"from {self.start:.0%} to {self.end:.0%} of the run{but}"
         return f"{self.keep:.0%} of each batch by {self.rule}, {when}"
 
     def state_dict(self) -> dict[str, Any]:

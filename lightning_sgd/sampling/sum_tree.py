@@ -18,7 +18,7 @@ Indices: TypeAlias = NDArray[np.int64]
 
 @read_numbers
 class SumTree:
-    r"""Draw indices in proportion to weights that may change between draws, in a time that hardly grows with them.
+    r"""Sample indices in proportion to updatable weights, in logarithmic time.
 
     A binary heap of sums in double precision: node k holds the sum of nodes 2k and 2k + 1, the leaves hold the
     weights. The top ``num_top`` sums are searched at once by their running sums, the levels below one by one for all
@@ -84,7 +84,7 @@ class SumTree:
         return self._leaves[indices]
 
     def set(self, indices: Tensor, weights: Tensor) -> None:
-        """Give leaves new weights; of an index that comes twice the last weight counts.
+        """Set the weights of leaves. For a repeated index, the last weight is used.
 
         Args:
             indices: Leaves, of shape (b,).
@@ -97,14 +97,16 @@ class SumTree:
         first, last = where.min(), where.max()
         if first < 0 or last >= self.num_leaves:
             expected = f"in [0, {self.num_leaves})"
-            expect(False, "indices", expected, [int(first), int(last)], "Give numbers of samples.")
+            expect(
+                False, "indices", expected, [int(first), int(last)], "Pass valid sample indices."
+            )
         self.set_array(where, new)
 
     def set_array(self, indices: Indices, weights: Floats) -> None:
-        """Set weights as :meth:`set` does, from NumPy arrays that need no check.
+        """Like :meth:`set`, for NumPy arrays and without validation.
 
         Args:
-            indices: Numbers of leaves.
+            indices: Leaf indices.
             weights: Their weights.
         """
         self._leaves[indices] = weights
@@ -115,10 +117,10 @@ class SumTree:
         self._total = None
 
     def rebuild(self, weights: Tensor) -> None:
-        """Give all leaves new weights.
+        """Replace all weights.
 
         Args:
-            weights: Of shape (N,), ≥ 0.
+            weights: Non-negative weights of shape (N,).
         """
         new = _floats(weights)
         expect(
@@ -137,7 +139,7 @@ class SumTree:
         self._total = None
 
     def find(self, masses: Tensor) -> Tensor:
-        """Find the leaf of each mass in [0, V); masses beyond the ends belong to the leaves there."""
+        """Find the leaf of each cumulative mass in [0, V). Masses out of range are clamped."""
         return torch.from_numpy(self.find_array(np.maximum(_floats(masses), 0.0)))
 
     def sample(
@@ -154,7 +156,13 @@ class SumTree:
         Returns:
             Indices, int64, and the probability of each in a single draw, float64.
         """
-        expect(self.total > 0, "weights", "positive somewhere", self.total, "Set some first.")
+        expect(
+            self.total > 0,
+            "weights",
+            "positive somewhere",
+            self.total,
+            "Set at least one positive weight before sampling.",
+        )
         numbers = torch.rand(num, generator=generator, dtype=torch.float64).numpy()
         indices = self.find_array((stratify(numbers) if stratified else numbers) * self.total)
         return torch.from_numpy(indices), torch.from_numpy(self._leaves[indices] / self.total)
@@ -163,7 +171,7 @@ class SumTree:
         """Find leaves as :meth:`find` does, for a NumPy array.
 
         Args:
-            masses: Not negative.
+            masses: Non-negative cumulative masses.
         """
         left_over = np.minimum(masses, math.nextafter(self.total, 0.0))
         tops: Indices = self._running[1:].searchsorted(left_over, "right")
@@ -219,5 +227,5 @@ def _refuse_bad(weights: Floats) -> None:
     smallest, largest = weights.min(), weights.max()
     if not (smallest >= 0 and largest < np.inf):  # also for NaN
         got = [float(smallest), float(largest)]
-        remedy = "Replace NaN and Inf before."
+        remedy = "Replace NaN and Inf first."
         expect(False, "weights", "finite and not negative", got, remedy)

@@ -51,8 +51,8 @@ def verify_equal_weights(exchange: Collectives, module: torch.nn.Module) -> None
     mine = fingerprint(value for value in state if isinstance(value, Tensor))
     prints = exchange.gather_numbers([mine])
     others = [rank for rank, print_ in enumerate(prints) if print_ != prints[0]]
-    remedy = "Call `seed_everything` before the model is made, or set initial_weights='broadcast'."
-    got = Words(f"others on ranks {others}")
+    remedy = "Call `seed_everything` before creating the model, or set initial_weights='broadcast'."
+    got = Words(f"different weights on ranks {others}")
     expect(not others, "initial_weights", "the same on all ranks", got, remedy)
 
 
@@ -68,8 +68,8 @@ def verify_equal_layouts(exchange: Collectives, named: Sequence[tuple[str, Tenso
     # None where the texts are cut before the first difference, or a rank lied about its hash.
     here, there = next(((a, b) for a, b in pairs if a != b), ("the same", "something else"))
     remedy = "Use the same settings, order and precision, and freeze the same layers on every rank."
-    got = Words(f"others on ranks {others}: {there} on rank {others[0]}, {here} on rank 0")
-    expect(False, "model", "of the same tensors on all ranks", got, remedy)
+    got = Words(f"a mismatch on ranks {others}: {there} on rank {others[0]}, {here} on rank 0")
+    expect(False, "model", "identical in structure on all ranks", got, remedy)
 
 
 def agree_on_weights(
@@ -96,14 +96,14 @@ def agree_on_weights(
     usual = majority(prints)
     if usual is None:
         raise ExchangeError(
-            f"The ranks have different weights after step {step}, and none are those of a majority. Start again from "
-            "the last checkpoint; different hardware or libraries may compute different bits."
+            f"The ranks have different weights after step {step}, and no majority agrees. Resume from the last "
+            "checkpoint; results may not be bitwise identical across hardware or library versions."
         )
     diverged = [rank for rank, number in enumerate(prints) if number not in (usual, UNKNOWN)]
     if diverged:
         rank_zero_warn(
-            f"Ranks {diverged} had other weights than the majority after step {step}, and get theirs. Check their "
-            "memory, hardware and versions."
+            f"Ranks {diverged} diverged from the majority after step {step} and were reset to its weights. Check "
+            "their memory, hardware and library versions."
         )
         if isinstance(exchange, AgreedRows):
             _copy_usual(exchange, module, optimizers, step)
@@ -147,8 +147,8 @@ def _copy_usual(
     usual = majority(prints)
     if usual is None:
         raise ExchangeError(
-            f"The optimizers of the ranks have different states after step {step}, and none are those of a majority. "
-            "Start again from the last checkpoint."
+            f"The optimizers of the ranks have different states after step {step}, and no majority agrees. Resume "
+            "from the last checkpoint."
         )
     parts = torch.split(rows[prints.index(usual)], [tensor.nbytes for tensor in tensors])
     copy_all_(

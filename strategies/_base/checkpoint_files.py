@@ -39,7 +39,11 @@ def refuse_damaged(path: _PATH) -> None:
         others = [other for other in file.parent.glob("*.ckpt") if other != file]
         before = [other for other in others if other.stat().st_mtime <= file.stat().st_mtime]
         latest = max(before, key=lambda other: other.stat().st_mtime, default=None)
-        remedy = f"The one before it is {latest}." if latest else "There is no other in its folder."
+        remedy = (
+            f"The previous checkpoint is {latest}."
+            if latest
+            else "There is no other checkpoint in its folder."
+        )
         expect(False, "ckpt_path", "an undamaged file", Words(f"{path}, {damage}"), remedy)
 
 
@@ -61,7 +65,7 @@ def _find_damage(file: Path) -> str:
                 f"where {wrong[0]} is damaged" if 0 < len(wrong) < len(archive.namelist()) else ""
             )
     except zipfile.BadZipFile:
-        return "which is cut off"
+        return "which is truncated"
 
 
 def _is_intact(archive: zipfile.ZipFile, name: str) -> bool:

@@ -143,7 +143,7 @@ def for_rank(
         return _merged(checkpoint, parts[rank])
     states = [part["optimizer_states"] for part in parts if "optimizer_states" in part]
     if _is_of_another_strategy(parts, own_keys):
-        why, state = "The checkpoint is of another strategy", _shared(parts[0][KEY])
+        why, state = "The checkpoint was saved by another strategy", _shared(parts[0][KEY])
     else:
         why = _describe_missing_parts(len(parts), checkpoint[KEY]["num_ranks"], num_ranks)
         state = {**_shared(parts[0][KEY]), **_same_on_all(checkpoint)}
@@ -151,8 +151,8 @@ def for_rank(
     state["ranks"] = parts
     if not states:  # all ranks had the same weights and optimizer states
         rank_zero_warn(
-            f"{why}: every rank starts without momenta and random states of its own, from the weights and optimizer "
-            "states that all had."
+            f"{why}: every rank starts from the shared weights and optimizer states, without its own momentum and "
+            "random states."
         )
         return {**checkpoint, KEY: state}
     rank_zero_warn(

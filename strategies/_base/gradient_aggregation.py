@@ -140,12 +140,10 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
     def begin(self) -> None:
         """Create the replicas."""
         is_split = self.workers == "micro_batch" and self.exchange is not None
-        remedy = (
-            "Micro-batches alone are workers on one device only; with several ranks use 'both'."
-        )
+        remedy = "'micro_batch' requires a single device; with several ranks use 'both'."
         expect(not is_split, "workers", "'rank' or 'both'", self.workers, remedy)
         manual = self.workers != "rank" and not self._module.automatic_optimization
-        remedy = "With manual optimization nobody knows which backward passes are one micro-batch."
+        remedy = "Micro-batch boundaries are unknown under manual optimization."
         expect(not manual, "workers", "'rank'", self.workers, remedy)
         names = {id(param): name for name, param in self._module.named_parameters()}
         self._replicas = [

@@ -97,7 +97,8 @@ def load_outer_states(
     for each, state in zip(rounds, states, strict=False):
         if not each.load_state_dict(state):
             rank_zero_warn(
-                "The checkpoint is of another outer optimizer or number of fragments: momentum starts from zero."
+                "The checkpoint was saved with another outer optimizer or number of fragments: momentum starts "
+                "from zero."
             )
 
 
@@ -114,7 +115,7 @@ def read_outer_settings(
     """
     make = read_outer_optimizer(outer_optimizer, lr)
     if lr is not None and outer_optimizer not in ("nesterov", "adam"):
-        warn_no_effect("`outer_lr` is the learning rate of 'nesterov' and 'adam'; leave it out.")
+        warn_no_effect("`outer_lr` applies only to 'nesterov' and 'adam'; remove it.")
     expect_whole(fragments, 1, "fragments", "The default is 1.")
     if period is None:
         remedy = "Set a period, such as 8."
@@ -122,7 +123,9 @@ def read_outer_settings(
         expect(make is None, "outer_optimizer", expected, outer_optimizer, remedy)
     remedy = "Raise the period, or lower the number of fragments."
     is_possible = fragments == 1 or (isinstance(period, int) and fragments <= period)
-    expect(is_possible, "fragments", "1, or at most a period that stays", fragments, remedy)
+    expect(
+        is_possible, "fragments", "1, or at most `period` if that is constant", fragments, remedy
+    )
     return make
 
 

@@ -48,7 +48,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     _roll_call: RollCall | None = None
 
     against_sync_batchnorm = (
-        "Ranks are not in the same forward pass; `buffers='average'` averages the statistics."
+        "Forward passes are not synchronized; `buffers='average'` averages the statistics."
     )
 
     def __init__(

@@ -113,7 +113,7 @@ class RankCheckpoints(DDPStrategy, ABC):
         """
         if self._has_failed_at_the_start(checkpoint) and is_there(filepath):
             rank_zero_warn(
-                f"{filepath} is left as it is: this training failed before its first step, and has nothing to save."
+                f"{filepath} was not overwritten: the run failed before its first step and has nothing to save."
             )
             return
         if "optimizer_states" in checkpoint and self.replicas:
@@ -151,9 +151,9 @@ class RankCheckpoints(DDPStrategy, ABC):
         for rank, refusal in enumerate(parts):
             if isinstance(refusal, UnreadableError):
                 rank_zero_warn(
-                    f"The part of rank {rank} is not in this checkpoint: {refusal}. A run resumed from it "
-                    "starts from the mean of the other ranks. Where the object is your own, keep tensors, numbers or "
-                    "texts in its place, or name its class by `torch.serialization.add_safe_globals` on all ranks."
+                    f"The state of rank {rank} is not in this checkpoint: {refusal}. A run resumed from it starts "
+                    "from the mean of the other ranks. If the object is yours, store tensors, numbers or strings "
+                    "instead, or allow its class with `torch.serialization.add_safe_globals` on all ranks."
                 )
         return checkpoints.with_ranks(checkpoint, good, self.num_ranks, shared)
 

@@ -16,8 +16,8 @@ WRAPPERS = ("FullyShardedDataParallel", "DistributedDataParallel", "DeepSpeedEng
 OPTIMIZERS = ("PostLocalSGDOptimizer", "ZeroRedundancyOptimizer", "DistributedOptimizer")
 
 ONE_GRADIENT = (
-    "Ranks that evaluate it a different number of times would wait for each other. Use an optimizer such as SGD or "
-    "Adam, or DDPStrategy."
+    "Ranks that evaluate it a different number of times would hang. Use an optimizer such as SGD or Adam, or "
+    "DDPStrategy."
 )
 
 RUN_ONE_BATCH = "Run one batch through the module in its constructor, under `torch.no_grad()`."
@@ -41,17 +41,19 @@ def refuse_unsupported(strategy: DDPStrategy, against_sync_batchnorm: str) -> No
     remedy = f"{name} needs every rank to hold the whole module, unwrapped."
     expect(not wrapped, "model", "a plain module", wrapped, remedy)
     lazy = [key for key, tensor in _named_tensors(module) if is_lazy(tensor)]
-    expected = "without lazy parameters on several ranks, which must start from the same"
+    expected = "without lazy parameters when training on several ranks"
     expect(not lazy or strategy.world_size == 1, "model", expected, lazy[:3], RUN_ONE_BATCH)
     sharded = _named(module.parameters(), ("DTensor",))
     expect(not sharded, "model", "made of plain tensors", sharded[:3], remedy)
     distributed = _named(strategy.optimizers, OPTIMIZERS)
-    remedy = "Use the optimizer inside it; the strategy exchanges what is needed."
-    expect(not distributed, "configure_optimizers", "of plain optimizers", distributed, remedy)
+    remedy = "Return the wrapped optimizer; the strategy handles communication."
+    expect(
+        not distributed, "configure_optimizers", "limited to plain optimizers", distributed, remedy
+    )
     # A line search evaluates the closure as often as the data of a rank demand.
     repeated = [o for o in strategy.optimizers if isinstance(o, torch.optim.LBFGS)]
     got = Words(", ".join(type(optimizer).__name__ for optimizer in repeated))
-    expected = f"of optimizers that evaluate their closure once per step with {name}"
+    expected = f"limited to optimizers that evaluate their closure once per step with {name}"
     expect(not repeated, "configure_optimizers", expected, got, ONE_GRADIENT)
 
 

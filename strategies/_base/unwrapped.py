@@ -124,14 +124,14 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
     ) -> None:
         expect_one_of(initial_weights, InitialWeights, "initial_weights")
         expect_one_of(start_method, StartMethod, "start_method")
-        remedy = "Write timedelta(minutes=30), from Python's datetime."
+        remedy = "For example, pass datetime.timedelta(minutes=30)."
         is_long = isinstance(timeout, timedelta) and timeout > timedelta(0)
         expect(is_long, "timeout", "a timedelta above 0", timeout, remedy)
         super().__init__(
             process_group_backend=process_group_backend, timeout=timeout, start_method=start_method
         )
         sigterm_every_n_batches = plain_number(sigterm_every_n_batches)
-        remedy = "1 is every batch, 0 means never."
+        remedy = "Use 1 to check after every batch, or 0 to disable the check."
         expect_whole(sigterm_every_n_batches, 0, "sigterm_every_n_batches", remedy)
         self.initial_weights = initial_weights
         self.sigterm_every_n_batches = sigterm_every_n_batches
@@ -468,7 +468,11 @@ def refuse_second_gradient(optimizer: Optimizer) -> None:
     """Raise in an optimizer step that evaluates its closure once more."""
     got = Words(f"a second call of the closure by {type(optimizer).__name__}")
     expect(
-        False, "configure_optimizers", "of optimizers with one gradient per step", got, ONE_GRADIENT
+        False,
+        "configure_optimizers",
+        "limited to optimizers with one gradient per step",
+        got,
+        ONE_GRADIENT,
     )
 
 

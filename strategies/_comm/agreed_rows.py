@@ -170,7 +170,7 @@ class AgreedRows(AllToAll):
             denied = sum(heard[rank, other] != agreed[rank] for other in others)
             why = self.connections.lost.get(rank)
             if why is None and (denied > self.num_liars or heard[(rank,)] != agreed[rank]):
-                why = "sent different rows to different ranks"
+                why = "sent different gradients to different ranks"
             if why is not None:
                 self._accused.add(rank)
                 warn_at_user_line(

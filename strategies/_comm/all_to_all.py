@@ -178,9 +178,9 @@ class AllToAll(Collectives):
             raise ExchangeError(describe_mismatch(places))
         others = [r for r, row in enumerate(metadata) if row[2] != metadata[self.rank, 2]]
         raise ExchangeError(
-            f"Rank {self.rank} has other parameters, in number, shape or order, or another number of micro-batches "
-            f"than ranks {others}, in {places[self.rank]}. Build the same model on all ranks, unfreeze layers on all "
-            "alike, and give all the same number of batches."
+            f"Rank {self.rank} differs in its parameters (number, shape or order) or number of micro-batches from "
+            f"ranks {others}, in {places[self.rank]}. Build the same model, unfreeze the same layers and use the "
+            "same number of batches on all ranks."
         )
 
 

@@ -170,7 +170,9 @@ class Connections:
                         selector.modify(key.fileobj, transfer.events, other)
         for other, transfer in transfers.items():
             whole = "sent nothing" if len(transfer.incoming) > 1 else "sent too little"
-            self.lose(other, f"{whole} in time" if transfer.incoming else "took nothing in time")
+            self.lose(
+                other, f"{whole} in time" if transfer.incoming else "accepted no data in time"
+            )
 
     def _advance(self, other: int, transfer: _Transfer, events: int) -> bool:
         """Advance a transfer, and return whether the rank can be talked to any more."""
@@ -217,11 +219,11 @@ def _difference(found: bytearray, expected: bytes) -> str:
     """Say how a message differs from what was expected, to continue "Rank 3 …"."""
     sent, wanted = Header(*HEADER.unpack(found)), Header(*HEADER.unpack(expected))
     if sent.number != wanted.number:
-        return "left out or repeated a message, or sent more or fewer bytes than it had announced"
+        return "skipped or repeated a message, or sent more or fewer bytes than it had announced"
     if (sent.purpose, sent.step) != (wanted.purpose, wanted.step):
-        return f"is at another place: after {sent.step} steps instead of {wanted.step}, or in another exchange"
+        return f"is out of sync: after {sent.step} steps instead of {wanted.step}, or in another exchange"
     if sent.layout != wanted.layout:
-        return "has other parameters, in number, shape, type or order"
+        return "has different parameters (number, shape, dtype or order)"
     return f"sent {sent.length} bytes instead of {wanted.length}"
 
 
@@ -230,8 +232,8 @@ def _connect(other: int, address: str, port: int, seconds: float) -> socket.sock
         return socket.create_connection((address, port), seconds)
     except OSError as error:
         raise ExchangeError(
-            f"Rank {other} cannot be reached at {address}, port {port}: {error}. Let the hosts of the training connect "
-            "to each other on all ports, or leave `exchange` at 'sharded'."
+            f"Rank {other} cannot be reached at {address}, port {port}: {error}. Allow the training hosts to "
+            "connect to each other on all ports, or set exchange='sharded'."
         ) from None
 
 

@@ -12,7 +12,7 @@ from torch.distributed.distributed_c10d import PrefixStore, Store
 
 POLL_SECONDS = 0.05
 LOST = "could not finish the exchange of "
-NO_STORE = "Rank 0 does not answer: it failed, or was stopped, or its host is out of reach."
+NO_STORE = "Rank 0 does not answer: it failed, was stopped, or its host is unreachable."
 EQUALLY_LONG = "Give every rank the same number of batches: a sampler that pads, drop_last, or limit_train_batches."
 
 
@@ -108,7 +108,7 @@ def diagnose(reports: Mapping[int, str | None]) -> str:
         >>> diagnose({0: LOST + "round after step 3", 1: "raised ValueError: no such file"})
         'Rank 1 raised ValueError: no such file.'
         >>> diagnose({0: LOST + "round after step 3", 1: None, 2: None})
-        'Ranks 1, 2 do not answer: killed, stopped, or out of reach.'
+        'Ranks 1, 2 do not answer: killed, stopped, or unreachable.'
     """
     failed = [
         f"Rank {r} {report}." for r, report in reports.items() if report and LOST not in report
@@ -119,7 +119,7 @@ def diagnose(reports: Mapping[int, str | None]) -> str:
         return " ".join(failed)
     if silent:
         ranks = f"Rank {silent[0]} does" if len(silent) == 1 else f"Ranks {', '.join(silent)} do"
-        return f"{ranks} not answer: killed, stopped, or out of reach."
+        return f"{ranks} not answer: killed, stopped, or unreachable."
     places = {rank: report.removeprefix(LOST) for rank, report in reports.items() if report}
     if len(set(places.values())) > 1:
         return describe_mismatch(places)
@@ -129,7 +129,7 @@ def diagnose(reports: Mapping[int, str | None]) -> str:
 def describe_mismatch(places: Mapping[int, str]) -> str:
     """Say in which exchange each rank is, and what usually causes that."""
     ranks = "; ".join(f"rank {rank}: {place}" for rank, place in places.items())
-    return f"The ranks are not at the same place: {ranks}. {EQUALLY_LONG}"
+    return f"The ranks are out of sync: {ranks}. {EQUALLY_LONG}"
 
 
 def is_failed_exchange(error: BaseException) -> bool:

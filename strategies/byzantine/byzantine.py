@@ -56,63 +56,64 @@ MIN_IDLE = 10
 
 @read_numbers
 class ByzantineStrategy(RobustReduce, OverlappedAggregation):
-    r"""Replaces the mean of gradients by a rule that a few faulty workers cannot move far.
+    r"""Aggregates gradients with a robust rule that tolerates a minority of faulty workers.
 
-    A faulty worker may send anything: gradients of poisoned or mislabelled data, of a host that computes wrongly, NaN,
-    infinity, flipped bits, or vectors chosen to do harm; up to ``num_byzantine`` workers in each step, not always the
-    same.
+    A faulty worker may send anything: gradients from poisoned or mislabelled data or from faulty hardware, NaN,
+    infinity, flipped bits, or adversarial vectors. Up to ``num_byzantine`` workers may be faulty in each step, and they
+    may change between steps.
 
     ``sharded``: rank i receives the i-th shard of every rank's gradient; norms and inner products are summed over the
     ranks; all ranks derive the same weights from them; rank i combines its shard and sends it to all. All replicas stay
     bitwise identical. **Collectives are trusted**: a rank that lies inside them can do harm.
 
-    ``gathered``: every rank receives the whole gradient of each rank and computes the rule itself. The ranks agree on
-    what each has sent, whatever up to ``num_byzantine`` of them say, if these are fewer than a third.
+    ``gathered``: every rank receives every full gradient and applies the rule itself. The ranks reach agreement on what
+    each has sent even if up to ``num_byzantine`` of them lie, provided these are fewer than a third.
 
     Cost per rank and step: as many bytes as a ring all-reduce, one pass over the gradients for norms, one for
     n × n inner products; three copies of the gradient in memory, whatever n is, and one momentum per worker. With
     ``gathered`` (n − 1)·4d bytes for d parameters, n/2 times as many, n passes, and n copies.
 
-    Logged every ``log_every_n_steps`` batches that stepped:
+    Logged every ``log_every_n_steps`` steps, where a step is a batch that ends with an optimizer update:
 
     =================================  ===============================================================
     Key                                Meaning, for the logging rank
     =================================  ===============================================================
-    ``comm/bytes_per_step``            bytes sent, per batch that stepped
-    ``comm/messages_per_step``         messages sent to other ranks, per batch that stepped
-    ``comm/blocked_seconds_per_step``  seconds spent waiting for communication, per batch that stepped
+    ``comm/bytes_per_step``            bytes sent per step
+    ``comm/messages_per_step``         messages sent to other ranks per step
+    ``comm/blocked_seconds_per_step``  seconds spent waiting for communication per step
     =================================  ===============================================================
 
     Args:
-        aggregator: The rule: a name such as ``filter``, ``nnm+trmean`` or ``krum``, or an object.
-        num_byzantine: Number of workers that may be faulty in a step [f], fewer than half; null for that of an
-            aggregator object, or 0.
+        aggregator: Aggregation rule: a name such as ``filter``, ``nnm+trmean`` or ``krum``, or an aggregator
+            object.
+        num_byzantine: Number of workers that may be faulty in a step [f], fewer than half. Null uses the aggregator
+            object's value, or 0.
         worker_momentum: Each worker sends :math:`m \leftarrow \beta m + (1 - \beta) g` instead of its gradient g [β];
             0.9 defeats attacks that persist over steps, with SGD without momentum.
-        workers: A ``rank`` is a worker; or, on one device, each ``micro_batch`` of ``accumulate_grad_batches``; or
-            ``both``: each micro-batch of each rank.
+        workers: What counts as a worker: each ``rank``, each ``micro_batch`` of ``accumulate_grad_batches`` (single
+            device only), or ``both``, each micro-batch of each rank.
         nonfinite: What happens when more than ``num_byzantine`` gradients are not finite: ``drop`` them all and warn,
             or ``raise``. With a GradScaler the step is skipped.
         attack: Simulated attack: what the workers in ``byzantine_ranks`` send instead of their gradients.
         byzantine_ranks: Ranks that carry out the simulated attack; on one device, micro-batches.
-        buffers: How floating-point buffers such as the statistics of batch normalisation are combined for evaluation
-            and checkpoints: ``median``, ``mean``, those of ``rank0``, or each rank its own (``local``).
+        buffers: How to combine floating-point buffers, such as batch norm statistics, for evaluation and
+            checkpoints: ``median``, ``mean``, copy from ``rank0``, or keep them ``local``.
         robust_metrics: Whether values logged with ``sync_dist=True`` become medians over the ranks instead of means,
             and decisions such as early stopping are made by majority, so that one rank's NaN does not stop training.
-        audit_every: Period, in steps, at which a second rank computes one shard again and the weights of all ranks are
-            compared; 0 for never.
-        initial_weights: ``broadcast`` those of rank 0, or only ``verify`` that all ranks have the same, which trusts
-            no rank if all build the model from one seed.
-        sigterm_every_n_batches: How often all ranks agree, in the background, whether to stop on SIGTERM; no rank is
-            two intervals ahead. 0 for never: a rank stops alone.
-        process_group_backend: As of ``DDPStrategy``; by default NCCL on GPUs and gloo elsewhere.
-        timeout: How long a rank waits for the others before it gives up.
+        audit_every: Interval in steps at which a second rank recomputes one shard and the weights of all ranks are
+            compared; 0 disables audits.
+        initial_weights: ``broadcast`` the weights of rank 0, or only ``verify`` that they match on all ranks.
+            Verifying trusts no single rank, and requires the same seed on all.
+        sigterm_every_n_batches: Interval in batches at which the ranks agree, asynchronously, whether to stop on
+            SIGTERM. Ranks stay less than two intervals apart. With 0, each rank stops independently.
+        process_group_backend: As in ``DDPStrategy``; defaults to NCCL on GPUs and gloo elsewhere.
+        timeout: How long a rank waits for the others before raising an error.
         start_method: How processes are started on one machine; ``popen`` for scripts, ``fork`` for notebooks.
-        exchange: How gradients are exchanged: ``sharded`` for workers that follow the protocol but may compute wrongly,
-            ``gathered`` for ranks that may send anything to anybody, over connections of their own.
-        overlap: Whether shards of large models leave bucket by bucket during the backward pass, for one more copy of
-            the gradient and the same results; null for on several hosts only. It needs ``sharded``, CPUs with gloo,
-            ranks as workers and automatic optimization.
+        exchange: How to exchange gradients: ``sharded`` tolerates wrong gradients from workers that follow the
+            protocol; ``gathered`` also tolerates arbitrary messages, and opens its own connections.
+        overlap: Send the shards of large models in buckets during the backward pass. This costs one more copy of
+            the gradient and does not change results. Null enables it on multiple hosts only. Requires ``sharded``, CPUs
+            with gloo, ranks as workers and automatic optimization.
 
     Raises:
         ValueError: If an argument is out of range, or arguments contradict each other.
@@ -170,17 +171,17 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
         if num_byzantine is None:
             num_byzantine = aggregator.num_byzantine if isinstance(aggregator, Aggregator) else 0
         self.rule = get_aggregator(aggregator, num_byzantine)
-        remedy = "0.9 suits most; 0 sends gradients as they are."
+        remedy = "Try 0.9, or 0 to disable it."
         expect(0 <= worker_momentum < 1, "worker_momentum", "in [0, 1)", worker_momentum, remedy)
         expect_one_of(nonfinite, Nonfinite, "nonfinite", "The default is 'drop'.")
-        expect_whole(audit_every, 0, "audit_every", "0 means never.")
+        expect_whole(audit_every, 0, "audit_every", "Use 0 to disable audits.")
         expect_one_of(exchange, Exchange, "exchange", "The default is 'sharded'.")
         is_whole = exchange == "sharded" or workers == "rank"
-        remedy = "The ranks agree on one gradient of each."
+        remedy = "The agreement protocol handles one gradient per rank."
         expect(is_whole, "workers", "'rank' with exchange='gathered'", workers, remedy)
         if exchange == "gathered" and audit_every:
             warn_no_effect(
-                "With exchange='gathered' every rank computes all, and nothing is audited."
+                "With exchange='gathered' every rank computes the full aggregate, so nothing is audited."
             )
         both = (attack is None) == (not byzantine_ranks)
         remedy = "A simulated attack needs both `attack` and `byzantine_ranks`."
@@ -207,7 +208,7 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
         }
         beta = self.momenta.beta
         momentum = f" with momentum {beta}" if beta else ""
-        attack = f", attacked on purpose by {self.byzantine_ranks}" if self.attack else ""
+        attack = f", simulated attack by {self.byzantine_ranks}" if self.attack else ""
         audit = f", audited every {self.audit_every} steps" if self.audit_every else ""
         where = " on every rank" if self.is_gathered else ""
         return f"combined{units[self.workers]}{momentum} by {self.rule!r}{where}{audit}{attack}"
@@ -218,18 +219,18 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
         return [sharded.report for sharded in self._sharded]
 
     def request_distances(self, wanted: bool) -> None:
-        """Measure in the steps from now on how far each worker's gradient is from the result, or stop to."""
+        """Enable or disable measuring the distance of each worker's gradient from the aggregate."""
         self._measures_distances = wanted
 
     @property
     def num_workers(self) -> int:
-        """Number of rows in a step."""
+        """Number of gradients aggregated per step."""
         per_rank = 1 if self.workers == "rank" else self._accumulation
         return self.num_ranks * per_rank
 
     @property
     def num_shards(self) -> int:
-        """One where every rank has whole gradients."""
+        """Number of gradient shards; 1 if every rank holds full gradients."""
         return 1 if self.is_gathered else super().num_shards
 
     @property
@@ -244,19 +245,23 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
         if not self.is_gathered:
             return super().make_exchange()
         f, n = self.rule.num_byzantine, self.world_size
-        remedy = f"No protocol holds with fewer than {3 * f + 1} ranks; exchange='sharded' trusts all of them."
+        remedy = (
+            f"Byzantine agreement is impossible with fewer than {3 * f + 1} ranks. Add ranks, or use "
+            "exchange='sharded', which trusts them to follow the protocol."
+        )
         expect(3 * f < n, "num_byzantine", f"less than a third of {n} ranks", f, remedy)
         return AgreedRows(self._timeout, f)
 
     def begin(self) -> None:
-        """Create the rules, after a check that they have a guarantee for the number of workers."""
+        """Check that the rule supports this number of workers, and create one per optimizer."""
         super().begin()
         unit = "ranks" if self.workers == "rank" else "micro-batches"
         refuse_too_few(self.rule, self.num_workers, unit)
         if self.rule.num_byzantine > self.num_workers / 4 and self.is_global_zero:
             warn_outside_intended_use(
-                f"{self.rule.num_byzantine} of {self.num_workers} workers may be faulty. The proofs of the spectral "
-                "filter hold up to a third if all data are alike, and up to a quarter if they are not."
+                f"{self.rule.num_byzantine} of {self.num_workers} workers may be faulty. The guarantees of the "
+                "spectral filter hold up to a third with i.i.d. data, and up to a quarter with heterogeneous "
+                "data."
             )
         # With a GradScaler a row that is not finite may be an overflow, for which there must be no result: the scaler
         # has to see it and lower its factor.
@@ -274,7 +279,7 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
         # On one device micro-batches attack, otherwise ranks with all of theirs.
         count = self.num_workers if self.workers == "micro_batch" else self.num_ranks
         known = all(0 <= rank < count for rank in self.byzantine_ranks)
-        remedy = "They count from 0."
+        remedy = "Indices start at 0."
         expect(known, "byzantine_ranks", f"below {count}", self.byzantine_ranks, remedy)
         return SimulatedAttack(self.attack, self.byzantine_ranks, self.num_ranks)
 
@@ -300,12 +305,12 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
 
     @property
     def min_users(self) -> int:
-        """One more than may be faulty."""
+        """Number of workers that must have a gradient for a parameter: one more than may be faulty."""
         return min(self.rule.num_byzantine + 1, self.num_ranks)
 
     @property
     def is_identity_on_one_rank(self) -> bool:
-        """Whether there is no momentum."""
+        """Whether a single worker's gradient stays unchanged, which holds without worker momentum."""
         return self.momenta.beta == 0
 
     def _carry_over(self, replica: Replica, before: list[Tensor]) -> None:
@@ -327,7 +332,7 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
         return self.simulated_attack.on_sender(rows, self.global_rank, replica.num_steps)
 
     def prepare_early(self, replica: GradientReplica) -> Prepare | None:
-        """Return what unscales a bucket and adds the momentum; an attacker needs its whole gradient."""
+        """Return a function that unscales a bucket and applies momentum; an attacker needs its full gradient."""
         if self.simulated_attack is not None and self.simulated_attack.is_sender(self.global_rank):
             return None
         return partial(self.momenta.preview, replica, 1 / self._loss_scale())
@@ -366,16 +371,16 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
     def _raise_or_warn(self, why: NoResult, step: int) -> None:
         if why.faulty and not self.has_scaler:
             raise ValueError(
-                f"Expected at most {self.rule.num_byzantine} gradients not to be finite, but after step {step} "
-                f"{why.reason}. Lower the learning rate, or raise `num_byzantine`; where a rank may send others wrong "
-                "sums on purpose, set exchange='gathered'."
+                f"Expected at most {self.rule.num_byzantine} non-finite gradients, but after step {step} "
+                f"{why.reason}. Lower the learning rate or raise `num_byzantine`. If a rank may be malicious, set "
+                "exchange='gathered'."
             )
         self._warn_once(f"No step was taken after step {step}: {why.reason}.")
         self._num_idle += 1
         if self._num_idle >= self._max_idle and not self.has_scaler:
             raise RuntimeError(
-                f"No step was taken {self._num_idle} times in succession, up to step {step}: {why.reason}. Check the "
-                "losses of these workers, or start again without them."
+                f"No step was taken {self._num_idle} times in succession, up to step {step}: {why.reason}. Check "
+                "the losses of these workers, or restart without them."
             )
 
     @property
@@ -387,8 +392,8 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
     def _warn_of_dropped(self, report: StepReport) -> None:
         if len(report.dropped) > self.rule.num_byzantine:
             self._warn_once(
-                f"The gradients of workers {list(report.dropped)} are not finite and were dropped, more than "
-                f"num_byzantine={self.rule.num_byzantine}: the rule has no guarantee any more."
+                f"The gradients of workers {list(report.dropped)} are not finite and were dropped. That is more "
+                f"than num_byzantine={self.rule.num_byzantine}, so the rule's guarantee no longer holds."
             )
 
     def _warn_once(self, message: str) -> None:

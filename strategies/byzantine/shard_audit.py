@@ -107,14 +107,16 @@ class ShardAudit:
         truth = majority([computed for computed, _ in metadata])
         if truth is None:
             rank_zero_warn(
-                f"Ranks {owner} and {auditor} computed different parts of the gradient after step {step}, and so did "
-                "the others: their hardware or libraries compute different bits. Set audit_every=0."
+                f"Ranks {owner} and {auditor} disagree on a gradient shard after step {step}, and so do the "
+                "others: their hardware or libraries do not give bitwise identical results. Set audit_every=0."
             )
             return
         # The owner is right if what the ranks received from it is what most of them have computed.
         wrong = auditor if majority([received for _, received in metadata]) == truth else owner
         self.num_wrong[wrong] += 1
-        did = "returned a wrong part of the gradient" if wrong == owner else "audited wrongly"
+        did = (
+            "returned a wrong gradient shard" if wrong == owner else "returned a wrong audit result"
+        )
         rank_zero_warn(
             f"Rank {wrong} {did} after step {step}, detected by rank {owner + auditor - wrong}; it was corrected. "
             "exchange='gathered' needs no audits."

@@ -268,6 +268,6 @@ def refuse_too_few(rule: Aggregator, num_workers: int, unit: str) -> None:
         "num_byzantine",
         f"less than half of {num_workers} {unit}",
         rule.num_byzantine,
-        f"Use at least {2 * rule.num_byzantine + 1} workers, or expect fewer faulty ones.",
+        f"Use at least {2 * rule.num_byzantine + 1} workers, or lower `num_byzantine`.",
     )
     rule.check(num_workers)

@@ -28,7 +28,13 @@ class SimulatedAttack:
     def __init__(self, attack: Attack, ranks: Sequence[int], num_ranks: int) -> None:
         remedy = "Try it with micro-batches as workers on one device."
         fits = num_ranks == 1 or attack.scope != "rows"
-        expect(fits, "attack", "one that needs no whole rows of others", attack, remedy)
+        expect(
+            fits,
+            "attack",
+            "one that does not need the full gradients of other workers",
+            attack,
+            remedy,
+        )
         self.attack, self.ranks, self.num_ranks = attack, sorted(set(ranks)), num_ranks
 
     def is_sender(self, rank: int) -> bool:

@@ -79,8 +79,8 @@ def existing_states(optimizers: Sequence[Optimizer]) -> list[Tensor]:
 
 
 def _expect_supported(optimizer: Optimizer) -> None:
-    remedy = "Set `share_optimizer_state` to False: then each process keeps a state of its own."
-    expected = "SGD, Adam, AdamW or Adagrad where processes share its state"
+    remedy = "Set `share_optimizer_state` to False to keep a separate state per process."
+    expected = "SGD, Adam, AdamW or Adagrad when optimizer state is shared"
     is_known = type(optimizer).__module__.startswith("torch.optim")
     is_known &= isinstance(optimizer, (SGD, Adam, Adagrad))
     expect(is_known, "optimizer", expected, Words(type(optimizer).__name__), remedy)

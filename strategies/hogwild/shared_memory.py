@@ -36,7 +36,7 @@ def shared_folder(exchange: Collectives, num_bytes: int) -> Iterator[Path]:
     place = MEMORY if Path(MEMORY).is_dir() else tempfile.gettempdir()
     free = shutil.disk_usage(place).free
     remedy = "Start the container with a larger `--shm-size`, or remount the folder with a larger `size`."
-    expected = f"a folder with {format_bytes(num_bytes)} of room for what all processes share"
+    expected = f"a folder with {format_bytes(num_bytes)} of space for shared tensors"
     expect(num_bytes <= free, place, expected, Words(f"{format_bytes(free)} free"), remedy)
     # Nobody takes room before all have compared it: the texts arrive after all have come here.
     made = tempfile.mkdtemp(prefix="lightning-sgd-", dir=place) if exchange.rank == 0 else ""

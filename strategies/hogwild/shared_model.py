@@ -76,18 +76,21 @@ class SharedModel:
     def refuse_replaced(self) -> None:
         """Raise if a callback or the user replaced a parameter's contents: this rank would train it alone."""
         index = self.weights.find_replaced()
-        got = Words("" if index is None else f"a new one for {self.names[index]}")
-        remedy = "Change parameters in place, as by `param.data.copy_(value)`; `param.data = value` leaves the memory."
-        expect(index is None, "model", "in the memory that all processes share", got, remedy)
+        got = Words("" if index is None else f"new storage for {self.names[index]}")
+        remedy = (
+            "Change parameters in place, as in `param.data.copy_(value)`; `param.data = value` replaces the shared "
+            "storage."
+        )
+        expect(index is None, "model", "in shared memory", got, remedy)
 
     def refuse_newcomers(self) -> None:
         """Raise if parameters joined an optimizer whose state is shared: for them each rank would have its own."""
         expect(
             count_params(self._optimizers) == self._num_params,
             "share_optimizer_state",
-            "False where parameters join an optimizer during the training",
+            "False when parameters are added to an optimizer during training",
             True,
-            "Give it all of them from the start; frozen ones have no gradient, and stay.",
+            "Pass all parameters to the optimizer from the start; frozen ones are not updated.",
         )
 
     def close(self) -> None:

@@ -62,63 +62,62 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
     .. math::
         v \leftarrow \beta v + (\bar x - z), \qquad z \leftarrow z + v
 
-    moves the anchor. No rank waits as long as an average takes less time than τ steps, and a rank that is late once
-    delays no other. A rank that is always slow still sets the pace.
+    moves the anchor. No rank waits as long as an average takes less time than τ steps, so an occasional straggler
+    delays no other rank. A persistent straggler still sets the pace.
 
     The effective learning rate is only (1 − α)/(1 − αβ) of the optimizer's, 0.69 by default: raise the latter, or
     set ``lr_compensation``. On one rank nothing is exchanged and nothing is pulled.
 
-    An ``outer_optimizer`` takes the place of anchor and pullback. With the shared weights z and the models
-    :math:`x_i` that began to travel it takes :math:`z - \bar x` as its gradient; then each rank continues from its
-    result, plus the steps that the rank has made meanwhile. With Nesterov momentum this is DiLoCo in the background.
-    With ``fragments`` each part travels until the next one begins, for ``period / fragments`` steps.
+    An ``outer_optimizer`` replaces the anchor and the pullback. Its gradient is :math:`z - \bar x`, for the shared
+    weights z and the models :math:`x_i` at the start of the exchange. Each rank continues from its result plus the
+    local updates made since. With Nesterov momentum this is DiLoCo with overlapped communication. With ``fragments``,
+    each exchange overlaps with ``period / fragments`` steps.
 
     Cost per rank: 2(n − 1)/n times the bytes of the parameters (32 bits or more) every τ steps, in the background;
-    three copies of the parameters in memory, one more while all ranks are evaluated. With an outer optimizer a copy,
-    its state, and two copies of what travels.
+    three copies of the parameters in memory, and one more during evaluation. An outer optimizer needs one copy, its
+    state, and two copies of the weights in flight.
 
-    Logged every ``log_every_n_steps`` batches that stepped:
+    Logged every ``log_every_n_steps`` steps, where a step is a batch that ends with an optimizer update:
 
     =================================  ==================================================================
     Key                                Meaning, for the logging rank
     =================================  ==================================================================
-    ``comm/bytes_per_step``            bytes sent, per batch that stepped
-    ``comm/messages_per_step``         messages sent to other ranks, per batch that stepped
-    ``comm/blocked_seconds_per_step``  seconds spent waiting for communication, per batch that stepped
-    ``comm/peak_bytes``                largest number of bytes sent in one optimizer step since the last time
+    ``comm/bytes_per_step``            bytes sent per step
+    ``comm/messages_per_step``         messages sent to other ranks per step
+    ``comm/blocked_seconds_per_step``  seconds spent waiting for communication per step
+    ``comm/peak_bytes``                largest number of bytes sent in one step of the logging interval
     ``overlap/anchor_distance``        distance of this rank's model from the anchor, or the shared weights, at the
                                        last boundary
     =================================  ==================================================================
 
     Args:
-        period: Optimizer steps from one boundary to the next [τ].
-        pullback: Fraction of the way back to the anchor [α], in (0, 1).
+        period: Optimizer steps per round [τ].
+        pullback: Fraction of the distance to the anchor by which a model is pulled back [α], in (0, 1).
         anchor_momentum: Momentum of the anchor [β], in [0, 1).
         lr_compensation: Scale steps by (1 − αβ)/(1 − α), 1.45 by default. The learning rate that schedulers
             and loggers see stays as it is.
         scale_velocity_with_lr: Keep the velocity of the anchor in proportion to the learning rate (that of the first
             parameter group), so that a drop of the learning rate slows the anchor too.
-        warmup_steps: Number of first steps in which gradients are averaged, as in DDP; the anchor starts
-            from their result.
-        overlap: Average during the next round. Otherwise every rank waits, with bitwise identical results, for
-            finding out what waiting costs and for debugging.
+        warmup_steps: Number of initial steps that average gradients, as in DDP. The anchor starts from the
+            resulting weights.
+        overlap: Average in the background during the next round. If false, ranks block on the average, with bitwise
+            identical results; useful for profiling and debugging.
         eval_model: The model for validation, for checkpoints and at the end: the ``mean`` of the models, or
             the ``anchor``, which lags one round behind. With ``local`` each rank validates its own model, and
             checkpoints and the end are as with ``mean``.
-        buffers: What happens to floating-point buffers, such as the statistics of batch normalisation, for validation,
-            checkpoints and at the end: ``average`` them too, keep each rank's own (``local``), or take those of
-            ``rank0``.
-        initial_weights: ``broadcast`` those of rank 0, or only ``verify`` that all ranks have the same.
-        sigterm_every_n_batches: How often all ranks agree, in the background, whether to stop on SIGTERM; no rank is
-            two intervals ahead. 0 for never: a rank stops alone.
-        process_group_backend: As of ``DDPStrategy``; by default NCCL on GPUs and gloo elsewhere.
-        timeout: How long a rank waits for the others before it gives up.
+        buffers: How to treat floating-point buffers, such as batch norm statistics, for validation, checkpoints and
+            the final model: ``average`` them, keep them ``local``, or copy from ``rank0``.
+        initial_weights: ``broadcast`` the weights of rank 0, or only ``verify`` that they match on all ranks.
+        sigterm_every_n_batches: Interval in batches at which the ranks agree, asynchronously, whether to stop on
+            SIGTERM. Ranks stay less than two intervals apart. With 0, each rank stops independently.
+        process_group_backend: As in ``DDPStrategy``; defaults to NCCL on GPUs and gloo elsewhere.
+        timeout: How long a rank waits for the others before raising an error.
         start_method: How processes are started on one machine; ``popen`` for scripts, ``fork`` for notebooks.
         outer_optimizer: Pull models towards their ``average``, or move them by a step of ``nesterov`` or ``adam`` along
             their mean displacement; or the class of any optimizer, with its settings.
         outer_lr: Learning rate of ``nesterov`` or ``adam``; null for 0.7 and 0.01.
-        fragments: Number of parts of the weights that are exchanged in turns, each every ``period`` steps, so that a
-            step sends only one of them.
+        fragments: Number of fragments to split the weights into. Each is exchanged every ``period`` steps,
+            staggered so that a step sends at most one.
 
     Raises:
         ValueError: If an argument is out of range, or arguments contradict each other.
@@ -176,9 +175,9 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         period, warmup_steps = plain_number(period), plain_number(warmup_steps)
         pullback, anchor_momentum = plain_number(pullback), plain_number(anchor_momentum)
         expect_whole(period, 1, "period", "The default is 2.")
-        remedy = "With 1 training stands still, with 0 ranks never meet; 0.6 is the default."
+        remedy = "With 1 training makes no progress, and with 0 the ranks drift apart. The default is 0.6."
         expect(0 < pullback < 1, "pullback", "in (0, 1)", pullback, remedy)
-        remedy = "0 is no momentum, 0.7 is the default."
+        remedy = "Use 0 to disable it; the default is 0.7."
         valid = 0 <= anchor_momentum < 1
         expect(valid, "anchor_momentum", "in [0, 1)", anchor_momentum, remedy)
         expect_whole(warmup_steps, 0, "warmup_steps", "The default is 0.")
@@ -201,11 +200,12 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         remedy = "An outer optimizer moves the models instead: set `outer_lr`, or the momentum of its class."
         for name, default in (("pullback", PULLBACK), ("anchor_momentum", ANCHOR_MOMENTUM)):
             given = getattr(self, name)
-            expected = "left out beside an outer optimizer"
+            expected = "unset with an outer optimizer"
             expect(given == default, name, expected, given, remedy)
         if self.lr_compensation:
             warn_no_effect(
-                "`lr_compensation` has no effect with an outer optimizer: steps count in full."
+                "`lr_compensation` has no effect with an outer optimizer, which does not reduce the effective "
+                "learning rate."
             )
             self.lr_compensation = False
 
@@ -222,18 +222,18 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         begin = describe_warm_up(self.warmup_steps)
         if self.make_outer is not None:
             step = describe_outer_step(self.make_outer)
-            return f"{begin}averaged every {self.period} steps{parts}{waits}, one boundary later {step}"
+            return f"{begin}averaged every {self.period} steps{parts}{waits}, after each exchange {step}"
         effective = effective_step(self.pullback, self.anchor_momentum)
-        steps = "compensated" if self.lr_compensation else f"counting {effective:.2f} of their size"
+        steps = "compensated" if self.lr_compensation else f"effectively scaled by {effective:.2f}"
         when = f"every {self.period} steps{parts}{waits}"
-        return f"{begin}pulled towards their mean of one round ago {when}, steps {steps}"
+        return f"{begin}pulled towards the previous round's mean {when}, learning rate {steps}"
 
     def describe_alone(self) -> str:
-        """Describe the steps of an outer optimizer, which one rank takes, too."""
+        """Describe the outer optimizer, which also applies on a single rank."""
         return "" if self.make_outer is None else self.describe()
 
     def first_effect(self, trainer: Trainer) -> tuple[float, str]:
-        """Return the step after which the first round ends, and the setting that says so."""
+        """Return the step at which the first round ends, and the argument that controls it."""
         is_idle = self.exchange is None and self.make_outer is None
         return 0 if is_idle else self.warmup_steps + self.period // self.fragments, "period"
 
@@ -353,7 +353,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         return {key: [anchor.state_dict() for anchor in self._anchors]}
 
     def load_own_state(self, state: dict[str, Any]) -> None:
-        """Restore anchors and velocities, or what this rank's models were when they began to travel."""
+        """Restore anchors and velocities, or this rank's weights at the start of the pending exchange."""
         (key,) = self.own_keys
         for rounds, begun in zip(self._delayed, state[key], strict=False):
             rounds.load_own_state(begun)

@@ -38,7 +38,7 @@ ELEMENTWISE = (
 
 @read_numbers
 class ShardedStepStrategy(EqualReplicasStrategy):
-    r"""Divides the optimizer's state and work by the number of ranks, at the traffic of ``ddp``.
+    r"""Shards optimizer state and computation across ranks, like ZeRO-1, with DDP's communication volume.
 
     Every parameter is cut into one slice for each of n ranks. In each optimizer step
 
@@ -46,10 +46,10 @@ class ShardedStepStrategy(EqualReplicasStrategy):
     2. steps them with the optimizer that the module configures,
     3. and all ranks gather the slices (all-gather): weights stay bitwise identical.
 
-    The training is that of ``ddp``, up to the order of additions. It serves optimizers that treat every element alone,
-    and those that need sums over elements, which the strategy provides: SGD, Adam, AdamW, NAdam, RAdam, Adamax,
-    Adagrad, Adadelta, RMSprop, Rprop and ASGD of torch, and all of this package but SignProx with groups. An optimizer
-    class of your own of which this is true says so by an attribute, ``works_on_slices = True``; all others are refused.
+    Results match ``ddp`` up to summation order. Supported are elementwise optimizers and those that only need sums over
+    elements: torch's SGD, Adam, AdamW, NAdam, RAdam, Adamax, Adagrad, Adadelta, RMSprop, Rprop and ASGD, and all
+    optimizers of this package except SignProx with groups. A custom optimizer opts in with the class attribute
+    ``works_on_slices = True``; any other raises an error.
 
     Cost per rank and step: as many bytes as a ring all-reduce of the gradients (for parameters of 16 bits one and a
     half times as many, since gradients are averaged in 32), and an n-th of the optimizer's time and state. Two buffers
@@ -58,29 +58,28 @@ class ShardedStepStrategy(EqualReplicasStrategy):
     Gradients of the module are ``None`` after the exchange, and in ``on_before_optimizer_step`` the optimizer lists
     slices. Clip by ``gradient_clip_val``, or there by ``self.clip_gradients``: both take the norm of all slices.
 
-    Logged every ``log_every_n_steps`` batches that stepped:
+    Logged every ``log_every_n_steps`` steps, where a step is a batch that ends with an optimizer update:
 
     =================================  ===============================================================
     Key                                Meaning, for the logging rank
     =================================  ===============================================================
-    ``comm/bytes_per_step``            bytes sent, per batch that stepped
-    ``comm/messages_per_step``         messages sent to other ranks, per batch that stepped
-    ``comm/blocked_seconds_per_step``  seconds spent waiting for communication, per batch that stepped
+    ``comm/bytes_per_step``            bytes sent per step
+    ``comm/messages_per_step``         messages sent to other ranks per step
+    ``comm/blocked_seconds_per_step``  seconds spent waiting for communication per step
     =================================  ===============================================================
 
     Args:
-        buffers: How floating-point buffers such as the statistics of batch normalisation are combined for evaluation
-            and checkpoints: ``mean``, ``median``, those of ``rank0``, or each rank its own (``local``).
-        initial_weights: ``broadcast`` those of rank 0, or only ``verify`` that all ranks have the same.
-        sigterm_every_n_batches: How often all ranks agree, in the background, whether to stop on SIGTERM; no rank is
-            two intervals ahead. 0 for never: a rank stops alone.
-        process_group_backend: As of ``DDPStrategy``; by default NCCL on GPUs and gloo elsewhere.
-        timeout: How long a rank waits for the others before it gives up.
+        buffers: How to combine floating-point buffers, such as batch norm statistics, for evaluation and
+            checkpoints: ``mean``, ``median``, copy from ``rank0``, or keep them ``local``.
+        initial_weights: ``broadcast`` the weights of rank 0, or only ``verify`` that they match on all ranks.
+        sigterm_every_n_batches: Interval in batches at which the ranks agree, asynchronously, whether to stop on
+            SIGTERM. Ranks stay less than two intervals apart. With 0, each rank stops independently.
+        process_group_backend: As in ``DDPStrategy``; defaults to NCCL on GPUs and gloo elsewhere.
+        timeout: How long a rank waits for the others before raising an error.
         start_method: How processes are started on one machine; ``popen`` for scripts, ``fork`` for notebooks.
 
     Raises:
-        ValueError: If an argument is out of range, or, when training starts, if an optimizer needs more of a parameter
-            than sums over its elements.
+        ValueError: If an argument is out of range or, when training starts, an optimizer does not support sharding.
 
     Example:
         >>> from lightning.pytorch import Trainer
@@ -123,12 +122,12 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         self._replicas: Sequence[Replica] = []
 
     def describe(self) -> str:
-        """Describe what a rank does with them."""
-        return "cut into slices: every rank steps one, and keeps the optimizer state for it"
+        """Describe how the optimizer step is sharded."""
+        return "sharded: every rank updates one slice and keeps its optimizer state"
 
     @property
     def replicas(self) -> Sequence[Replica]:
-        """What this rank trains, one per optimizer; empty outside of training."""
+        """This rank's replicas, one per optimizer; empty outside of training."""
         return self._replicas
 
     @property
@@ -138,7 +137,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
 
     @property
     def cuts_gradients(self) -> bool:
-        """Whether each rank is left a slice of the gradient only, for callbacks that would look for the whole."""
+        """Whether each rank holds only a shard of the gradient; checked by callbacks that need all of it."""
         return bool(self._sliced)
 
     @property
@@ -149,7 +148,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
     # Set-up.
 
     def begin(self) -> None:
-        """Create the replicas, after a check that their optimizers can work on slices."""
+        """Check that the optimizers support sharding, and create the replicas."""
         refuse_unsuited(self.optimizers)
         names = {id(param): name for name, param in self._module.named_parameters()}
         exchange = self.exchange
@@ -187,7 +186,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         model: LightningModule | torch.nn.Module | None = None,
         **kwargs: Any,
     ) -> Any:
-        """Take one step, after which the optimizer lists the parameters of the module, whatever happens in it."""
+        """Take one step, then restore the module's parameters in the optimizer, even after an exception."""
         try:
             return super().optimizer_step(optimizer, closure, model, **kwargs)
         finally:
@@ -235,7 +234,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         return {"slice": self.global_rank}
 
     def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
-        """Return the state of an optimizer as it is without slices, on rank 0; all ranks must call this together."""
+        """Return the consolidated optimizer state on rank 0. Must be called on all ranks."""
         if isinstance(optimizer, LightningOptimizer):
             optimizer = optimizer.optimizer
         replica = next((each for each in self._sliced if each.optimizer is optimizer), None)
@@ -243,8 +242,8 @@ class ShardedStepStrategy(EqualReplicasStrategy):
             return super().optimizer_state(optimizer)
         if not self.is_connected:
             rank_zero_info(
-                "The state of the optimizer is not in this checkpoint: its slices are on ranks that do not answer. A "
-                "training that starts from it begins without momentum."
+                "The optimizer state is not in this checkpoint: some shards are on ranks that do not answer. A "
+                "run resumed from it begins without momentum."
             )
             return {**optimizer.state_dict(), "state": {}}
         remedy = "Save in `on_train_batch_end`."
@@ -278,11 +277,11 @@ def refuse_unsuited(optimizers: Sequence[Optimizer]) -> None:
         if unwrap(type(optimizer).step) not in known
         and not getattr(optimizer, "works_on_slices", False)
     ]
-    expected = "of optimizers that need nothing but sums over elements"
-    remedy = "Use `ddp`; or, if every element is treated alone, set `works_on_slices = True` in the class."
+    expected = "limited to optimizers that are elementwise or only need sums over elements"
+    remedy = "Use `ddp`, or set `works_on_slices = True` on the class if its update is elementwise."
     got = Words(", ".join(names))
     expect(not names, "configure_optimizers", expected, got, remedy)
     params = (p for o in optimizers for group in o.param_groups for p in group["params"])
     remedy = "Optimize `torch.view_as_real(parameter)` instead."
     is_real = not any(param.is_complex() for param in params)
-    expect(is_real, "model", "of real parameters", Words("complex ones"), remedy)
+    expect(is_real, "model", "made of real parameters", Words("complex ones"), remedy)

@@ -51,12 +51,13 @@ class SignCompressor(ABC):
     """Draws the signs that a worker sends instead of its gradient.
 
     Attributes:
-        width_rule: What is measured of each tensor's gradient on all ranks, if anything.
-        smoothing: Weight of earlier steps in it.
-        has_width: Whether signs of gradients beyond 1, after :meth:`prepare`, are certain, and others are not.
-        is_private: Whether the noise must be secret: it is then drawn with a seed of the operating system.
+        width_rule: Per-tensor gradient statistic that sets the noise width, if any.
+        smoothing: Decay of the moving average of that statistic.
+        has_width: Whether the noise is bounded, so that entries beyond ±1 after :meth:`prepare` have a
+            deterministic sign.
+        is_private: Whether the noise must be secret, and is therefore seeded by the operating system.
         adds_micro_batches: Whether the micro-batches of a rank are added up after :meth:`prepare`, and have one vote.
-        needs_plain_steps: Whether it relies on steps of ``lr`` times the outcome.
+        needs_plain_steps: Whether the update must be exactly ``lr`` times the result of the vote.
     """
 
     width_rule: WidthRule | None = None
@@ -74,7 +75,7 @@ class SignCompressor(ABC):
         Args:
             replica: Parameters of one optimizer.
             rows: Tensor of shape (k, d) for k workers.
-            widths: What was measured of each tensor, of shape (p,).
+            widths: Per-tensor statistics, of shape (p,).
         """
 
     @abstractmethod
@@ -82,22 +83,22 @@ class SignCompressor(ABC):
         """Draw the signs of some coordinates.
 
         Args:
-            gradient: What :meth:`prepare` has made of them, of shape (s,).
-            generator: Of this worker.
+            gradient: The coordinates after :meth:`prepare`, of shape (s,).
+            generator: This worker's random generator.
 
         Returns:
             Booleans of shape (s,), ``True`` for +1.
         """
 
     def finish(self, replica: GradientReplica) -> None:  # noqa: B027
-        """Correct the parameters after the step, on all ranks alike."""
+        """Correct the parameters after the step, identically on all ranks."""
 
     def spent(self, num_steps: int) -> float | None:
-        """Return how private so many steps together are [ε], if signs are private."""
+        """Return the privacy budget [ε] spent over the given number of steps, if the signs are private."""
         return None
 
     def conclude(self, num_steps: int) -> str:
-        """Return what the end message says of so many steps."""
+        """Return this compressor's part of the closing message."""
         return ""
 
 
@@ -105,19 +106,18 @@ class SignCompressor(ABC):
 class StoSign(SignCompressor):
     r"""The sign of the gradient with uniform noise: its mean is the gradient, divided by the width of the noise.
 
-    A coordinate g becomes +1 with probability (b + g)/(2b). Where workers' data differ, a vote of such signs follows
-    the mean of the gradients; a vote of plain signs does not. Coordinates beyond b have a certain sign, which is a kind
-    of clipping.
+    A coordinate g becomes +1 with probability (b + g)/(2b). With heterogeneous data, a vote of these signs follows the
+    mean gradient, while a vote of plain signs does not. Coordinates beyond b have a deterministic sign, which acts as
+    clipping.
 
-    ``rms`` and ``max`` measure b for each tensor: a multiple of the root mean square, or of the largest entry, of its
-    gradient, smoothed over steps. All ranks take the largest of their values, after a tenth of them, at least one, has
-    been left out, because a rank may be faulty.
+    ``rms`` and ``max`` set b per tensor, to a multiple of the gradient's root mean square or largest entry, smoothed
+    over steps. All ranks use the largest value after discarding the top tenth (at least one), to tolerate faulty ranks.
 
     Args:
         b: Width of the noise: ``rms``, ``max``, or a number for all coordinates.
-        multiplier: Width in units of what is measured; by default 3 for ``rms`` and 0.3 for ``max``.
-        smoothing: Weight of earlier steps in what is measured, in [0, 1).
-        clip: Clip gradients at this multiple of b, below 1, so that no sign is certain.
+        multiplier: Ratio of the width to the statistic; defaults to 3 for ``rms`` and 0.3 for ``max``.
+        smoothing: Decay of the moving average of the statistic, in [0, 1).
+        clip: Clip gradients at this multiple of b. Below 1, no sign is deterministic.
 
     Example:
         >>> StoSign("rms", multiplier=2)
@@ -135,7 +135,9 @@ class StoSign(SignCompressor):
     ) -> None:
         b = plain_number(b)
         if isinstance(b, str):
-            expect_one_of(b, WidthRule, "b", "A number is a width for all coordinates.")
+            expect_one_of(
+                b, WidthRule, "b", "Or pass a number to use one width for all coordinates."
+            )
             self.width_rule = b
             multiplier = MULTIPLIERS[b] if multiplier is None else multiplier
         else:
@@ -145,7 +147,7 @@ class StoSign(SignCompressor):
                 "multiplier",
                 "None with a number for `b`",
                 multiplier,
-                "Multiply it.",
+                "Scale `b` instead.",
             )
             if smoothing != SMOOTHING:
                 warn_no_effect(
@@ -158,7 +160,11 @@ class StoSign(SignCompressor):
         expect(fits, "smoothing", "in [0, 1)", smoothing, "Try 0.9.")
         fits = clip is None or (is_finite_at_least(clip, 0) and 0 < clip <= 1)
         expect(
-            fits, "clip", "in (0, 1]", clip, "Leave it out: gradients beyond b have a certain sign."
+            fits,
+            "clip",
+            "in (0, 1]",
+            clip,
+            "Omit it to give gradients beyond b a deterministic sign.",
         )
         self.multiplier, self.smoothing, self.clip = multiplier, smoothing, clip
 
@@ -187,9 +193,9 @@ class StoSign(SignCompressor):
 
 
 class Sign(SignCompressor):
-    """The sign of the gradient; a coin where it is zero.
+    """The sign of the gradient, with a random sign for zeros.
 
-    A vote of these is signSGD with majority vote. It fails where workers' data differ: see :class:`StoSign`.
+    This gives signSGD with majority vote, which can fail on heterogeneous data; see :class:`StoSign`.
 
     Example:
         >>> Sign()
@@ -214,12 +220,12 @@ class Sign(SignCompressor):
 class ProxSign(Sign):
     """The sign of a proximal-gradient step, for losses with a penalty or bounds on the weights.
 
-    Every rank takes its step on trial, with the ``lr`` of the optimizer, and votes on its direction. The optimizer has
-    to be SGD without momentum. See :class:`~lightning_sgd.SignProx`, which does the same on one device.
+    Every rank computes a tentative step with the optimizer's ``lr`` and votes on its direction. Requires SGD without
+    momentum. :class:`~lightning_sgd.SignProx` is the single-device equivalent.
 
     Args:
         regularizer: ``l1``, ``elastic_net``, ``group``, ``nonnegative`` or ``box``.
-        strength: Factor of its norm [λ], to be compared with the gradient of one parameter; none for constraints.
+        strength: Regularization strength [λ], on the scale of one gradient entry. Omit it for constraints.
         l2_strength: Factor of half the squared norm in an elastic net [λ₂].
         bounds: Lower and upper bound of a box.
         clamp_at_zero: Stop at zero where a step would pass it; with a constraint, stay within the bounds.
@@ -262,7 +268,7 @@ class ProxSign(Sign):
             self._signs = [param.detach().sign().to(torch.int8) for param in tensors]
 
     def finish(self, replica: GradientReplica) -> None:
-        """Take back to zero, or into the bounds, what the step has moved past them."""
+        """Clamp parameters that the step moved across zero or out of bounds."""
         for param, sign in zip(replica.gradients.tensors, self._signs, strict=False):
             if self.penalty.regularizer in CONSTRAINTS:
                 param.detach().clamp_(*self.penalty.box)
@@ -275,24 +281,25 @@ class ProxSign(Sign):
 class DPSign(SignCompressor):
     r"""The sign of the clipped gradient with Gaussian noise, which makes each message differentially private.
 
-    The whole gradient of a worker is clipped to the length ``clip`` [C] and gets noise of the standard deviation σ that
-    a release of such vectors needs. Signs of it are as private. This holds for each message by itself: the other ranks
-    need not be trusted, and the noise is accordingly large. Over T steps σ counts as σ/√T.
+    Each worker's gradient is clipped to the norm ``clip`` [C] and gets noise with the standard deviation σ of the
+    Gaussian mechanism. Taking signs preserves the guarantee. It holds for each message (local differential privacy), so
+    other ranks need not be trusted, and the noise is accordingly large. T steps compose to a single release with noise
+    σ/√T.
 
-    That hides all data of a worker. To hide single samples needs k times less noise beside the gradient: with
-    ``unit="micro_batch"`` the gradients of the k micro-batches of a rank are clipped one by one, and their sum gets the
-    same noise. A micro-batch of one sample is clipping per example; a sample must not be in two of them.
+    By default all data of a worker is protected. Protecting single samples takes k times less noise relative to the
+    gradient: with ``unit="micro_batch"``, a rank's k micro-batch gradients are clipped separately, and their sum gets
+    the same noise. Micro-batches of one sample give per-example clipping; a sample must not appear in two of them.
 
-    Not covered is what else leaves a rank: logged metrics, buffers of batch normalisation, checkpoints, and whether a
-    parameter has a gradient and all of them are finite. The noise has a seed of the operating system, so runs
-    cannot be repeated; its generator is not made for cryptography.
+    The guarantee does not cover logged metrics, batch norm buffers, checkpoints, which parameters have gradients, or
+    whether gradients are finite. The noise is seeded by the operating system, so runs are not reproducible. The
+    generator is not cryptographically secure.
 
     Args:
-        epsilon: Bound of one step [ε].
-        delta: Probability with which it may be exceeded [δ].
-        clip: Length to which the gradient of a worker is clipped [C].
+        epsilon: Privacy budget per step [ε].
+        delta: Failure probability of the guarantee [δ].
+        clip: Maximum norm of a worker's gradient [C].
         calibration: ``analytic``, or ``classical``, which needs ε < 1 and gives more noise.
-        unit: Whose data are hidden: of a whole ``worker``, or of one ``micro_batch``, which needs ``workers: both``.
+        unit: Unit of privacy: a whole ``worker``, or one ``micro_batch``, which requires ``workers: both``.
 
     Example:
         >>> DPSign(epsilon=0.5, delta=1e-5, clip=1.0)
@@ -311,7 +318,13 @@ class DPSign(SignCompressor):
     ) -> None:
         expect_one_of(unit, ProtectedUnit, "unit", "The default is 'worker'.")
         fits = is_finite_at_least(clip, 0) and clip > 0
-        expect(fits, "clip", "a number above 0", clip, "Without it no noise is enough.")
+        expect(
+            fits,
+            "clip",
+            "a number above 0",
+            clip,
+            "Differential privacy requires bounded gradients.",
+        )
         # Other data can turn a whole clipped gradient round, be it alone or one of a sum.
         self.sigma = gaussian_sigma(epsilon, delta, 2 * clip, calibration)
         self.epsilon, self.delta, self.clip = epsilon, delta, clip
@@ -334,11 +347,11 @@ class DPSign(SignCompressor):
         return dp_sign(gradient, self.sigma, generator)
 
     def spent(self, num_steps: int) -> float:
-        """Return ε of so many steps together, for the same δ."""
+        """Return the total ε over the given number of steps, at the same δ."""
         return gaussian_epsilon(self.sigma / (2 * self.clip * math.sqrt(num_steps)), self.delta)
 
     def conclude(self, num_steps: int) -> str:
-        """Return the privacy of all steps together."""
+        """Describe the total privacy budget spent."""
         if not num_steps:
             return ""
         total = self.spent(num_steps)
@@ -376,4 +389,6 @@ def get_compressor(spec: str | SignCompressor) -> SignCompressor:
         return COMPRESSORS[name](**settings)
     except TypeError as error:
         # A wrong name of a setting, or a missing one: Python's message says which.
-        raise ValueError(f"Expected `compressor` to give {name} what it takes; {error}.") from None
+        raise ValueError(
+            f"Expected `compressor` to have valid arguments for {name}; {error}."
+        ) from None

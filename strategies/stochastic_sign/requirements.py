@@ -32,7 +32,7 @@ def refuse_leaks(compressor: SignCompressor, buffers: Iterable[Tensor], rule: st
 def refuse_missing_rows(compressor: SignCompressor, workers: str) -> None:
     """Raise if a compressor needs the gradients of micro-batches apart, and they are added up before."""
     lacks_rows = compressor.adds_micro_batches and workers == "rank"
-    remedy = "Only then the gradients of micro-batches are apart, so that each can be clipped."
+    remedy = "Micro-batch gradients must be kept separate to be clipped individually."
     expected = "'both', or 'micro_batch' on one device, with DPSign(unit='micro_batch')"
     expect(not lacks_rows, "workers", expected, workers, remedy)
 
@@ -42,7 +42,7 @@ def refuse_momentum(compressor: SignCompressor, optimizer: Optimizer) -> None:
     momentum = max((group.get("momentum", 0) for group in optimizer.param_groups), default=0)
     fits = not (compressor.needs_plain_steps and momentum)
     expected = f"0 with {type(compressor).__name__}"
-    remedy = "Ranks vote on the direction of a plain step; momentum would make another."
+    remedy = "Ranks vote on the direction of a plain SGD step, which momentum would change."
     expect(fits, "momentum", expected, momentum, remedy)
 
 
@@ -51,7 +51,7 @@ def warn_of_other_steps(optimizer: Optimizer) -> None:
     if not isinstance(optimizer, (SGD, MaSS, TRSGD)):
         name = type(optimizer).__name__
         warn_outside_intended_use(
-            f"{name} gets signs in place of gradients, which all have the same size. Use SGD."
+            f"{name} gets signs in place of gradients, so all entries have the same magnitude. Use SGD."
         )
 
 
@@ -63,6 +63,6 @@ def warn_of_clipping(trainer: Trainer, params: Sequence[Tensor]) -> None:
     limit = trainer.gradient_clip_val
     if limit is not None and 0 < limit < size:
         warn_outside_intended_use(
-            f"`gradient_clip_val` = {limit:g} clips the outcome of the vote, and makes steps up to {size / limit:.3g} "
-            "times shorter. Leave it out: no gradient can lengthen a step."
+            f"`gradient_clip_val` = {limit:g} clips the outcome of the vote, and makes steps up to "
+            f"{size / limit:.3g} times shorter. Remove it: sign updates are already bounded."
         )

@@ -43,7 +43,7 @@ SAMPLE = 2**14
 
 
 class StochasticSignStrategy(GradientAggregationStrategy):
-    r"""Exchanges one random bit per coordinate instead of gradients, and steps along the sign that most workers have.
+    r"""Compresses gradients to one stochastic sign per coordinate, and aggregates them by majority vote.
 
     Every worker draws the sign q of each coordinate, +1 with a probability that grows with the gradient. Rank i counts
     the votes for the i-th shard of the coordinates, and sends the outcome s to all,
@@ -60,37 +60,36 @@ class StochasticSignStrategy(GradientAggregationStrategy):
     Cost per rank and step for d parameters on n ranks: :math:`\tfrac{d}{4}\tfrac{n-1}{n}` bytes, a 32nd of a ring
     all-reduce, in one message each way; about 6 ms per million parameters on a CPU, most of it for random numbers.
 
-    Logged every ``log_every_n_steps`` batches that stepped:
+    Logged every ``log_every_n_steps`` steps, where a step is a batch that ends with an optimizer update:
 
     =================================  ===============================================================
     Key                                Meaning, for the logging rank
     =================================  ===============================================================
-    ``comm/bytes_per_step``            bytes sent, per batch that stepped
-    ``comm/messages_per_step``         messages sent to other ranks, per batch that stepped
-    ``comm/blocked_seconds_per_step``  seconds spent waiting for communication, per batch that stepped
-    ``stochastic_sign/tied``           fraction of coordinates in which the votes are equal
-    ``stochastic_sign/flipped``        fraction of signs that are not those of the gradient
+    ``comm/bytes_per_step``            bytes sent per step
+    ``comm/messages_per_step``         messages sent to other ranks per step
+    ``comm/blocked_seconds_per_step``  seconds spent waiting for communication per step
+    ``stochastic_sign/tied``           fraction of coordinates with a tied vote
+    ``stochastic_sign/flipped``        fraction of signs that differ from the sign of the gradient
     ``stochastic_sign/certain``        fraction of gradients beyond the width of the noise
-    ``stochastic_sign/epsilon``        with ``DPSign``, the privacy of all steps so far together
+    ``stochastic_sign/epsilon``        with ``DPSign``, the privacy budget spent so far
     =================================  ===============================================================
 
     Args:
         compressor: How signs are drawn: ``sto``, ``sign``, with settings such as ``sto(b=0.1)``, or an object:
             :class:`~lightning_sgd.StoSign`, :class:`~lightning_sgd.Sign`, :class:`~lightning_sgd.ProxSign`,
             :class:`~lightning_sgd.DPSign`.
-        error_feedback: Add what the signs of a step leave out in the next step. Steps are then as long as the mean
-            vote: ``lr`` is that of SGD times the width of the noise.
-        ties: What counts where votes are equal, with an even number of workers: ``random`` coins, or the ``previous``
-            outcome.
-        workers: A ``rank`` is a worker; or, on one device, each ``micro_batch`` of ``accumulate_grad_batches``; or
-            ``both``: each micro-batch of each rank.
-        buffers: How floating-point buffers such as the statistics of batch normalisation are combined for evaluation
-            and checkpoints: ``median``, ``mean``, those of ``rank0``, or each rank its own (``local``).
-        initial_weights: ``broadcast`` those of rank 0, or only ``verify`` that all ranks have the same.
-        sigterm_every_n_batches: How often all ranks agree, in the background, whether to stop on SIGTERM; no rank is
-            two intervals ahead. 0 for never: a rank stops alone.
-        process_group_backend: As of ``DDPStrategy``; by default NCCL on GPUs and gloo elsewhere.
-        timeout: How long a rank waits for the others before it gives up.
+        error_feedback: Carry the compression error over to the next step. Steps then scale with the mean vote, so
+            set ``lr`` to the SGD learning rate times the noise width.
+        ties: How to break ties with an even number of workers: at ``random``, or with the ``previous`` outcome.
+        workers: What counts as a worker: each ``rank``, each ``micro_batch`` of ``accumulate_grad_batches`` (single
+            device only), or ``both``, each micro-batch of each rank.
+        buffers: How to combine floating-point buffers, such as batch norm statistics, for evaluation and
+            checkpoints: ``median``, ``mean``, copy from ``rank0``, or keep them ``local``.
+        initial_weights: ``broadcast`` the weights of rank 0, or only ``verify`` that they match on all ranks.
+        sigterm_every_n_batches: Interval in batches at which the ranks agree, asynchronously, whether to stop on
+            SIGTERM. Ranks stay less than two intervals apart. With 0, each rank stops independently.
+        process_group_backend: As in ``DDPStrategy``; defaults to NCCL on GPUs and gloo elsewhere.
+        timeout: How long a rank waits for the others before raising an error.
         start_method: How processes are started on one machine; ``popen`` for scripts, ``fork`` for notebooks.
 
     Raises:
@@ -155,7 +154,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         self._logged_shares: dict[str, float] = {}
 
     def describe(self) -> str:
-        """Describe what is sent instead."""
+        """Describe how gradients are compressed and aggregated."""
         has_rows = self.workers != "rank" and not self.compressor.adds_micro_batches
         unit = "micro-batch" if has_rows else "rank"
         how = "with error feedback" if self.error_feedback else "by majority"
@@ -165,7 +164,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
 
     @property
     def num_shards(self) -> int:
-        """One, because gradients stay on their rank as a whole."""
+        """Always 1: gradients are not sharded."""
         return 1
 
     @property
@@ -175,7 +174,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
 
     @property
     def gives_votes(self) -> bool:
-        """True: monitors find no gradient where the optimizer does."""
+        """Always true: the optimizer receives the result of a vote instead of a gradient."""
         return True
 
     # Set-up.
@@ -347,13 +346,14 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             bool(num_votes or not wrong),
             "gradients",
             f"finite after step {step}",
-            Words("none that is"),
+            Words("non-finite values on every rank"),
             remedy,
         )
         if wrong and not self._has_warned:
             self._has_warned = True
             rank_zero_warn(
-                f"Gradients of ranks {wrong} are not finite after step {step}, and have no vote while that lasts."
+                f"Gradients of ranks {wrong} are not finite after step {step}; they are excluded from the vote "
+                "until they recover."
             )
         return num_votes
 
@@ -385,7 +385,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         }
 
     def own_metrics(self) -> dict[str, float]:
-        """Return the shares of tied, flipped and certain signs, and the privacy."""
+        """Return the fractions of tied, flipped and deterministic signs, and the privacy budget spent."""
         self._logged_shares = {"stochastic_sign/tied": self._votes[0].tied, **self._found}
         spent = self.compressor.spent(self._num_votes)
         privacy = {} if spent is None else {"stochastic_sign/epsilon": spent}
@@ -397,7 +397,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
 
     @torch.no_grad()
     def after_step(self, replica: Replica) -> None:
-        """Let the compressor correct the parameters, on all ranks alike."""
+        """Let the compressor correct the parameters, identically on all ranks."""
         super().after_step(replica)
         self.compressor.finish(self._replicas[replica.index])
 
@@ -429,7 +429,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         self._seed = state["sign_seed"]
 
     def shared_state(self) -> dict[str, Any]:
-        """Return widths and what votes remember, of all shards; all ranks come here together."""
+        """Return the noise widths and the vote state of all shards. Must be called on all ranks."""
         # A rank that saves alone, because another one has failed, has its own shard only.
         exchange = self.exchange if self.can_exchange else None
         is_whole = exchange is not None or self.exchange is None
@@ -440,7 +440,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         return {"votes": votes, "widths": list(self._widths)}
 
     def load_shared_state(self, state: dict[str, Any]) -> None:
-        """Restore what votes remember, on any number of ranks."""
+        """Restore the vote state, on any number of ranks."""
         device = self.root_device
         for vote, saved in zip(self._votes, state.get("votes", []), strict=False):
             if "memory" in saved:

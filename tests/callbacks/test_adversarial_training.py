@@ -410,7 +410,7 @@ def test_trades_needs_whole_batches(tmp_path):
         PrioritySampling(selection=Presampling(2, threshold=0.0), save_figure=False),
     ]
     loader = DataLoader(data().dataset, batch_size=B)
-    with pytest.raises(ValueError, match="`batch` to be whole for `trades`"):
+    with pytest.raises(ValueError, match="`batch` to be complete for `trades`"):
         trainer(tmp_path, callbacks=callbacks).fit(Linear(), loader)
 
 
@@ -481,7 +481,7 @@ def test_bad_settings_are_refused(settings, message):
 def test_settings_without_effect_are_named():
     with pytest.warns(NoEffectWarning, match="`beta` has no effect on objective='madry'"):
         AdversarialTraining(ATTACK, beta=1.0)
-    with pytest.warns(NoEffectWarning, match="`warmup` has no effect beside `eps_schedule`"):
+    with pytest.warns(NoEffectWarning, match="`warmup` has no effect when `eps_schedule` is set"):
         AdversarialTraining(ATTACK, warmup=0.5, eps_schedule=float)
     with pytest.warns(
         NoEffectWarning, match=r"`eps` = 8 covers the whole input range .* use 8/255"

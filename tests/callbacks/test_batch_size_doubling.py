@@ -303,7 +303,8 @@ def test_the_end_says_how_many_steps_were_saved(tmp_path, caplog):
     said = [line for line in caplog.messages if line.startswith("BatchSizeDoubling")]
     start, end = said
     assert (
-        "4 samples a step, then 16 from step 2, by accumulating batches; learning rate as" in start
+        "4 samples per step, then 16 from step 2, by accumulating batches; learning rate as"
+        in start
     )
     assert end.endswith(
         ": 8 steps instead of 18 at the initial batch size; the final batch had 16 samples."
@@ -320,7 +321,7 @@ def test_short_last_batches_of_reloaded_data_save_no_steps(tmp_path):
 @pytest.mark.parametrize(
     ("callbacks", "settings", "message"),
     [
-        ([GradientAccumulationScheduler({0: 2})], {}, "got GradientAccumulationScheduler beside"),
+        ([GradientAccumulationScheduler({0: 2})], {}, "got both GradientAccumulationScheduler and"),
         (
             [],
             {"strategy": ByzantineStrategy("median", workers="micro_batch")},
@@ -350,7 +351,7 @@ def test_steps_without_gradients_and_a_gradient_scaler(tmp_path, fused):
 def test_two_of_them_are_named(tmp_path, caplog):
     caplog.set_level("INFO", "lightning.pytorch.utilities.rank_zero")
     fit(tmp_path, BatchSizeDoubling(5), BatchSizeDoubling(7), max_epochs=1)
-    expected = "warning  batch size: BatchSizeDoubling and BatchSizeDoubling undo each other's"
+    expected = "warning  batch size: BatchSizeDoubling and BatchSizeDoubling override each other"
     assert any(expected in text for text in caplog.messages)
 
 
@@ -364,7 +365,7 @@ def test_manual_optimization_is_refused(tmp_path):
     ("settings", "message"),
     [
         ({"every_n_steps": 0}, "`every_n_steps` to be at least 1"),
-        ({"every_n_steps": 5, "every_n_epochs": 1}, "left out beside `every_n_steps`"),
+        ({"every_n_steps": 5, "every_n_epochs": 1}, "unset when `every_n_steps` is set"),
         ({"plan": {5: 8}}, "`plan` to be batch sizes from step 0 on"),
         ({"plan": {0: 4, 3.5: 8}}, "`plan` to be"),
         ({"plan": {0: 8}, "when": "noise_scale"}, "`when` to be 'planned' with a plan"),
@@ -380,7 +381,7 @@ def test_bad_settings_are_refused_in_one_sentence(settings, message):
     ("settings", "message"),
     [
         ({"plan": {0: 4, 5: 10}}, "`plan` to be multiples of 4, got 10"),
-        ({"plan": {0: 4, 5: 400}}, "`plan` to be of at most 72 samples, got 400"),
+        ({"plan": {0: 4, 5: 400}}, "`plan` to be limited to 72 samples, got 400"),
         ({"max_batch_size": 2}, "`max_batch_size` to be at least 4, got 2"),
         ({"plan": {0: 8}, "mode": "reload"}, "`plan` to be one that begins with 4"),
     ],
@@ -393,5 +394,5 @@ def test_sizes_that_the_data_cannot_have_are_refused(tmp_path, settings, message
 def test_a_setting_without_effect_is_named():
     with pytest.warns(NoEffectWarning, match="has no effect with lr='keep'"):
         BatchSizeDoubling(critical_batch_size=10.0)
-    with pytest.warns(NoEffectWarning, match="`every_n_steps` has no effect beside `plan`"):
+    with pytest.warns(NoEffectWarning, match="`every_n_steps` has no effect when `plan` is set"):
         BatchSizeDoubling(5, plan={0: 4})

@@ -213,7 +213,7 @@ def test_the_batch_of_a_step_counts_accumulated_batches(tmp_path, caplog):
 
 def test_what_stands_in_the_way_is_said(tmp_path, caplog):
     first, last = lines_of(tmp_path, caplog, watch(), TwoOptimizers(sgd))
-    assert "nothing can be measured, because in manual optimization only `loss_fn` can" in first
+    assert "nothing can be measured, because manual optimization requires `loss_fn`" in first
     assert last == "CriticalBatchSizeMonitor: no gradient noise was measured."
     own = watch(loss_fn=lambda module, batch: loss_of(module.net, batch))
     _, last = lines_of(tmp_path, caplog, own, TwoOptimizers(sgd))

@@ -173,7 +173,7 @@ def test_another_batch_size_of_a_loader_with_batches_of_its_own_is_told(tmp_path
     rows = [list(range(k, k + 8)) for k in range(0, 32, 8)]
     with caplog.at_level(logging.INFO, "lightning.pytorch.utilities.rank_zero"):
         train(tmp_path, Classifier(), DataLoader(DATA, batch_sampler=rows), watch(batch_size=4))
-    reason = "the data loader makes batches of its own, so that `batch_size` cannot be 4"
+    reason = "the data loader builds its own batches, so `batch_size` cannot be 4"
     assert f"nothing can be measured, because {reason}" in caplog.text
 
 
@@ -353,7 +353,7 @@ def test_a_module_with_an_iterator_is_not_measured(tmp_path, caplog):
     module = Streams()
     with caplog.at_level(logging.INFO, "lightning.pytorch.utilities.rank_zero"):
         train(tmp_path, module, plain(), watch(), max_epochs=1)
-    reason = "the module holds a generator, which an extra pass would advance for good"
+    reason = "the module holds a generator, which an extra pass would advance irreversibly"
     assert f"nothing can be measured, because {reason}" in caplog.text
     assert next(module.stream) == 8
 
@@ -412,7 +412,7 @@ class Lazy(Classifier):
     [
         (watch, "lazy modules have no weights before the first batch; measurements begin after it"),
         (GradientErrorMonitor, "4 tensors, some without a shape before the first batch"),
-        (TrajectoryRegularization, "as many bytes as the parameters will have for the anchors"),
+        (TrajectoryRegularization, "one copy of the trainable parameters for the anchors"),
     ],
 )
 @pytest.mark.filterwarnings("ignore:Lazy modules are a new feature")

@@ -245,7 +245,7 @@ class Stream(IterableDataset):
 @pytest.mark.parametrize(
     ("module", "data", "reason"),
     [
-        (lambda: TwoOptimizers(SGD), batches, "in manual optimization only `loss_fn` can say"),
+        (lambda: TwoOptimizers(SGD), batches, "manual optimization requires `loss_fn`"),
         (lambda: Noise(4), lambda: DataLoader(_Rows(), batch_size=4), "with a map-style data set"),
     ],
     ids=["manual optimization", "iterable data set"],

@@ -204,11 +204,13 @@ def test_layers_that_are_not_called_are_not_logged(tmp_path):
 
 def test_large_layers_are_left_out_with_a_warning(tmp_path):
     layers = partial(nn.Linear, SIZE, 8), partial(nn.Linear, 8, 3)
-    with pytest.warns(UserWarning, match=r"leaves out 1 of 2 layers.*`net\.0\.weight` with 12"):
+    with pytest.warns(
+        UserWarning, match=r"skips 1 of 2 layers with more.*`net\.0\.weight` with 12"
+    ):
         series, _ = fit(tmp_path, Net(*layers), max_inputs=8)
     assert not any("net.0" in key for key in series)
     with (
-        pytest.warns(UserWarning, match="leaves out 2 of 2"),
+        pytest.warns(UserWarning, match="skips 2 of 2 layers with more"),
         pytest.raises(ValueError, match=r"^Expected `include`.* at least one linear layer"),
     ):
         fit(tmp_path, Net(*layers), max_inputs=4)
@@ -275,7 +277,7 @@ def test_manual_optimization_needs_a_loss_function(tmp_path):
 
     series, (first, last) = fit(tmp_path, Manual())
     assert series == {}
-    assert "nothing can be measured, because in manual optimization only `loss_fn`" in first
+    assert "nothing can be measured, because manual optimization requires `loss_fn`" in first
     assert "no inputs were measured." in last
     series, _ = fit(tmp_path, Manual(), loss_fn=lambda module, batch: module.net(batch[0]).sum())
     assert series["input_span/rank"][0] == RANK

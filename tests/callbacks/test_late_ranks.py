@@ -156,7 +156,7 @@ def test_a_rank_that_stands_still_is_named_while_the_others_wait(tmp_path):
     [message] = first
     assert message.startswith("No progress for ")
     assert f"rank 0 on host {host}: in batch 4, waits in the exchange of gradients;" in message
-    assert f"rank 1 on host {host}: no answer: stopped, killed, or out of reach." in message
+    assert f"rank 1 on host {host}: no answer: stopped, killed, or unreachable." in message
     assert second == []
 
 

@@ -192,7 +192,7 @@ def test_counts_are_complete_where_no_look_was_affordable(tmp_path):
 def test_what_a_strategy_hides_is_said(tmp_path):
     strategy = SimpleNamespace(model=torch.nn.Linear(1, 1))
     source = find_source(SimpleNamespace(world_size=2, strategy=strategy))
-    assert "SimpleNamespace sends cannot be known" in source.description
+    assert "SimpleNamespace does not report its traffic" in source.description
     assert math.isnan(source.read().num_bytes)
 
 

@@ -76,5 +76,5 @@ def test_a_training_that_ends_before_the_first_pair(tmp_path):
 def test_other_optimizers_have_nothing_to_watch(tmp_path):
     values, (first, last) = train(tmp_path, lambda params: torch.optim.SGD(params, lr=0.1), 2)
     assert "nothing to measure with SGD; use MLBFGS" in first
-    assert last.startswith("CurvatureMonitor: there was no step of MLBFGS.")
+    assert last.startswith("CurvatureMonitor: no MLBFGS step was taken.")
     assert all(map(math.isnan, values.values()))

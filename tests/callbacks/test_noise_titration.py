@@ -101,7 +101,7 @@ class Stream(IterableDataset):
 @pytest.mark.parametrize(
     ("loader", "reason"),
     [
-        (DataLoader(Stream(), 10), "can only be iterated"),
+        (DataLoader(Stream(), 10), "data set is iterable"),
         (DataLoader(samples(), 10, sampler=SubsetRandomSampler(range(9))), "chooses or prepares"),
     ],
 )

@@ -403,7 +403,7 @@ def test_a_module_without_matrices_is_refused(tmp_path):
 
 
 def test_two_intervals_are_refused():
-    with pytest.raises(ValueError, match="Expected `every_n_epochs` to be left out beside"):
+    with pytest.raises(ValueError, match="Expected `every_n_epochs` to be unset when"):
         RankMonitor(every_n_steps=1, every_n_epochs=1)
 
 

@@ -268,7 +268,7 @@ class Stream(IterableDataset):
 @pytest.mark.parametrize(
     ("module", "data", "reason"),
     [
-        (lambda: TwoOptimizers(SGD), batches, "in manual optimization only `loss_fn` can say"),
+        (lambda: TwoOptimizers(SGD), batches, "manual optimization requires `loss_fn`"),
         (Careless, lambda: DataLoader(Stream(), batch_size=4), "with a map-style data set only"),
         (Careless, lambda: [batches(), batches()], "from a single DataLoader"),
     ],

@@ -578,7 +578,7 @@ def test_layers_are_found_and_tied_weights_are_one(tmp_path):
 
 def test_a_layer_whose_output_is_used_elsewhere_is_left_out(tmp_path):
     callback = WeightRescaling()
-    with pytest.warns(UserWarning, match=r"leaves out net\.tapped: what the model computes"):
+    with pytest.warns(UserWarning, match=r"skips net\.tapped: the weight is not scale-invariant"):
         fit(tmp_path, sgd, callback, module=partial(Images, taps=True))
     assert layers_of(callback) == [name for name in NORMALIZED if name != "net.tapped"]
 
@@ -680,7 +680,7 @@ def test_outputs_that_come_close_to_eps_are_named(tmp_path):
 
 
 def test_a_network_without_normalisation_is_named(tmp_path):
-    with pytest.warns(NoEffectWarning, match="no layer is followed at once by a normalisation"):
+    with pytest.warns(NoEffectWarning, match="no layer is directly followed by a normalisation"):
         fit(tmp_path, sgd, WeightRescaling(), module=Regression)
     with pytest.warns(NoEffectWarning, match=r"no layer that matches head\.\* is followed"):
         fit(tmp_path, sgd, WeightRescaling(layers=["head.*"]))
@@ -738,7 +738,7 @@ def test_anchors_of_other_plugins_are_refused(tmp_path):
         ({"target": 0.0}, r"`target` to be a number above 0, got 0\.0"),
         ({"target": "one"}, "`target` to be one of unit, init, equilibrium, None, got 'one'"),
         ({"every_n_steps": 0}, "`every_n_steps` to be at least 1, got 0"),
-        ({"every_n_steps": 1, "every_n_epochs": 1}, "`every_n_epochs` to be left out"),
+        ({"every_n_steps": 1, "every_n_epochs": 1}, "`every_n_epochs` to be unset"),
         ({"layers": "net"}, "`layers` to be a list of patterns, got 'net'"),
         ({"granularity": "filter", "lr_compensation": True}, "'layer' with `lr_compensation`"),
     ],

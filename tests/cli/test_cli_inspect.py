@@ -119,12 +119,15 @@ def saved(content):
 @pytest.mark.parametrize(
     ("content", "line"),
     [
-        (lambda: b"no checkpoint", "is damaged, is no checkpoint, or runs code"),
-        (lambda: b"", "is damaged, is no checkpoint, or runs code"),
-        (lambda: saved(torch.ones(99, 99))[:5000], "is damaged, is no checkpoint, or runs code"),
+        (lambda: b"no checkpoint", "is damaged, is not a checkpoint, or would run code"),
+        (lambda: b"", "is damaged, is not a checkpoint, or would run code"),
+        (
+            lambda: saved(torch.ones(99, 99))[:5000],
+            "is damaged, is not a checkpoint, or would run code",
+        ),
         (
             lambda: saved({"w": torch.ones(9, 9), "x": Shell()}),
-            "runs code when it is read: nothing",
+            "would run code when loaded: nothing",
         ),
         (zipped, "is compressed, which torch.save never does"),
         (lambda: saved({"w": torch.ones(1, 1).expand(10**7, 10**7)}), "holds no weight matrix"),

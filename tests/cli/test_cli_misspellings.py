@@ -125,7 +125,7 @@ REFUSED_BY_A_CONSTRUCTOR = {
         "Expected `threads_per_process` to be at least 1, got 0. The default is 1."
     ),
     "--trainer.strategy.class_path StochasticSignStrategy --trainer.strategy.compressor sto(c=1)": (
-        "Expected `compressor` to give sto what it takes; "
+        "Expected `compressor` to have valid arguments for sto; "
         "StoSign.__init__() got an unexpected keyword argument 'c'."
     ),
     "--optimizer SGD --optimizer.lr -3": "Invalid learning rate: -3.0",

@@ -314,7 +314,7 @@ class Stream(torch.utils.data.IterableDataset):
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"dataset": Stream()}, "`dataset` to be one with indices and a length, got 'Stream'"),
+        ({"dataset": Stream()}, "`dataset` to be a map-style data set with a length, got 'Stream'"),
         ({"dataset": 0}, "`dataset` to be not empty"),
         ({"batch_size": 0}, "`batch_size` to be at least 1, got 0"),
         ({"warmup_epochs": -1}, "`warmup_epochs` to be at least 0"),

@@ -68,7 +68,9 @@ def test_more_broken_ranks_than_expected_are_dropped_with_a_warning(tmp_path):
     def strategy():
         return byzantine("median", 0, attack=NonFinite(), byzantine_ranks=[1])
 
-    with pytest.raises(Exception, match="not finite and were dropped, more than num_byzantine=0"):
+    with pytest.raises(
+        Exception, match=r"not finite and were dropped\. That is more than num_byzantine=0"
+    ):
         Run(tmp_path / "raised", strategy())  # warnings are errors here
     run = Run(tmp_path / "warned", strategy(), callbacks=[Silent("The gradients of workers")])
     assert_follows(run, simulate(2, lambda rows: rows[0]))
@@ -78,7 +80,7 @@ def test_more_broken_ranks_than_expected_are_dropped_with_a_warning(tmp_path):
 @pytest.mark.parametrize("settings", [{"nonfinite": "raise"}, {"byzantine_ranks": [0, 1]}])
 def test_what_cannot_be_gone_on_with_is_said_on_all_ranks_alike(tmp_path, settings):
     strategy = byzantine(attack=NonFinite(), **{"byzantine_ranks": [1], **settings})
-    with pytest.raises(Exception, match="Expected at most 0 gradients not to be finite, but after"):
+    with pytest.raises(Exception, match="Expected at most 0 non-finite gradients, but after"):
         Run(tmp_path, strategy)
 
 
@@ -105,7 +107,7 @@ def test_it_says_what_it_does():
                          attack=SignFlip(), byzantine_ranks=[1, 0])  # fmt: skip
     assert strategy.describe() == (
         "combined with momentum 0.9 by NNM() + Krum(num_byzantine=2), audited every 5 steps, "
-        "attacked on purpose by [1, 0]"
+        "simulated attack by [1, 0]"
     )
 
 
@@ -160,6 +162,6 @@ def test_combinations_that_cannot_work_are_refused_with_the_remedy(
 @pytest.mark.ranks
 def test_more_than_a_quarter_of_wrong_workers_is_outside_of_the_proofs(tmp_path):
     with pytest.raises(
-        Exception, match=r"1 of 3 workers may be faulty\. The proofs of the spectral"
+        Exception, match=r"1 of 3 workers may be faulty\. The guarantees of the spectral"
     ):
         Run(tmp_path, byzantine("filter", 1), ranks=3)  # warnings are errors here

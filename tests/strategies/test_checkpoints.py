@@ -172,7 +172,7 @@ class Silent(Callback):
     def __init__(self):
         import warnings
 
-        warnings.filterwarnings("ignore", "The checkpoint is of")
+        warnings.filterwarnings("ignore", "The checkpoint was saved")
 
 
 @pytest.mark.compatible("ModelCheckpoint: monitored, last, in validation")
@@ -271,10 +271,12 @@ def test_a_checkpoint_of_another_of_our_strategies_starts_from_the_common_model(
     """Of as many ranks, which have states that this strategy does not know."""
     before = STRATEGIES[STRATEGIES.index(plugin.name) - 1]
     file = root / "tests" / "checkpoints" / before / "middle.ckpt"
-    with pytest.raises(Exception, match="The checkpoint is of another strategy: every rank starts"):
+    with pytest.raises(
+        Exception, match="The checkpoint was saved by another strategy: every rank starts"
+    ):
         train(plugin, SETTINGS, tmp_path, resume=file)  # warnings are errors here
     with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "The checkpoint is of another strategy")
+        warnings.filterwarnings("ignore", "The checkpoint was saved by another strategy")
         train(plugin, SETTINGS, tmp_path, resume=file)
     assert len(content(tmp_path / "end.ckpt")[KEY]["ranks"]) == 2
 
@@ -317,9 +319,11 @@ def test_damaged_files_are_named_with_the_one_before(root, tmp_path):
     flipped = bytearray(good)
     flipped[place] ^= 1
     bad = tmp_path / "2.ckpt"
-    for damaged, why in ((flipped, r"where \S+/data/\d+ is damaged"), (good[:-900], "cut off")):
+    for damaged, why in ((flipped, r"where \S+/data/\d+ is damaged"), (good[:-900], "truncated")):
         bad.write_bytes(damaged)
-        with pytest.raises(ValueError, match=rf"2\.ckpt, .*{why}\. The one before it is .*1\.ckpt"):
+        with pytest.raises(
+            ValueError, match=rf"2\.ckpt, .*{why}\. The previous checkpoint is .*1\.ckpt"
+        ):
             refuse_damaged(bad)
     refuse_damaged(tmp_path / "1.ckpt")
 
@@ -377,7 +381,7 @@ def test_a_start_that_fails_leaves_the_checkpoint_of_the_interrupted_training(ma
         tmp_path, strategy=make(), callbacks=[OnExceptionCheckpoint(tmp_path)], **settings
     )
     with (
-        pytest.warns(UserWarning, match="left as it is: this training failed before its first"),
+        pytest.warns(UserWarning, match="was not overwritten: the run failed before its first"),
         pytest.raises(Exception, match="Weights only load failed"),
     ):
         run.fit(Regression(sgd), DataLoader(TensorDataset(torch.ones(8, 4)), 4))

@@ -174,7 +174,7 @@ def test_the_rank_that_waits_gives_up_in_time_and_names_place_and_rank(tmp_path,
     message, seconds = run_ranks(work, 2, tmp_path)[0]
     place = way.split(",")[0]
     assert f"Rank 0 could not finish the exchange of {place} after step 7." in message
-    assert "Rank 1 does not answer: killed, stopped, or out of reach." in message
+    assert "Rank 1 does not answer: killed, stopped, or unreachable." in message
     assert seconds < HANG_SECONDS  # its own timeout, not that of the default group
 
 
@@ -182,7 +182,7 @@ def test_who_is_to_blame():
     place = f"{LOST}round after step 3"
     assert diagnose({0: place, 1: place}).startswith("Every rank still answers")
     assert (
-        diagnose({0: place, 1: None}) == "Rank 1 does not answer: killed, stopped, or out of reach."
+        diagnose({0: place, 1: None}) == "Rank 1 does not answer: killed, stopped, or unreachable."
     )
     failed = {0: place, 1: "raised KeyError: 'x'", 2: None}
     assert diagnose(failed) == "Rank 1 raised KeyError: 'x'."

@@ -323,7 +323,7 @@ def test_lazy_modules_train_on_one_rank(make, tmp_path):
 
 def test_lazy_modules_are_refused_on_several_ranks(make, tmp_path):
     with pytest.raises(
-        Exception, match=r"without lazy parameters on several ranks.*'net.0.weight'"
+        Exception, match=r"without lazy parameters when training on several ranks.*'net.0.weight'"
     ):
         Run(tmp_path, make(), Lazy(), ranks=2)
 
@@ -355,6 +355,6 @@ class Different(Regression):
 @pytest.mark.parametrize("how", ["order of layers", "precision", "order in the optimizer"])
 def test_models_that_differ_are_refused_in_a_sentence(make, tmp_path, how):
     with pytest.raises(
-        Exception, match=r"others on ranks \[1\]: .* on rank 1, .* on rank 0\. Build"
+        Exception, match=r"a mismatch on ranks \[1\]: .* on rank 1, .* on rank 0\. Use the same"
     ):
         Run(tmp_path, make(), Different(how))

@@ -106,7 +106,7 @@ def bury(processes):
 def test_a_rank_that_stands_still_for_longer_is_given_up(make, tmp_path):
     work = train(make, tmp_path, Failing(stopped), timeout=3, max_epochs=2)
     outcomes = run_as_torchrun(work, 2, tmp_path, meanwhile=bury)
-    assert "Rank 1 does not answer: killed, stopped, or out of reach." in outcomes[0].error
+    assert "Rank 1 does not answer: killed, stopped, or unreachable." in outcomes[0].error
     assert outcomes[0].exit_code == 1
 
 
@@ -120,7 +120,7 @@ def test_rank_0_that_stands_still_is_given_up_in_time(tmp_path):
     """Although it hosts the store in which ranks report their failures, and which has no timeout."""
     work = train(partial(LocalSGDStrategy, 1), tmp_path, Failing(stopped, rank=0), timeout=3)
     _, other = run_as_torchrun(work, 2, tmp_path, meanwhile=bury_rank_0)
-    assert "Rank 0 does not answer: it failed, or was stopped" in other.error
+    assert "Rank 0 does not answer: it failed, was stopped" in other.error
     assert other.seconds < HANG_SECONDS
 
 
@@ -141,7 +141,7 @@ def test_a_rank_that_runs_out_of_data_is_found_out(make, tmp_path, every):
     work = train(make, tmp_path, module, data, every=every, max_epochs=1)
     outcomes = run_as_torchrun(work, 2, tmp_path)
     for outcome in outcomes:
-        assert "The ranks are not at the same place" in outcome.error
+        assert "The ranks are out of sync" in outcome.error
         where = r"rank 0: \w+ after step [789]; rank 1: (consensus|weights) after step 7"
         assert re.search(where, outcome.error)
         assert "Give every rank the same number of batches" in outcome.error
@@ -153,7 +153,7 @@ def test_a_rank_that_runs_out_of_data_after_a_round_is_found_out_too(tmp_path):
     module = Failing(raises, rank=None)
     work = train(partial(LocalSGDStrategy, 7), tmp_path, module, data, every=0, max_epochs=1)
     for outcome in run_as_torchrun(work, 2, tmp_path):
-        assert "The ranks are not at the same place" in outcome.error
+        assert "The ranks are out of sync" in outcome.error
         assert "rank 1: consensus after step 7" in outcome.error
 
 

@@ -109,9 +109,9 @@ def test_base_finetuning_trains_as_on_one_device(tmp_path, strategy, optimizer):
     [
         ("outer", ([], [0]), "a change on rank 1 after step 3, but none on ranks [0]"),
         ("gossip", ([2], [0]), "freeze the same layers"),
-        ("momentum", ([], [0, 2]), "other parameters"),
-        ("votes", ([], [0]), "other parameters"),
-        ("slices", ([], [0, 2]), "other parameters"),
+        ("momentum", ([], [0, 2]), "differs in its parameters"),
+        ("votes", ([], [0]), "differs in its parameters"),
+        ("slices", ([], [0, 2]), "differs in its parameters"),
         ("shared", ([], [0]), "freeze the same layers"),
     ],
 )

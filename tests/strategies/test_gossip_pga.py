@@ -532,7 +532,7 @@ def test_a_message_of_another_round_is_found_out(tmp_path, order):
     outcomes = run_as_torchrun(work, 2, tmp_path)
     for outcome in outcomes:
         assert "ExchangeError" in outcome.error
-        assert "The ranks are not at the same place" in outcome.error
+        assert "The ranks are out of sync" in outcome.error
         assert "rank 0: gossip after step 5; rank 1: gossip after step 6" in outcome.error
     assert any("sent it a message of another one" in outcome.error for outcome in outcomes)
 

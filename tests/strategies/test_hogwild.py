@@ -321,8 +321,11 @@ class Scheduled(Regression):
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({}, "has `num_processes` = 1, and 2 processes train: set it to 2"),
-        ({"num_processes": 2, "max_delay": 1}, r"missed up to \d+ others, .* was made for 1: set"),
+        ({}, "has `num_processes` = 1, but the run has 2 processes: set it to 2"),
+        (
+            {"num_processes": 2, "max_delay": 1},
+            r"staleness reached \d+ updates, .* assumes at most 1: set",
+        ),
     ],
 )
 def test_a_schedule_for_other_delays_is_named(tmp_path, settings, message):
@@ -339,7 +342,7 @@ def test_a_schedule_for_other_delays_is_named(tmp_path, settings, message):
 def test_the_number_of_processes_can_be_that_of_the_strategy(tmp_path):
     run = trainer(tmp_path, strategy=hogwild(num_processes=3))
     assert run.num_devices == run.world_size == 3
-    with pytest.raises(Exception, match="`devices` = 2 has no effect beside `num_processes`"):
+    with pytest.raises(Exception, match="`devices` = 2 has no effect when `num_processes` is set"):
         Run(tmp_path, hogwild(num_processes=1), ranks=2)
 
 
@@ -370,7 +373,12 @@ class Unfreezing(Regression):
 @pytest.mark.parametrize(
     ("settings", "module", "callbacks", "message"),
     [
-        ({}, None, [Replacing()], r"`model` to be in the memory .* a new one for net\.2\.bias"),
+        (
+            {},
+            None,
+            [Replacing()],
+            r"`model` to be in shared memory, got new storage for net\.2\.bias",
+        ),
         ({"share_buffers": True}, Cumulative(), [], r"`share_buffers` to be False with cumulative"),
         (
             {"share_optimizer_state": True},
@@ -382,7 +390,7 @@ class Unfreezing(Regression):
             {"share_optimizer_state": True},
             Unfreezing(sgd),
             [],
-            "`share_optimizer_state` to be False where parameters join an optimizer",
+            "`share_optimizer_state` to be False when parameters are added to an optimizer",
         ),
     ],
     ids=["replaced", "cumulative", "optimizer", "newcomers"],
@@ -414,6 +422,6 @@ def test_too_little_memory_is_told_with_the_bytes(tmp_path, monkeypatch):
 
     usage = shared_memory.shutil.disk_usage("/")._replace(free=64_000)
     monkeypatch.setattr(shared_memory.shutil, "disk_usage", lambda _: usage)
-    message = r"with 120 kB of room for what all processes share, got 64 kB free\. Start the"
+    message = r"with 120 kB of space for shared tensors, got 64 kB free\. Start the"
     with pytest.raises(Exception, match=message):
         Run(tmp_path, hogwild(), Table(10_000))

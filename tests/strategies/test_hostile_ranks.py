@@ -185,7 +185,9 @@ def test_fingerprints_are_numbers(tmp_path):
             lambda ours: agreement.verify_equal_weights(ours, module),
             lambda ours: agreement.verify_equal_layouts(ours, list(module.named_parameters())),
         ):
-            with pytest.raises(ValueError, match=r"others on ranks \[2\]") as error:
+            with pytest.raises(
+                ValueError, match=r"(different weights|a mismatch) on ranks \[2\]"
+            ) as error:
                 torch.manual_seed(0)
                 torch.nn.init.ones_(module.weight), torch.nn.init.ones_(module.bias)
                 verify(Collectives(None))

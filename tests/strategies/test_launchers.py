@@ -176,7 +176,7 @@ def test_torchrun_restarts_after_a_rank_was_killed_as_if_nothing_had_happened(
         output = run_forked(tmp_path, *run, "--run-path", "--start-method=fork", *script)
     else:
         output = finish(start(*run, *script))
-    assert "Rank 1 does not answer: killed, stopped, or out of reach." in output
+    assert "Rank 1 does not answer: killed, stopped, or unreachable." in output
     assert "resumes at step 10" in output
     # Both end after two epochs, wherever they have paused.
     one_host = plugin.name in ON_ONE_HOST

@@ -566,7 +566,7 @@ def test_a_mean_of_another_step_is_found_out(tmp_path):
         ({"period": 0}, r"Expected `period` to be at least 1, got 0"),
         (
             {"pullback": 1.0},
-            r"Expected `pullback` to be in \(0, 1\), got 1.0. With 1 training stan",
+            r"Expected `pullback` to be in \(0, 1\), got 1.0. With 1 training makes no",
         ),
         ({"pullback": 0.0}, r"Expected `pullback` to be in \(0, 1\), got 0.0"),
         ({"warmup_steps": -1}, r"Expected `warmup_steps` to be at least 0, got -1"),

@@ -238,10 +238,13 @@ def test_the_peak_is_a_fragment(tmp_path, settings):
     [
         (
             {"pullback": 0.5},
-            r"`pullback` to be left out beside an outer optimizer, got 0.5. An out",
+            r"`pullback` to be unset with an outer optimizer, got 0.5. An out",
         ),
-        ({"anchor_momentum": 0.0}, r"`anchor_momentum` to be left out beside an outer optimizer"),
-        ({"fragments": 9, "period": 8}, r"`fragments` to be 1, or at most a period that stays"),
+        ({"anchor_momentum": 0.0}, r"`anchor_momentum` to be unset with an outer optimizer"),
+        (
+            {"fragments": 9, "period": 8},
+            r"`fragments` to be 1, or at most `period` if that is constant",
+        ),
     ],
 )
 def test_settings_that_contradict_an_outer_optimizer_are_refused(settings, message):
@@ -250,5 +253,5 @@ def test_settings_that_contradict_an_outer_optimizer_are_refused(settings, messa
 
 
 def test_compensation_has_no_effect_beside_an_outer_optimizer():
-    with pytest.warns(NoEffectWarning, match="steps count in full"):
+    with pytest.warns(NoEffectWarning, match="does not reduce the effective learning rate"):
         OverlapLocalSGDStrategy(outer_optimizer="nesterov", lr_compensation=True)

@@ -186,7 +186,7 @@ class Elementwise(NormOfLayers):
     ("make", "name"), [(torch.optim.Adafactor, "Adafactor"), (NormOfLayers, "NormOfLayers")]
 )
 def test_optimizers_that_need_whole_layers_are_refused_by_name(tmp_path, make, name):
-    message = f"nothing but sums over elements, got {name}. Use `ddp`; or, if every element"
+    message = f"only need sums over elements, got {name}. Use `ddp`, or set `works_on_slices"
     with pytest.raises(ValueError, match=message):
         trainer(tmp_path, strategy="sharded_step").fit(Regression(make), batches())
 
@@ -253,7 +253,7 @@ def test_a_checkpoint_of_a_failure_says_that_it_has_no_state_of_the_optimizer(tm
 
     outcomes = run_as_torchrun(work, 2, tmp_path)
     assert "Rank 1 raised ValueError: the data are gone" in outcomes[0].error
-    assert "not in this checkpoint: its slices are on ranks" in (tmp_path / "0.txt").read_text()
+    assert "not in this checkpoint: some shards are on ranks" in (tmp_path / "0.txt").read_text()
     saved = torch.load(tmp_path / "on_exception.ckpt", weights_only=True)
     assert saved["optimizer_states"][0]["state"] == {}
     assert saved["global_step"] == 4

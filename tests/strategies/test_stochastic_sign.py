@@ -250,7 +250,9 @@ def test_without_any_finite_gradient_training_stops(tmp_path):
         def training_step(self, batch, batch_idx):
             return super().training_step(batch, batch_idx) * math.nan
 
-    with pytest.raises(Exception, match="`gradients` to be finite after step 0, got none that is"):
+    with pytest.raises(
+        Exception, match="`gradients` to be finite after step 0, got non-finite values"
+    ):
         Run(tmp_path, strategy("sto"), Lost(plain))
 
 
@@ -388,8 +390,8 @@ def test_settings_that_a_regularizer_does_not_have_are_named(settings):
             lambda: strategy("stochastic"),
             r"`compressor` to be an object .* or its name, got 'stochastic'",
         ),
-        (lambda: strategy("sto(width=1)"), "`compressor` to give sto what it takes"),
-        (lambda: strategy("dp"), "`compressor` to give dp what it takes"),
+        (lambda: strategy("sto(width=1)"), "`compressor` to have valid arguments for sto"),
+        (lambda: strategy("dp"), "`compressor` to have valid arguments for dp"),
         (lambda: strategy(ties="plus"), "`ties` to be one of random, previous"),
         (lambda: StoSign("mean"), "`b` to be one of rms, max"),
         (lambda: StoSign(0.0), "`b` to be a number above 0"),

@@ -203,7 +203,7 @@ CLAIMS: dict[str, list[Claim]] = {
     "LocalSGDStrategy": EXCHANGE,
     "HogwildStrategy": [
         *EXCHANGE,
-        (rf"missed {NUMBER} others on average, {NUMBER} at most", lasts(*DELAYS)),
+        (rf"staleness was {NUMBER} updates on average, {NUMBER} at most", lasts(*DELAYS)),
     ],
     "GossipPGAStrategy": EXCHANGE,
     "OverlapLocalSGDStrategy": EXCHANGE,

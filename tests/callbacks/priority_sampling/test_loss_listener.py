@@ -168,7 +168,7 @@ class Turns(Linear):
 
 
 def test_a_loss_that_is_returned_later_is_named(tmp_path):
-    with pytest.warns(UserWarning, match="gave no weight to a loss of a batch"):
+    with pytest.warns(UserWarning, match="did not weight a loss in this batch"):
         fit(tmp_path, quiet(beta=1.0, uniform_mix=0.5), Turns(lr=0.1))
 
 

@@ -74,6 +74,6 @@ def test_losses_that_are_not_finite_are_survived_and_named(tmp_path):
             return cross_entropy(logits, y)
 
     callback = quiet()
-    with pytest.warns(UserWarning, match="met losses that are not finite"):
+    with pytest.warns(UserWarning, match="found losses that are not finite"):
         fit(tmp_path, callback, Broken(lr=0.0))
     assert torch.isfinite(callback.run.sampler.probabilities()).all()

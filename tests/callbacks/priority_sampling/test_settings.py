@@ -43,7 +43,7 @@ class Short(DataLoader):
 @pytest.mark.parametrize(
     ("data", "message"),
     [
-        (DataLoader(Stream()), "`dataset` to be one with indices, got 'Stream'"),
+        (DataLoader(Stream()), "`dataset` to be a map-style data set, got 'Stream'"),
         ([loader(), loader()], "one DataLoader for priority sampling, got list"),
         (
             DataLoader(Clusters(), sampler=WeightedRandomSampler(torch.ones(N), 10)),
@@ -51,12 +51,12 @@ class Short(DataLoader):
         ),
         (
             DataLoader(Clusters(), batch_sampler=[[1, 2], [3]]),
-            "plain one of a DataLoader with `batch_size`, got 'list'",
+            "default of a DataLoader with `batch_size`, got 'list'",
         ),
-        (DataLoader(Clusters(), batch_size=None), "plain one of a DataLoader"),
-        (Repeats(Clusters(), B), "without an iterator or a length of its own, got 'Repeats'"),
+        (DataLoader(Clusters(), batch_size=None), "default of a DataLoader"),
+        (Repeats(Clusters(), B), "does not override `__iter__` or `__len__`, got 'Repeats'"),
         (Stateful(Clusters(), B), "got 'Stateful'. Priority .* by itself: use a plain DataLoader"),
-        (Short(Clusters(), B), "without an iterator or a length of its own, got 'Short'"),
+        (Short(Clusters(), B), "does not override `__iter__` or `__len__`, got 'Short'"),
         (loader(num_workers=1, in_order=False), "`in_order` to be true"),
         (
             loader(shuffle=False, sampler=torch.utils.data.DistributedSampler(Clusters(), 2, 0)),
@@ -70,14 +70,14 @@ def test_data_that_cannot_be_used_are_refused(tmp_path, data, message):
 
 
 def test_overfitting_on_purpose_is_refused(tmp_path):
-    with pytest.raises(ValueError, match="`overfit_batches` to be 0 beside PrioritySampling"):
+    with pytest.raises(ValueError, match="`overfit_batches` to be 0 with PrioritySampling"):
         fit(tmp_path, quiet(), overfit_batches=1)
 
 
 @pytest.mark.parametrize("finder", [BatchSizeFinder, LearningRateFinder])
 def test_finders_which_train_on_trial_are_refused(tmp_path, finder):
     with pytest.raises(
-        ValueError, match=rf"got \['{finder.__name__}'\].* Run it in a Trainer of its"
+        ValueError, match=rf"got \['{finder.__name__}'\].* Run it in a separate Trainer"
     ):
         refuse_unsupported(trainer(tmp_path, callbacks=[finder()]), None)
 

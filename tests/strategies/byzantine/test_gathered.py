@@ -102,7 +102,11 @@ class Replay(Raw):
         return self.first
 
 
-OTHER_LENGTH, OTHER_BYTES, TWO_TONGUES = "bytes instead of", "more or fewer bytes", "different rows"
+OTHER_LENGTH, OTHER_BYTES, TWO_TONGUES = (
+    "bytes instead of",
+    "more or fewer bytes",
+    "different gradients",
+)
 
 DRILLS = {
     "a longer message": (lies(lambda content, _: content + b"\1" * 64), 0, OTHER_LENGTH),

@@ -58,7 +58,7 @@ class Validated(Regression):
     ("exchange", "audit_every"), [("sharded", 0), ("sharded", 3), ("gathered", 0)]
 )
 def test_a_rank_that_has_strayed_gets_the_weights_of_the_majority(tmp_path, exchange, audit_every):
-    callbacks = [Flipping([0]), Silent(r"Ranks \[0\] had other weights than the majority")]
+    callbacks = [Flipping([0]), Silent(r"Ranks \[0\] diverged from the majority")]
     strategy = byzantine(num_byzantine=1, exchange=exchange, audit_every=audit_every)
     module, settings = Validated(sgd), {"callbacks": callbacks, "max_epochs": 1}
     run = Run(tmp_path, strategy, module, ranks=4, val=loader(4), **settings)
@@ -70,9 +70,7 @@ def test_a_rank_that_has_strayed_gets_the_weights_of_the_majority(tmp_path, exch
 
 @pytest.mark.ranks
 def test_weights_without_a_majority_end_the_training(tmp_path):
-    with pytest.raises(
-        Exception, match=r"none are those of a majority\. Start again from the last"
-    ):
+    with pytest.raises(Exception, match=r"no majority agrees\. Resume from the last"):
         Run(tmp_path, byzantine(), ranks=2, callbacks=[Flipping([0])])
 
 
@@ -98,7 +96,7 @@ class Verdicts(Callback):
 @pytest.mark.ranks
 @pytest.mark.parametrize("audit_every", [0, 1, 3])
 def test_a_rank_that_returns_wrong_parts_is_found_out_in_audits(tmp_path, audit_every):
-    callbacks = [Silent("Rank 2 returned a wrong part"), Verdicts(tmp_path)]
+    callbacks = [Silent("Rank 2 returned a wrong gradient shard"), Verdicts(tmp_path)]
     settings = {"ranks": 4, "callbacks": callbacks, "max_epochs": 1}
     run = Run(tmp_path, Lying(audit_every=audit_every, **FORK), **settings)
     assert spread(finals(run)) == 0.0
@@ -128,8 +126,8 @@ def mean_of(index, columns):
 
 
 @pytest.mark.ranks
-@pytest.mark.filterwarnings("ignore:Rank . returned a wrong part:UserWarning")
-@pytest.mark.filterwarnings("ignore:Rank . audited wrongly:UserWarning")
+@pytest.mark.filterwarnings("ignore:Rank . returned a wrong gradient shard:UserWarning")
+@pytest.mark.filterwarnings("ignore:Rank . returned a wrong audit result:UserWarning")
 @pytest.mark.parametrize(("liar", "num_buckets"), [("owner", 1), ("owner", 2), ("auditor", 1)])
 def test_a_wrong_part_is_found_out_and_put_right_and_the_liar_is_named(tmp_path, liar, num_buckets):
     # A rank that lies in the last exchange controls its part of all models.

@@ -197,7 +197,7 @@ def test_sums_are_the_same_bits_on_all_ranks_whichever_way_they_go(tmp_path):
     ("purposes", "layouts", "expected"),
     [
         ((Purpose.GRADIENTS, Purpose.WEIGHTS), (1, 1), "rank 0: gradients after step 3; rank 1: weights"),
-        ((Purpose.GRADIENTS, Purpose.GRADIENTS), (1, 2), "has other parameters, in number, shape or order"),
+        ((Purpose.GRADIENTS, Purpose.GRADIENTS), (1, 2), "differs in its parameters (number, shape or order)"),
     ],
 )  # fmt: skip
 def test_ranks_that_trade_different_things_are_told(tmp_path, purposes, layouts, expected):

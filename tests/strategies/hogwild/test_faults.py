@@ -102,7 +102,7 @@ def test_a_process_that_fails_ends_the_training(tmp_path, memory, happens, error
 @pytest.mark.parametrize(
     ("happens", "message"),
     [
-        (killed, "Rank 1 does not answer: killed, stopped, or out of reach."),
+        (killed, "Rank 1 does not answer: killed, stopped, or unreachable."),
         (raises, "Rank 1 raised ValueError: the data are gone."),
     ],
 )
@@ -126,7 +126,7 @@ def test_a_process_that_stands_still_is_given_up_at_the_end(tmp_path, memory):
         os.kill(processes[1].pid, signal.SIGKILL)
 
     first, _ = run_as_torchrun(work, 2, tmp_path, meanwhile=bury)
-    assert "Rank 1 does not answer: killed, stopped, or out of reach." in first.error
+    assert "Rank 1 does not answer: killed, stopped, or unreachable." in first.error
 
 
 class Signal(Callback):
