@@ -76,7 +76,7 @@ class HogwildStrategy(EqualReplicasStrategy):
         share_optimizer_state: Whether all processes also share momentum and the averages of Adam, AdamW and Adagrad.
         share_buffers: Whether all processes update the same buffers, such as the statistics of batch normalisation.
             Otherwise each has its own, and validation, checkpoints and the end take their mean.
-        update_filter: Apply one of this many random parts of each gradient [D], or this fraction of it [v], scaled up
+        update_filter: Apply one of this many random parts of each gradient [D], or this fraction [v], scaled up
             so that the mean step stays; null writes all of it.
         threads_per_process: Threads with which each process computes.
         lockstep: For debugging: all processes read the same parameters, then write one after the other. Every run gives

@@ -224,5 +224,5 @@ def test_settings_out_of_range_are_refused(settings, message):
 
 
 def test_a_step_size_without_effect_is_said():
-    with pytest.warns(NoEffectWarning, match="`outer_lr` is the step size of 'nesterov' and"):
+    with pytest.warns(NoEffectWarning, match="`outer_lr` is the learning rate of 'nesterov' and"):
         LocalSGDStrategy(outer_lr=0.5)
