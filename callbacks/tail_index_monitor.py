@@ -181,7 +181,8 @@ class TailIndexMonitor(GradientMonitor):
             return f"gradient noise has {kind}", "If the loss spikes, set `gradient_clip_val`."
         if self.verdict == "finite variance" or alpha - 2 * error >= NEARLY_GAUSSIAN:
             return "gradient noise shows no heavy tails", "No action needed."
-        return "the result is inconclusive", f"For more gradients, {self.more_gradients()}."
+        finding = "gradient noise may have heavy tails" if 0 < alpha < NEARLY_GAUSSIAN else "the result is inconclusive"
+        return finding, f"For more gradients, {self.more_gradients()}."
 
     def plot(self) -> Figure:
         """Draw the index over time, and the stability profiles of the last measurement.
@@ -240,7 +241,7 @@ def describe_index(alpha: float, error: float = math.nan) -> str:
         >>> describe_index(2.09, 0.05), describe_index(math.nan)
         ('α = 2.09 ± 0.05', 'no index (too few gradients)')
         >>> describe_index(2.3, 0.05), describe_index(2.3)
-        ('no tails heavier than Gaussian', 'no tails heavier than Gaussian')
+        ('α > 2', 'α > 2')
     """
     if math.isnan(alpha):
         return "no index (too few gradients)"
@@ -248,7 +249,7 @@ def describe_index(alpha: float, error: float = math.nan) -> str:
         return "no index (no stable law)"
     width = 0.0 if math.isnan(error) else error
     if alpha - 2 * width > 2:
-        return "no tails heavier than Gaussian"
+        return "α > 2"
     return f"α = {alpha:.2f} ± {error:.2f}" if width else f"α = {alpha:.2f}"
 
 

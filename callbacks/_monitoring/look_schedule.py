@@ -178,8 +178,8 @@ class LookSchedule:
         is_behind = self._is_behind(progress)
         limit, used = budget, charged
         if is_behind and progress:
-            # All of the budget is available by the beginning of the last quarter.
-            ahead = min(NUM_PARTS / (NUM_PARTS - 1), 1 / progress)
+            # Borrow from the next quarter: warm-up inflates the estimate from the first measurement.
+            ahead = min(progress + 1 / NUM_PARTS, 1.0) / progress
             limit, used = self.max_overhead * seconds * ahead, self.spent - self.spent_on_first
         if is_behind and used + self.cost_of(self.sizes.smallest) <= limit:
             return Choice("look", self._size_within(budget - charged, self.sizes.smallest))

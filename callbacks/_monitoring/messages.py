@@ -53,7 +53,7 @@ def describe_overhead(schedule: LookSchedule, training_seconds: float) -> str:
     once = ""
     if schedule.first_calls > measuring / 2:
         once = f", including {schedule.first_calls:.1f} s of compilation and warm-up"
-    return f" Measurements took {100 * measuring / total:.2g} % of the time{once}."
+    return f" Measurements took {measuring / total:.1%} of the time{once}."
 
 
 def with_progress(items: Iterable[T], total: int, name: str, unit: str) -> Iterator[T]:

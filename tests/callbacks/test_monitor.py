@@ -171,7 +171,7 @@ def test_the_first_look_is_paid_back_before_the_next(tmp_path, monkeypatch, capl
     expected = f"Slow: slow, every step, {cost}; values go to no logger."
     assert expected in caplog.text
     # Four measurements of 1/2 s and twelve of 1/8 s, beside 25 steps of 1 s.
-    assert "Slow: slow. Measurements took 12 % of the time." in caplog.text
+    assert "Slow: slow. Measurements took 12.3% of the time." in caplog.text
 
 
 def test_without_cheap_looks_only_full_looks_are_made(tmp_path, monkeypatch):

@@ -51,7 +51,7 @@ def fit(tmp_path, monkeypatch):
 
     def fit(*callbacks, ckpt_path=None, data=None, **settings):
         run = trainer(tmp_path, callbacks=list(callbacks), max_epochs=-1, **settings)
-        run.fit(Timed(SGD), data or DataLoader(batches().dataset, 8), ckpt_path=ckpt_path)
+        run.fit(Timed(SGD), data or batches(), ckpt_path=ckpt_path)
         return run
 
     return fit
@@ -90,6 +90,12 @@ def test_rank_monitor_gives_five_points_in_one_epoch_of_1000_steps(fit):
     fit(monitor, data=DataLoader([next(iter(batches()))] * 1000, batch_size=None), max_steps=1000)
     assert monitor.history.times == [0, 250, 500, 750, 1000]
     assert Timed.now <= 1030
+
+
+def test_warm_up_in_the_first_measurement_does_not_cost_a_point():
+    schedule = LookSchedule(500, 0.02, sizes=Sizes(64, 4, 16, 4))
+    schedule.record("look", 0, cost=9.0, size=4)  # instead of 4
+    assert schedule.choose(250, 250.0, progress=0.25) == ("look", 4)
 
 
 @given(every=st.integers(1, 50), share=st.floats(0.005, 0.5), unit=st.floats(0.02, 5.0))
@@ -172,7 +178,8 @@ def test_a_resumed_run_continues_the_plan(fit, tmp_path):
     )
     assert whole[0].times == [0, 10, 20, 30, 40]
     for ours, expected in zip(resumed, whole, strict=True):
-        assert repr(ours.state_dict()) == repr(expected.state_dict())
+        print(ours.values, expected.values)
+        np.testing.assert_equal(ours.state_dict(), expected.state_dict())
 
 
 def test_cost_and_progress_are_printed_before_the_work_is_done(fit, monkeypatch):
