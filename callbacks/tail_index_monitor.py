@@ -181,7 +181,11 @@ class TailIndexMonitor(GradientMonitor):
             return f"gradient noise has {kind}", "If the loss spikes, set `gradient_clip_val`."
         if self.verdict == "finite variance" or alpha - 2 * error >= NEARLY_GAUSSIAN:
             return "gradient noise shows no heavy tails", "No action needed."
-        finding = "gradient noise may have heavy tails" if 0 < alpha < NEARLY_GAUSSIAN else "the result is inconclusive"
+        finding = (
+            "gradient noise may have heavy tails"
+            if 0 < alpha < NEARLY_GAUSSIAN
+            else "the result is inconclusive"
+        )
         return finding, f"For more gradients, {self.more_gradients()}."
 
     def plot(self) -> Figure:

@@ -41,7 +41,7 @@ class _WriteWatcher(TorchDispatchMode):
     supports_higher_order_operators = True
 
     def __init__(self, tensors: Iterable[Tensor]) -> None:
-        super().__init__()
+        super().__init__()  # type: ignore[no-untyped-call]
         self.untouched: dict[torch.UntypedStorage, list[Tensor]] = {}
         self.copies: list[tuple[Tensor, Tensor]] = []
         for tensor in tensors:

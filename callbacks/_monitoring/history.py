@@ -40,7 +40,8 @@ class TimeSeries:
         """Remove the last measurement if it is of this step, and return whether it was."""
         if self.times[-1:] != [step]:
             return False
-        for series in (self.times, *self.values.values()):
+        self.times.pop()
+        for series in self.values.values():
             series.pop()
         return True
 

@@ -25,6 +25,7 @@ from lightning_sgd import (
     GradientErrorMonitor,
     LocalSGDStrategy,
     RankMonitor,
+    ResumableDataLoader,
     TailIndexMonitor,
 )
 from lightning_sgd.callbacks._monitoring.look_schedule import LookSchedule, Sizes
@@ -51,7 +52,11 @@ def fit(tmp_path, monkeypatch):
 
     def fit(*callbacks, ckpt_path=None, data=None, **settings):
         run = trainer(tmp_path, callbacks=list(callbacks), max_epochs=-1, **settings)
-        run.fit(Timed(SGD), data or batches(), ckpt_path=ckpt_path)
+        run.fit(
+            Timed(SGD),
+            data or ResumableDataLoader(batches().dataset, batch_size=8),
+            ckpt_path=ckpt_path,
+        )
         return run
 
     return fit
@@ -167,18 +172,17 @@ def test_gradients_of_training_are_recorded_in_the_last_step(fit):
 @pytest.mark.filterwarnings("ignore:Checkpoint directory")
 def test_a_resumed_run_continues_the_plan(fit, tmp_path):
     whole, resumed = ([make(max_overhead=0.4) for make in (tail_index, noise_scale)] for _ in "ab")
-    checkpoints = ModelCheckpoint(tmp_path, "{step}", save_top_k=-1, every_n_epochs=2)
+    checkpoints = ModelCheckpoint(tmp_path, "{step}", save_top_k=-1, every_n_train_steps=15)
     fit(*whole, checkpoints, max_steps=40, enable_checkpointing=True)
     fit(
         *resumed,
         checkpoints,
         max_steps=40,
         enable_checkpointing=True,
-        ckpt_path=tmp_path / "step=14.ckpt",
+        ckpt_path=tmp_path / "step=15.ckpt",
     )
     assert whole[0].times == [0, 10, 20, 30, 40]
     for ours, expected in zip(resumed, whole, strict=True):
-        print(ours.values, expected.values)
         np.testing.assert_equal(ours.state_dict(), expected.state_dict())
 
 
