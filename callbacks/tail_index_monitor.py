@@ -76,7 +76,7 @@ class TailIndexMonitor(GradientMonitor):
         num_batches: Gradients per full measurement [M].
         batch_size: Samples per gradient [b]; by default that of training.
         num_coordinates: About how many coordinates to keep, spread over all parameters; null for all.
-        train_mode: Whether dropout and batch statistics are as in training, or as in evaluation.
+        train_mode: Run dropout and batch norm in training mode rather than evaluation mode.
         loss_fn: Function of module and batch that returns the loss; by default what ``training_step`` returns, with
             logging switched off. Manual optimization needs it.
         log_layers: Also log ``tail_index/coordinate/<parameter>``.

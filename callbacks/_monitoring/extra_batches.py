@@ -49,23 +49,21 @@ def obstacle_to_extra_batches(
 ) -> str | None:
     """Return the reason why batches cannot be drawn or have no known loss; ``None`` if there is none."""
     if loss_fn is None and not pl_module.automatic_optimization:
-        return "in manual optimization only `loss_fn` can say what the loss is"
+        return "manual optimization requires `loss_fn`"
     takes_iterator = is_param_in_hook_signature(
         pl_module.training_step, "dataloader_iter", explicit=True
     )
     if loss_fn is None and takes_iterator:
-        return "`training_step` takes an iterator, so that only `loss_fn` can say what the loss is"
+        return "`training_step` takes an iterator, which requires `loss_fn`"
     loader = trainer.train_dataloader
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
         return "batches can be drawn from a single DataLoader with a map-style data set only"
     is_other = batch_size is not None and batch_size != loader_batch_size(loader)
     if is_other and not (draws_from_all_rows(trainer, loader) or _has_plain_batches(loader)):
-        return (
-            f"the data loader makes batches of its own, so that `batch_size` cannot be {batch_size}"
-        )
+        return f"the data loader builds its own batches, so `batch_size` cannot be {batch_size}"
     kind = iterator_in(pl_module) if loss_fn is None else None
     if kind is not None:
-        return f"the module holds a {kind}, which an extra pass would advance for good"
+        return f"the module holds a {kind}, which an extra pass would advance irreversibly"
     return None
 
 

@@ -267,8 +267,8 @@ class LossRecorder:
         linear = self._linear
         if linear is None or linear[1] is not outputs or linear[0].ndim != 2:
             raise RuntimeError(
-                "Expected the loss to get what a linear layer returns for score='last_layer', got something else. "
-                "Use score='grad_norm_bound'."
+                "Expected the input of the loss to be the output of a linear layer for score='last_layer', got "
+                "something else. Use score='grad_norm_bound'."
             )
         with torch.no_grad():
             return last_layer_score(score, linear[0], linear[2])

@@ -40,53 +40,52 @@ LOOK_SECONDS = 0.5
 
 @read_numbers
 class HogwildStrategy(EqualReplicasStrategy):
-    r"""Trains one model in shared memory with several processes, none of which waits for another.
+    r"""Trains one model in shared memory with lock-free, asynchronous updates from several processes.
 
-    Each process computes the gradient of its own batch, from parameters that others change meanwhile, and its optimizer
-    steps on them without a lock:
+    Each process computes the gradient of its own batch while the others keep updating the parameters, and applies its
+    optimizer step without a lock:
 
     .. math:: w \leftarrow w - \eta\, d\, S\, \nabla f(\hat w; \xi),
 
-    with whole gradients (d = 1, S = I) unless ``update_filter`` is set. A few updates are lost where two processes
-    write to the same place at the same moment; the fewer parameters a batch touches, the rarer that is. It pays on
-    CPUs, for wide models with sparse gradients, such as embeddings and linear models, whose gradients are expensive to
-    exchange.
+    with full gradients (d = 1, S = I) unless ``update_filter`` is set. Concurrent writes to the same element can lose
+    an update, which is rare when gradients are sparse. Use it on CPUs for wide models with sparse gradients, such as
+    embeddings and linear models, whose gradients are expensive to exchange.
 
-    Processes wait for each other only before validation, checkpoints and the end. There is one model for all, on one
-    host. The order of updates differs from run to run, and so do the results; ``lockstep`` makes them equal.
+    All processes run on one host and synchronize only for validation, checkpoints and the end of training. Results are
+    nondeterministic unless ``lockstep`` is set.
 
     Cost: nothing is sent between processes. In memory one model for all processes, gradients for each, and one more
     copy of the trainable parameters each during validation.
 
-    Logged every ``log_every_n_steps`` batches that stepped:
+    Logged every ``log_every_n_steps`` steps, where a step is a batch that ends with an optimizer update:
 
     =================================  ===========================================================================
-    Key                                Meaning; of delays, over all processes
+    Key                                Meaning; delays cover all processes
     =================================  ===========================================================================
-    ``comm/bytes_per_step``            bytes sent, per batch that stepped
-    ``comm/messages_per_step``         messages sent to other ranks, per batch that stepped
-    ``comm/blocked_seconds_per_step``  seconds spent waiting for communication, per batch that stepped
-    ``hogwild/delay_mean``             updates that a gradient missed [τ], the mean since the last values
-    ``hogwild/delay_max``              the largest so far; ``max_delay`` of ``DiminishingLR`` is to be no less
+    ``comm/bytes_per_step``            bytes sent per step
+    ``comm/messages_per_step``         messages sent to other ranks per step
+    ``comm/blocked_seconds_per_step``  seconds spent waiting for communication per step
+    ``hogwild/delay_mean``             gradient staleness in updates [τ], mean over the logging interval
+    ``hogwild/delay_max``              maximum staleness; a lower bound for ``max_delay`` of ``DiminishingLR``
     =================================  ===========================================================================
 
     Args:
         num_processes: Number of processes; by default ``devices`` of the Trainer.
         start_method: How processes are started; ``popen`` for scripts, ``fork`` for notebooks.
-        share_optimizer_state: Whether all processes also share momentum and the averages of Adam, AdamW and Adagrad.
+        share_optimizer_state: Also share momentum buffers and the moment estimates of Adam, AdamW and Adagrad.
         share_buffers: Whether all processes update the same buffers, such as the statistics of batch normalisation.
             Otherwise each has its own, and validation, checkpoints and the end take their mean.
-        update_filter: Apply one of this many random parts of each gradient [D], or this fraction [v], scaled up
-            so that the mean step stays; null writes all of it.
-        threads_per_process: Threads with which each process computes.
-        lockstep: For debugging: all processes read the same parameters, then write one after the other. Every run gives
-            the same bits, as slowly as the slowest process.
-        sigterm_every_n_batches: How often processes check whether one of them has received SIGTERM, which costs nothing;
-            0 for never: a process stops alone.
-        timeout: How long a process waits for the others before it gives up.
+        update_filter: Apply one of this many random parts of each gradient [D], or this fraction of it [v],
+            rescaled to stay unbiased. Null applies the full gradient.
+        threads_per_process: Number of intra-op threads per process.
+        lockstep: For debugging: all processes read the same parameters, then write in turn. Runs are bitwise
+            identical, at the pace of the slowest process.
+        sigterm_every_n_batches: Interval in batches at which processes check, without communication, whether any
+            has received SIGTERM. With 0, each process stops independently.
+        timeout: How long a process waits for the others before raising an error.
 
     Raises:
-        ValueError: If an argument is out of range, or there is more than one host, or a device that is no CPU.
+        ValueError: If an argument is out of range, there is more than one host, or a device is not a CPU.
 
     Example:
         >>> from lightning.pytorch import Trainer
@@ -104,7 +103,7 @@ class HogwildStrategy(EqualReplicasStrategy):
     exchanged = "parameters"
 
     against_sync_batchnorm = (
-        "Processes are not in the same forward pass; leave it out, or set `share_buffers` to True."
+        "Forward passes are not synchronized; disable it, or set `share_buffers` to True."
     )
 
     metric_keys: ClassVar[tuple[str, ...]] = (
@@ -140,10 +139,10 @@ class HogwildStrategy(EqualReplicasStrategy):
         expect_switch(lockstep, "lockstep")
         expect_whole(threads_per_process, 1, "threads_per_process", "The default is 1.")
         check_update_filter(update_filter)
-        remedy = "Processes would change buffers at the same time, in another order in every run."
+        remedy = "Concurrent buffer updates would be nondeterministic."
         expect(not (lockstep and share_buffers), "share_buffers", "False in lockstep", True, remedy)
         if num_processes is not None:
-            expect_whole(num_processes, 1, "num_processes", "Leave it out for `devices`.")
+            expect_whole(num_processes, 1, "num_processes", "Omit it to use `devices`.")
             self.parallel_devices = [torch.device("cpu")] * num_processes
         self.share_optimizer_state, self.share_buffers = share_optimizer_state, share_buffers
         self.update_filter, self.threads_per_process = update_filter, threads_per_process
@@ -161,14 +160,14 @@ class HogwildStrategy(EqualReplicasStrategy):
         how = "one after the other, in lockstep" if self.lockstep else "by all without a lock"
         threads = f"{self.threads_per_process} thread{'s' * (self.threads_per_process > 1)}"
         what = "" if self.update_filter is None else f", update_filter={self.update_filter}"
-        return f"in one memory, updated {how}, {threads} each{what}"
+        return f"in shared memory, updated {how}, {threads} each{what}"
 
     # Set-up.
 
     def _configure_launcher(self) -> None:
         # Called by the constructor of the Trainer, so that this is refused at the line of the user.
         kinds = sorted({device.type for device in self.parallel_devices or []} - {"cpu"})
-        remedy = "Use `accelerator='cpu'`; on GPUs LocalSGDStrategy exchanges seldom, too."
+        remedy = "Use `accelerator='cpu'`; on GPUs, use LocalSGDStrategy to reduce communication."
         expect(not kinds, "accelerator", "'cpu' with HogwildStrategy", kinds, remedy)
         remedy = "Hosts share no memory; use LocalSGDStrategy or OverlapLocalSGDStrategy."
         expect(self.num_nodes == 1, "num_nodes", "1 with HogwildStrategy", self.num_nodes, remedy)
@@ -179,20 +178,20 @@ class HogwildStrategy(EqualReplicasStrategy):
         # What the Trainer was told, before it took the number of the strategy; 1 is also "auto".
         given = trainer._accelerator_connector._devices_flag
         if self.is_global_zero and given not in (1, self.num_processes):
-            warn_no_effect(f"`devices` = {given} has no effect beside `num_processes`.")
+            warn_no_effect(f"`devices` = {given} has no effect when `num_processes` is set.")
         self._threads_before = torch.get_num_threads()
         torch.set_num_threads(self.threads_per_process)
         super().setup(trainer)
 
     def begin(self) -> None:
-        """Reset everything for a new training."""
+        """Reset the state for a new run."""
         self._replicas = [SmallReplica(i, optimizer) for i, optimizer in enumerate(self.optimizers)]
         self._filters = torch.Generator().manual_seed(torch.initial_seed() + self.global_rank)
         super().begin()
 
     @property
     def replicas(self) -> list[Replica]:
-        """What all ranks train, one per optimizer; empty outside of training."""
+        """The shared replicas, one per optimizer; empty outside of training."""
         return self._replicas
 
     def on_train_start(self) -> None:
@@ -212,8 +211,8 @@ class HogwildStrategy(EqualReplicasStrategy):
             planned = schedule.steps.num_processes
             if planned != exchange.num_ranks:
                 warn_outside_intended_use(
-                    f"DiminishingLR has `num_processes` = {planned}, and {exchange.num_ranks} processes train: set it "
-                    f"to {exchange.num_ranks}."
+                    f"DiminishingLR has `num_processes` = {planned}, but the run has {exchange.num_ranks} "
+                    f"processes: set it to {exchange.num_ranks}."
                 )
         # Callbacks such as WeightAveraging change the weights at the end, when others may still train.
         loop = self._trainer.fit_loop
@@ -231,7 +230,7 @@ class HogwildStrategy(EqualReplicasStrategy):
         return [each for each in found if isinstance(each, DiminishingLR) and is_first]
 
     def make_shared_stop(self, exchange: Collectives) -> SharedStop:
-        """Create the agreement on when to react to signals, for which nobody waits before there is one."""
+        """Create the coordinated stop on signals, which does not block until a signal arrives."""
         if self.shared is None or self.lockstep:
             return super().make_shared_stop(exchange)
         every = self.sigterm_every_n_batches
@@ -301,7 +300,7 @@ class HogwildStrategy(EqualReplicasStrategy):
     # Evaluation, checkpoints, and the end.
 
     def agree(self) -> None:
-        """Wait until no rank changes the weights, and find out weights that left the shared memory."""
+        """Wait until no rank is updating the weights, and detect weights that are no longer in shared memory."""
         if self.can_exchange and self.exchange is not None:
             if self.shared is not None:
                 self.shared.refuse_replaced()
@@ -334,12 +333,12 @@ class HogwildStrategy(EqualReplicasStrategy):
         return {**part, **own}
 
     def own_state(self) -> dict[str, Any]:
-        """Return the generator of filters."""
+        """Return the RNG state of the update filter."""
         assert self._filters is not None
         return {"filters": self._filters.get_state()}
 
     def load_own_state(self, state: dict[str, Any]) -> None:
-        """Restore the generator of filters."""
+        """Restore the RNG state of the update filter."""
         assert self._filters is not None
         self._filters.set_state(state["filters"])
 
@@ -356,7 +355,7 @@ class HogwildStrategy(EqualReplicasStrategy):
         self.shared = None
 
     def finalize(self) -> None:
-        """Leave the same weights on every rank, also where a callback has put others in place on each."""
+        """Make the weights identical on all ranks, even if a callback replaced them."""
         self._leave()
         if self.can_exchange and self.exchange is not None:
             mine = weights_fingerprint(self._module)
@@ -371,7 +370,7 @@ class HogwildStrategy(EqualReplicasStrategy):
         for schedule in self._schedules():
             if largest > schedule.steps.max_delay and self.delays is not None:
                 warn_outside_intended_use(
-                    f"Updates missed up to {largest} others, and DiminishingLR was made for "
+                    f"Gradient staleness reached {largest} updates, but DiminishingLR assumes at most "
                     f"{schedule.steps.max_delay}: set its `max_delay` to {largest} or more."
                 )
 
@@ -380,10 +379,10 @@ class HogwildStrategy(EqualReplicasStrategy):
         if self.delays is None:
             return end
         mean, largest = self.delays.mean, self.delays.largest
-        return f"{end} An update missed {mean:.3g} others on average, {largest} at most."
+        return f"{end} Gradient staleness was {mean:.3g} updates on average, {largest} at most."
 
     def close(self) -> None:
-        """Take this rank's model out of the shared memory, and let the others notice."""
+        """Move this rank's model out of shared memory and notify the other ranks."""
         self._close_memory()
         super().close()
 

@@ -213,8 +213,8 @@ def test_the_peak_is_a_fragment(tmp_path, fragments):
         ({"outer_optimizer": "nestrov"}, r"`outer_optimizer` to be one of .* Did you mean 'nest"),
         ({"outer_optimizer": "adam", "outer_lr": 0.0}, r"`outer_lr` to be positive, got 0.0"),
         ({"fragments": 0}, r"`fragments` to be at least 1, got 0"),
-        ({"fragments": 9}, r"`fragments` to be 1, or at most a period that stays, got 9"),
-        ({"fragments": 2, "period": {0: 4}}, r"`fragments` to be 1, or at most a period that"),
+        ({"fragments": 9}, r"`fragments` to be 1, or at most `period` if that is constant, got 9"),
+        ({"fragments": 2, "period": {0: 4}}, r"`fragments` to be 1, or at most `period` if that"),
         ({"period": None, "outer_optimizer": "adam"}, r"`outer_optimizer` to be 'average' with"),
     ],
 )
@@ -224,5 +224,5 @@ def test_settings_out_of_range_are_refused(settings, message):
 
 
 def test_a_step_size_without_effect_is_said():
-    with pytest.warns(NoEffectWarning, match="`outer_lr` is the learning rate of 'nesterov' and"):
+    with pytest.warns(NoEffectWarning, match="`outer_lr` applies only to 'nesterov' and"):
         LocalSGDStrategy(outer_lr=0.5)
