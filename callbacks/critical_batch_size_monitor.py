@@ -261,7 +261,7 @@ def describe_noise_scale(scale: NoiseScale, times: Sequence[int]) -> str:
     """Return the noise scale with its interval, and the optimizer steps at which it was measured."""
     when = f"at step {times[-1]}" if len(times) == 1 else f"over steps {times[0]} to {times[-1]}"
     if math.isinf(scale.high):
-        value = "" if math.isinf(scale.value) else f" {scale.value:.3g} samples,"
+        value = "" if not math.isfinite(scale.value) else f" {scale.value:.3g} samples,"
         certain = (
             f"at least {scale.low:.3g}"
             if scale.low > 0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache
 from typing import Any
@@ -16,23 +16,34 @@ _UNDECLARED_WRITES = "running_mean", "running_var"
 
 
 @contextmanager
-def copy_on_write(tensors: Iterable[Tensor]) -> Iterator[None]:
+def copy_on_write(tensors: Sequence[Tensor]) -> Iterator[None]:
     """Undo in-place changes of dense tensors after the block, copying each one only before it is first written to.
 
     A frozen base model then costs no memory, while an EMA teacher that ``training_step`` updates is still restored.
-    Writes that bypass PyTorch's dispatcher, such as those through NumPy, are not seen. That includes compiled kernels,
-    so ``torch.compile`` is suspended inside the block.
+    Writes that bypass PyTorch's dispatcher, through NumPy or compiled kernels, cannot be undone.
+
+    Raises:
+        RuntimeError: If a version counter shows such a write.
     """
+    versions = [(tensor, tensor._version) for tensor in tensors if not tensor.is_inference()]
     watcher = _WriteWatcher(tensors)
     if not watcher.untouched:
         yield
         return
     try:
-        with torch.compiler.set_stance("force_eager"), watcher:
+        with watcher:
             yield
     finally:
         for tensor, content in watcher.copies:
             tensor.copy_(content)
+    if any(
+        t._version != version and t.untyped_storage() in watcher.untouched
+        for t, version in versions
+    ):
+        raise RuntimeError(
+            "A compiled function modified a frozen parameter during an extra forward pass, which cannot be undone. "
+            "Move that update from `training_step` to `on_train_batch_end`."
+        )
 
 
 class _WriteWatcher(TorchDispatchMode):
@@ -46,6 +57,11 @@ class _WriteWatcher(TorchDispatchMode):
         self.copies: list[tuple[Tensor, Tensor]] = []
         for tensor in tensors:
             self.untouched.setdefault(tensor.untyped_storage(), []).append(tensor.data)
+
+    @classmethod
+    def ignore_compile_internals(cls) -> bool:
+        """Leave ``torch.compile`` enabled: FlexAttention and ``torch.cond`` depend on it."""
+        return True
 
     def __torch_dispatch__(
         self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None

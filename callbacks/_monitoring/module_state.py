@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
@@ -46,6 +46,8 @@ _LIBRARIES = {
 }
 """Objects of these packages are machinery, not state of a training step; modules, data sets and samplers are."""
 _HOOKS = vars(nn.Module()).keys() - {"_parameters", "_buffers", "_modules"}
+_COMPILED = "_compiler_ctx", "_orig_mod", "_compiled_call_impl"
+"""Attributes that Lightning, ``torch.compile`` and ``Module.compile`` set on a compiled module."""
 _CONTAINERS = (list, dict, set, deque, bytearray)
 _GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 
@@ -65,7 +67,7 @@ def module_state_kept(module: nn.Module, loader: DataLoader[Any] | None = None) 
     Open files and iterators cannot be restored, see :func:`iterator_in`; nor can state outside of Python objects.
 
     Memory: a copy of all these tensors and arrays, and of the entries of containers, until the end of the block.
-    Frozen parameters are copied only if the block writes to them.
+    Frozen parameters are copied only if the block writes to them, or if a module is compiled.
     """
     undo: list[Undo] = []
     seen: dict[int, Any] = {}
@@ -75,8 +77,10 @@ def module_state_kept(module: nn.Module, loader: DataLoader[Any] | None = None) 
             data = [loader.dataset, collate]
             undo += _undo(_reached(data, seen), with_tensors=False)
             undo += _undo(_reached([loader], seen))
-        undo += _undo(_reached([module], seen))
-        with copy_on_write(filter(_is_frozen, seen.values())):
+        state = list(_reached([module], seen))
+        watched = _watched(state)
+        undo += _undo(state, watched=watched)
+        with copy_on_write(list(watched.values())):
             yield
     finally:
         with torch.no_grad():
@@ -86,8 +90,9 @@ def module_state_kept(module: nn.Module, loader: DataLoader[Any] | None = None) 
 
 def snapshot_bytes(module: nn.Module) -> int:
     """Return the size of the dense tensors that :func:`module_state_kept` copies."""
-    tensors = (value for value in _reached([module], {}) if _is_dense(value))
-    return sum(tensor.nbytes for tensor in tensors if not _is_frozen(tensor))
+    state = list(_reached([module], {}))
+    watched = _watched(state)
+    return sum(value.nbytes for value in state if _is_dense(value) and id(value) not in watched)
 
 
 def iterator_in(module: nn.Module) -> str | None:
@@ -134,12 +139,14 @@ def _is_no_state(value: object) -> bool:
     return isinstance(value, _NOT_STATE) or type(value).__module__.partition(".")[0] in _LIBRARIES
 
 
-def _undo(values: Iterable[Any], with_tensors: bool = True) -> Iterator[Undo]:
+def _undo(
+    values: Iterable[Any], with_tensors: bool = True, watched: Container[int] = ()
+) -> Iterator[Undo]:
     """Yield what restores each object."""
     for value in values:
         if isinstance(value, Tensor):
             if with_tensors and _has_content(value):
-                yield _undo_tensor(value)
+                yield _undo_tensor(value, is_watched=id(value) in watched)
         elif isinstance(value, np.ndarray):
             if with_tensors and value.flags.writeable:
                 yield partial(_restore_array, value, value.copy())
@@ -169,8 +176,13 @@ def _is_dense(value: object) -> bool:
     return isinstance(value, Tensor) and _has_content(value) and value.layout == torch.strided
 
 
-def _is_frozen(value: object) -> bool:
-    return isinstance(value, nn.Parameter) and not value.requires_grad and _is_dense(value)
+def _watched(state: list[Any]) -> dict[int, Tensor]:
+    """Return the frozen parameters that are copied on write, by identity; none if compiled code might write unseen."""
+    modules = (value for value in state if isinstance(value, nn.Module))
+    if any(getattr(module, name, None) is not None for module in modules for name in _COMPILED):
+        return {}
+    params = (value for value in state if isinstance(value, nn.Parameter))
+    return {id(param): param for param in params if not param.requires_grad and _is_dense(param)}
 
 
 def _is_sharded(tensor: Tensor) -> bool:
@@ -178,13 +190,13 @@ def _is_sharded(tensor: Tensor) -> bool:
     return any(hasattr(tensor, name) for name in ("to_local", "_local_shard", "ds_id"))
 
 
-def _undo_tensor(tensor: Tensor) -> Undo:
+def _undo_tensor(tensor: Tensor, is_watched: bool) -> Undo:
     with torch.no_grad():
         if tensor.layout != torch.strided:
             return partial(_restore_sparse, tensor, tensor.detach().clone())
         # `data` shares the memory that optimizers and flat buffers know, but not the version counter.
         data = tensor.data
-        return partial(_restore_tensor, tensor, data, None if _is_frozen(tensor) else data.clone())
+        return partial(_restore_tensor, tensor, data, None if is_watched else data.clone())
 
 
 def _restore_tensor(tensor: Tensor, data: Tensor, content: Tensor | None) -> None:

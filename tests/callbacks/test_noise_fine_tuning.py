@@ -98,6 +98,29 @@ def test_a_frozen_weight_that_a_pass_modifies_is_restored(write):
     assert layer.weight.data_ptr() == address
 
 
+def test_a_write_that_bypasses_the_dispatcher_is_undone_or_reported():
+    layer = nn.Linear(2, 2).requires_grad_(False)
+
+    def kernel():  # as Inductor writes
+        layer.weight.numpy()[:] += 1
+        torch.autograd.graph.increment_version(layer.weight)
+
+    with pytest.raises(RuntimeError, match="modified a frozen parameter"), module_state_kept(layer):
+        kernel()
+    before = layer.weight.clone()
+    with module_state_kept(torch.compile(layer, backend="eager")):
+        kernel()
+    assert torch.equal(layer.weight, before)
+
+
+@pytest.mark.slow
+def test_higher_order_operators_work_beside_frozen_weights():
+    x = torch.ones(2, requires_grad=True)
+    with module_state_kept(nn.Linear(2, 2).requires_grad_(False)):
+        torch.cond(x.sum() > 0, lambda a: 3 * a, lambda a: -a, (x,)).sum().backward()
+    assert x.grad.tolist() == [3, 3]
+
+
 @pytest.mark.parametrize("unfreezes", [True, False])
 @pytest.mark.parametrize("source", ["extra", "microbatches"])
 def test_measurements_follow_the_trainable_layers(tmp_path, source, unfreezes):
