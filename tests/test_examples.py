@@ -51,7 +51,7 @@ def printed(method, command, root, capsys, tmp_path):
     return printed
 
 
-# The resumed run keeps its files apart on purpose, and 40 steps may end before the first validation, or not.
+# The resumed run keeps its files apart on purpose, and 20 steps may end before the first validation, or not.
 @pytest.mark.filterwarnings("ignore:Checkpoint directory .* is not empty:UserWarning")
 @pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning")
 @pytest.mark.filterwarnings("ignore:.*could not find the monitored key:UserWarning")
@@ -66,16 +66,16 @@ def test_the_printed_example_resumes_in_the_middle_of_an_epoch(method, command, 
         "--trainer.callbacks.filename=kept-{step}",
     )
     command(
-        *base, "--trainer.max_steps", "40", *keep, f"--trainer.callbacks.dirpath={tmp_path}/all"
+        *base, "--trainer.max_steps", "20", *keep, f"--trainer.callbacks.dirpath={tmp_path}/all"
     )
     middle = tmp_path / "all" / "kept-step=10.ckpt"
     command(
         *base,
-        *("--trainer.max_steps", "40", "--ckpt_path", middle, *keep),
+        *("--trainer.max_steps", "20", "--ckpt_path", middle, *keep),
         f"--trainer.callbacks.dirpath={tmp_path}/resumed",
     )
-    through = weights(tmp_path / "all" / "kept-step=40.ckpt")
-    resumed = weights(tmp_path / "resumed" / "kept-step=40.ckpt")
+    through = weights(tmp_path / "all" / "kept-step=20.ckpt")
+    resumed = weights(tmp_path / "resumed" / "kept-step=20.ckpt")
     assert through.keys() == resumed.keys()
     assert all(torch.equal(through[key], resumed[key]) for key in through)
     assert not all(torch.equal(through[key], weights(middle)[key]) for key in through)

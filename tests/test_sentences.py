@@ -29,9 +29,16 @@ class Wide(Regression):
             self.net.insert(2, torch.nn.LayerNorm(8))
 
 
-@pytest.mark.ranks
-@pytest.mark.parametrize("num_steps", [1, 10, pytest.param(1000, marks=pytest.mark.slow)])
-@pytest.mark.parametrize("names", trainings(), ids=lambda names: names[0])
+def runs():
+    """Short and long runs; the monitors need the longest to reach their default intervals."""
+    for names, settings in trainings().items():
+        marks = [pytest.mark.ranks] if "devices" in settings else []
+        longest = pytest.mark.slow if "RankMonitor" in names else pytest.mark.full_matrix
+        for num_steps, more in {1: [], 10: [], 120: [pytest.mark.slow], 1000: [longest]}.items():
+            yield pytest.param(names, num_steps, id=f"{names[0]}-{num_steps}", marks=marks + more)
+
+
+@pytest.mark.parametrize(("names", "num_steps"), list(runs()))
 def test_end_messages_agree_with_the_log(tmp_path, names, num_steps):
     settings = trainings()[names]
     optimizer = settings.pop("optimizer", partial(torch.optim.SGD, lr=0.01))

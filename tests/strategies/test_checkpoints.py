@@ -72,6 +72,7 @@ def test_resume_is_bit_exact_for_every_rank(make, tmp_path, world_size):
     assert_equal(ours, expected, "the checkpoint at the end")
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("file", ["epoch-0", "validated-0"])
 def test_resume_between_two_epochs_is_bit_exact(make, tmp_path, file):
     """The generators go on before the iterator of the new epoch draws the seed of its workers."""

@@ -71,6 +71,7 @@ def test_ranks_end_with_equal_weights(make, tmp_path, num_ranks):
     assert_equal_at_the_end(Run(tmp_path, make(), ranks=num_ranks))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("num_ranks", [2, 4])
 @pytest.mark.compatible("evaluation of one model, without a trace")
 def test_validation_sees_one_model_and_changes_nothing(make, tmp_path, num_ranks):
@@ -247,6 +248,7 @@ def test_all_ranks_decide_alike(make, tmp_path):
     assert_equal_at_the_end(run)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("entry", ["validate", "test", "predict"])
 @pytest.mark.compatible("validate, test, predict alone")
 def test_entries_without_training(make, tmp_path, entry):
@@ -293,6 +295,7 @@ def test_compiled_modules(make, tmp_path):
     assert_equal_at_the_end(Run(tmp_path, make(), module))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("every", [0, 3])
 @pytest.mark.compatible("fewer broadcasts of SIGTERM")
 def test_fewer_broadcasts_change_nothing(make, tmp_path, every):

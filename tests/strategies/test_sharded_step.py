@@ -44,7 +44,9 @@ CLIPS = {
 
 
 @pytest.fixture(
-    scope="module", params=[2, pytest.param(4, marks=pytest.mark.slow)], ids="{} ranks".format
+    scope="module",
+    params=[2, pytest.param(4, marks=pytest.mark.full_matrix)],
+    ids="{} ranks".format,
 )
 def found(request, tmp_path_factory):
     """What was found, by rank."""
