@@ -29,7 +29,7 @@ extensions = [
     "sphinx.ext.napoleon",
     "sphinx.ext.viewcode",
 ]
-exclude_patterns = ["_build", "results/**.md"]
+exclude_patterns = ["_build"]
 html_theme = "furo"
 html_static_path = ["_static"]
 html_math_renderer = "mathml"
@@ -39,6 +39,8 @@ myst_enable_extensions = ["amsmath", "colon_fence", "deflist", "dollarmath"]
 myst_heading_anchors = 3
 myst_links_external_new_tab = True
 
+# scikit-learn generates these methods, with references into its own manual.
+autodoc_default_options = {"exclude-members": "set_fit_request, set_score_request"}
 autodoc_member_order = "bysource"
 autodoc_typehints = "description"
 autodoc_typehints_description_target = "documented_params"
@@ -87,6 +89,8 @@ def add_directives(_app: Sphinx, page: str, source: list[str]) -> None:
         source[0] += _toctree("methods/*")
     elif page == "reproductions":
         source[0] += _toctree("experiments/*")
+    elif page.startswith("results/"):  # bare tables that pages link to
+        source[0] = f"---\norphan: true\nnosearch: true\n---\n# {page}\n\n{source[0]}"
 
 
 def _toctree(*entries: str) -> str:

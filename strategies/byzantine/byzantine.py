@@ -305,7 +305,7 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
 
     @property
     def min_users(self) -> int:
-        """Number of workers that must have a gradient for a parameter: one more than may be faulty."""
+        """Number of workers that must have a gradient for a parameter, one more than may be faulty."""
         return min(self.rule.num_byzantine + 1, self.num_ranks)
 
     @property

@@ -164,7 +164,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
 
     @property
     def num_shards(self) -> int:
-        """Always 1: gradients are not sharded."""
+        """Always 1, because gradients are not sharded."""
         return 1
 
     @property
@@ -174,7 +174,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
 
     @property
     def gives_votes(self) -> bool:
-        """Always true: the optimizer receives the result of a vote instead of a gradient."""
+        """Always true, because the optimizer receives the result of a vote instead of a gradient."""
         return True
 
     # Set-up.
