@@ -18,6 +18,7 @@ from lightning_sgd.strategies._base import checkpoint_format as checkpoints
 from lightning_sgd.strategies._base.agreement import agree_on_weights
 from lightning_sgd.strategies._base.common_model import AgreedBuffers, BufferRule
 from lightning_sgd.strategies._base.replica import Replica
+from lightning_sgd.strategies._base.saved_weights import SavedWeights
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod, UnwrappedStrategy
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Collectives
@@ -161,7 +162,12 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Return weights and agreed buffers; all ranks must call this together."""
         self.agree()
-        return super().lightning_module_state_dict()
+        state = super().lightning_module_state_dict()
+        if self.can_exchange:
+            # The stored format is a plain dictionary, whether or not a buffer differs.
+            state = dict(state)
+            self._written = SavedWeights(state)
+        return state
 
     def rank_state(self, checkpoint: checkpoints.Checkpoint) -> checkpoints.Checkpoint:
         """Return this rank's buffers and all else but weights and optimizer states, which are equal on all ranks."""

@@ -52,7 +52,7 @@ class SavedWeights:
             return self._names[id(entry)]
         if state is self.state:
             return key
-        are_tensors = isinstance(original, Tensor) and _is_plain(original) and _is_plain(entry)
+        are_tensors = _is_plain(original) and _is_plain(entry)
         return key if are_tensors and torch.equal(self._entries[key].to(entry), entry) else ""
 
 
@@ -73,7 +73,7 @@ def with_copies(state: dict[str, Any], tensors: Collection[Tensor]) -> dict[str,
     return {name: copy(entry) for name, entry in state.items()}
 
 
-def _is_plain(entry: object) -> bool:
+def _is_plain(entry: Any) -> bool:
     is_dense = isinstance(entry, Tensor) and entry.layout == torch.strided
     return is_dense and not torch.nn.parameter.is_lazy(entry)
 

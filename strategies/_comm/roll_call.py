@@ -11,6 +11,8 @@ import torch.distributed as dist
 if TYPE_CHECKING:
     from datetime import timedelta
 
+    from torch.distributed.distributed_c10d import Store
+
 POLL_SECONDS = 0.005
 
 
@@ -27,7 +29,7 @@ class RollCall:
         timeout: How long to wait for a straggler.
     """
 
-    def __init__(self, rank: int, num_ranks: int, store: dist.Store, timeout: timedelta) -> None:
+    def __init__(self, rank: int, num_ranks: int, store: Store, timeout: timedelta) -> None:
         self.store, self.timeout = store, timeout
         self._keys = [f"lightning_sgd/roll_call/{each}" for each in range(num_ranks)]
         self._key, self._position = self._keys[rank], 0
