@@ -142,7 +142,7 @@ class Grows(Plain):
 
 class Regrouped(Plain):
     def configure_optimizers(self):
-        self.net[0].bias.requires_grad_(False)
+        self.net[2].frozen = torch.nn.Parameter(torch.ones(20), requires_grad=False)
         return sgd([{"params": self.net[index].parameters()} for index in (2, 0)])
 
 
