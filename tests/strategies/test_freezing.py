@@ -55,8 +55,15 @@ def test_other_layers_keep_their_state(tmp_path, variant):
 
 def test_other_layers_keep_their_error_feedback(tmp_path):
     # Deterministic signs on one rank: random draws and shards depend on the positions.
+    # A single worker would leave no residual.
     plain, run = (
-        Run(tmp_path, build("votes", compressor="sign"), Bystander(flips), ranks=1)
+        Run(
+            tmp_path,
+            build("votes", compressor="sign", workers="micro_batch"),
+            Bystander(flips),
+            ranks=1,
+            accumulate_grad_batches=3,
+        )
         for flips in (False, True)
     )
     torch.testing.assert_close(run.ranks[0]["final"], plain.ranks[0]["final"])
