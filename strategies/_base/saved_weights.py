@@ -36,24 +36,33 @@ class SavedWeights:
         """
         views = {_view(tensor) for tensor in identical if _is_plain(tensor)}
         omitted = {k for k, x in self._entries.items() if _is_plain(x) and _view(x) in views}
+        diverged = [name for name in own if name not in omitted]
 
         def replace(state: Mapping[str, Any]) -> Mapping[str, Any]:
-            names = {key: self._name_of(key, state) for key in state}
+            names = {key: self._name_of(key, state, diverged) for key in state}
             if not any(names.values()):
                 return state
             return {k: own.get(name, state[k]) for k, name in names.items() if name not in omitted}
 
         return {k: replace(x) if isinstance(x, Mapping) else x for k, x in checkpoint.items()}
 
-    def _name_of(self, key: str, state: Mapping[str, Any]) -> str:
+    def _name_of(self, key: str, state: Mapping[str, Any], diverged: Iterable[str]) -> str:
         """Return the module's name for an entry, or an empty string if it is not the module's."""
-        entry, original = state[key], self._entries.get(key)
+        entry = state[key]
         if id(entry) in self._names:
             return self._names[id(entry)]
-        if state is self.state:
+        if state is self.state and key in self._entries:
             return key
-        are_tensors = _is_plain(original) and _is_plain(entry)
-        return key if are_tensors and torch.equal(self._entries[key].to(entry), entry) else ""
+        # A copy is recognized by its values, also under a new key such as peft gives it.
+        candidates = [key] if key in self._entries else diverged
+        return next((name for name in candidates if _is_copy(entry, self._entries.get(name))), "")
+
+
+def _is_copy(entry: Any, original: Any) -> bool:
+    if not (_is_plain(entry) and _is_plain(original)) or entry.shape != original.shape:
+        return False
+    is_same_kind = entry.is_floating_point() == original.is_floating_point()
+    return bool(is_same_kind) and torch.equal(original.to(entry), entry)
 
 
 def with_copies(state: dict[str, Any], tensors: Collection[Tensor]) -> dict[str, Any]:

@@ -65,6 +65,22 @@ class CopiedAdapter(AdapterOnly):
         checkpoint["state_dict"] = {k: x.clone() for k, x in checkpoint["state_dict"].items()}
 
 
+class PeftAdapter(AdapterOnly):
+    """Renames and copies, as peft and ``.cpu()`` do on a GPU."""
+
+    def on_save_checkpoint(self, checkpoint):
+        from peft import get_peft_model_state_dict
+
+        state = {k.removeprefix("model."): x for k, x in checkpoint["state_dict"].items()}
+        adapter = get_peft_model_state_dict(self.model, state, save_embedding_layers=False)
+        checkpoint["state_dict"] = {k: x.clone() for k, x in adapter.items()}
+
+    def on_load_checkpoint(self, checkpoint):
+        from peft import set_peft_model_state_dict
+
+        set_peft_model_state_dict(self.model, checkpoint["state_dict"])
+
+
 class Traffic(Callback):
     def on_fit_end(self, trainer, pl_module):
         recorder = trainer.callbacks[0]
@@ -157,6 +173,6 @@ def test_adapter_only_checkpoints_resume_exactly(make, tmp_path):
     assert_resumes_exactly(make, AdapterOnly, tmp_path)
 
 
-@pytest.mark.parametrize("kind", [RenamedAdapter, CopiedAdapter])
+@pytest.mark.parametrize("kind", [RenamedAdapter, CopiedAdapter, PeftAdapter])
 def test_the_hook_may_rename_or_copy_the_adapter(tmp_path, kind):
     assert_resumes_exactly(lambda: LocalSGDStrategy(**FORK), kind, tmp_path)
