@@ -298,7 +298,7 @@ class CommunicationMonitor(Monitor):
         late = late_ranks(work, seconds)
         advice = " Check the straggler's data loading and the load on its host." if late else ""
         if late:
-            found += f"; {describe_late(late, self.hosts, work, self.num_steps)}"
+            found = f"{describe_late(late, self.hosts, work, self.num_steps)}; {found}"
         if math.isnan(self.distance):
             return f"{found}.{advice}"
         every = self.distance_every_n_looks

@@ -9,7 +9,7 @@ from support import callback_interruptions as interruptions
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.compatible("training unchanged, bit by bit")
+@pytest.mark.compatible("training stays bitwise identical")
 def test_training_is_unchanged(observer, tmp_path):
     # A monitor that disturbs what it measures is worse than none.
     checks.check_training_is_unchanged(observer, tmp_path)
@@ -27,12 +27,12 @@ def test_one_line_at_the_start_and_one_at_the_end(subject, tmp_path):
     checks.check_lines(subject, tmp_path)
 
 
-@pytest.mark.compatible("failure in the middle")
+@pytest.mark.compatible("exception during training")
 def test_a_failing_measurement_is_seen_and_leaves_everything_as_it_was(subject, tmp_path):
     interruptions.check_failure_inside(subject, tmp_path)
 
 
-@pytest.mark.compatible("failure in the middle")
+@pytest.mark.compatible("exception during training")
 def test_a_failing_module_is_seen(subject, tmp_path):
     interruptions.check_failure_outside(subject, tmp_path)
 

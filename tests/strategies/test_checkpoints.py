@@ -122,7 +122,7 @@ def test_resume_with_two_optimizers(make, tmp_path):
         assert ours["replica_steps"] == expected["replica_steps"]
 
 
-@pytest.mark.compatible("checkpoints that load without us")
+@pytest.mark.compatible("checkpoints load without this package")
 def test_the_checkpoint_is_an_ordinary_one(make, tmp_path):
     run = fit(make, tmp_path, 2, limit_val_batches=0, only=None)
     for step, weights in enumerate(run.trace, start=1):

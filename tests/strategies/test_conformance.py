@@ -58,7 +58,7 @@ def assert_equal_at_the_end(run):
 
 
 @pytest.mark.parametrize("plugin", ORDINARY_ALONE, ids=lambda plugin: plugin.name)
-@pytest.mark.compatible("1 rank is ordinary training, bit by bit")
+@pytest.mark.compatible("1 rank is bitwise identical to plain training")
 def test_one_rank_is_ordinary_training(make, tmp_path):
     run = Run(tmp_path, make(), ranks=1)
     expected = torch.cat([p.detach().reshape(-1) for p in by_hand(sgd)])
@@ -73,7 +73,7 @@ def test_ranks_end_with_equal_weights(make, tmp_path, num_ranks):
 
 @pytest.mark.matrix
 @pytest.mark.parametrize("num_ranks", [2, 4])
-@pytest.mark.compatible("evaluation of one model, without a trace")
+@pytest.mark.compatible("validation leaves training unchanged")
 def test_validation_sees_one_model_and_changes_nothing(make, tmp_path, num_ranks):
     plain = Run(tmp_path / "plain", make(), Regression(sgd), ranks=num_ranks)
     validated = Run(

@@ -86,7 +86,7 @@ def wake(processes, seconds):
 
 
 @pytest.mark.skipif(not os.path.exists("/proc/self/stat"), reason="reads /proc")  # noqa: PTH110
-@pytest.mark.compatible("a rank that stands still for seconds")
+@pytest.mark.compatible("a rank that stalls for seconds")
 def test_a_rank_that_stands_still_within_the_timeout_is_waited_for(make, tmp_path):
     work = train(make, tmp_path, Failing(stopped), every=0)
     outcomes = run_as_torchrun(work, 2, tmp_path, meanwhile=lambda ps: wake(ps, 2))
@@ -102,7 +102,7 @@ def bury(processes):
     os.kill(processes[1].pid, signal.SIGKILL)
 
 
-@pytest.mark.compatible("a rank that stands still for seconds")
+@pytest.mark.compatible("a rank that stalls for seconds")
 def test_a_rank_that_stands_still_for_longer_is_given_up(make, tmp_path):
     work = train(make, tmp_path, Failing(stopped), timeout=3, max_epochs=2)
     outcomes = run_as_torchrun(work, 2, tmp_path, meanwhile=bury)

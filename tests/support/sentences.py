@@ -140,7 +140,7 @@ CLAIMS: dict[str, list[Claim]] = {
     ],
     "CommunicationMonitor": [
         (
-            rf"^{NUMBER} steps, per rank and step {NUMBER} kB, {NUMBER} messages",
+            rf"(?:^|; ){NUMBER} steps, per rank and step {NUMBER} kB, {NUMBER} messages",
             lambda log: [
                 log.num_steps,
                 log.total("comm/bytes_per_step") / log.num_steps / 1e3,
