@@ -101,7 +101,7 @@ def examine_settings(trainer: Trainer) -> Iterator[Finding]:
         moves = math.inf if moves < 0 else moves / config.frequency
         yield about_schedule(config.scheduler, config.interval, moves)
     if not getattr(trainer, "fast_dev_run", False):
-        yield from _about_looks(trainer, num_steps)
+        yield from _about_looks(trainer, num_training_steps(trainer))
         yield from _about_beginnings(trainer)
     yield from _about_batch_sizes(trainer)
 

@@ -18,6 +18,7 @@ from lightning.fabric.utilities.cloud_io import get_filesystem
 from lightning.pytorch import Trainer
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from lightning.pytorch.utilities import rank_zero_info
+from torch.nn.parameter import is_lazy
 
 from lightning_sgd._commands import FINDINGS
 from lightning_sgd._validation import warn_at_user_line
@@ -172,6 +173,7 @@ def _record(trainer: Trainer) -> dict[str, Any]:
                 "ranks": trainer.world_size,
                 "device": str(trainer.strategy.root_device),
                 "precision": str(trainer.precision),
+                "frozen_parameters": _num_frozen(trainer.lightning_module),
             },
             "plugins": {},
             "figures": {},
@@ -180,6 +182,11 @@ def _record(trainer: Trainer) -> dict[str, Any]:
 
 
 @cache
+def _num_frozen(module: torch.nn.Module | None) -> int:
+    parameters = () if module is None else module.parameters()
+    return sum(p.numel() for p in parameters if not p.requires_grad and not is_lazy(p))
+
+
 def _versions() -> dict[str, str]:
     found = {"Python": platform.python_version(), "system": platform.platform(terse=True)}
     for name in PACKAGES:

@@ -7,6 +7,7 @@ import logging
 import subprocess
 import sys
 import tempfile
+import traceback
 import warnings
 from collections.abc import Iterable, Iterator
 from contextlib import redirect_stdout, suppress
@@ -74,7 +75,7 @@ def dry_run(built: CommandLine) -> list[Finding]:
             with suppress(_Finished), redirect_stdout(sys.stderr):
                 trainer.fit(built.model, datamodule=built.datamodule)
         except (Exception, SystemExit) as error:  # whatever the user's code raises is the finding
-            text = f"{type(error).__name__}: {_one_line(error)}"
+            text = f"stopped at the first error{_origin(error)}: {type(error).__name__}: {_one_line(error)}"
             probe.findings.append(Finding("problem", "dry run", text))
         finally:
             logging.disable(logging.NOTSET)
@@ -112,6 +113,14 @@ def about_warnings(caught: Iterable[warnings.WarningMessage]) -> Iterator[Findin
         or (each.category is UserWarning and not LIBRARIES & set(Path(each.filename).parts))
     )
     return (Finding("warning", "plug-ins", text) for text in dict.fromkeys(texts))
+
+
+def _origin(error: BaseException) -> str:
+    """Name the callback that was running, if any."""
+    owners = (frame.f_locals.get("self") for frame, _ in traceback.walk_tb(error.__traceback__))
+    return next(
+        (f", in {type(each).__name__}" for each in owners if isinstance(each, Callback)), ""
+    )
 
 
 def _one_line(message: object) -> str:

@@ -172,6 +172,11 @@ def print_plan(run_folder: str | None, as_json: bool, **given: Any) -> None:
     missing = [f"--{name.replace('_', '-')}" for name in needed if name not in known]
     if missing:
         remedy = "pass them or a run folder, see `lightning-sgd plan --help`"
+        if run_folder is not None:
+            remedy = (
+                "the run did not log them. Pass them, or repeat it with LocalSGDStrategy and CommunicationMonitor "
+                "for more than `log_every_n_steps` steps"
+            )
         raise UsageError(f"missing options: {', '.join(missing)}; {remedy}")
     plans = list_plans(Training(**known), Training(**known | run).samples_per_step)
     today = plans[0]
@@ -211,7 +216,9 @@ def read_training(run_folder: str, latency: float) -> dict[str, Any]:
     accumulated = _whole(log.config, "trainer", "accumulate_grad_batches") or 1
     blocked = float(_values(log, "comm/blocked_seconds_per_step").mean())
     share = float(_values(log, "comm/blocked_share").mean())
+    frozen = facts.get("frozen_parameters", "")
     found = {
+        "frozen_parameters": int(frozen) if re.fullmatch(r"\d{1,15}", frozen) else 0,
         "ranks": ranks,
         "accumulated": accumulated,
         "batch_size": _whole(log.config, "data", "init_args", "batch_size"),

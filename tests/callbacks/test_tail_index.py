@@ -284,8 +284,7 @@ def test_what_stands_in_the_way_is_said(tmp_path, caplog, module, data, reason):
         trainer(tmp_path, callbacks=[watch()], max_epochs=1).fit(made, data())
     lines = [text for text in caplog.messages if text.startswith("TailIndexMonitor")]
     assert (
-        f"nothing can be measured, because {'' if 'loss_fn' in reason else 'batches'}"
-        in lines[0]
+        f"nothing can be measured, because {'' if 'loss_fn' in reason else 'batches'}" in lines[0]
     )
     assert reason in lines[0]
     assert lines[1] == "TailIndexMonitor: no gradient noise was measured."

@@ -152,6 +152,7 @@ class Model(LightningModule):
         ("ByzantineMonitor", {}, "ByzantineStrategy"),
         ("CommunicationMonitor", {}, "rank"),
         ("RankMonitor", {"include": "no_such_layer"}, "include"),
+        ("TailIndexMonitor", {"source": "ranks"}, "error, in TailIndexMonitor: ValueError"),
         ("PrioritySampling", {}, "warmup_epochs"),
         ("TailAveraging", {"start": 5000}, "`start`"),
         ("TailAveraging", {"decay": 0.5}, "`decay` has no effect"),

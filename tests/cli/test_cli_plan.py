@@ -98,7 +98,9 @@ def test_a_run_tells_all_but_the_samples(planned, tmp_path):
     }
     rows = [["step", *logged], ["9", *logged.values()]]
     (run / "metrics.csv").write_text("\n".join(",".join(map(str, row)) for row in rows))
-    (run / "findings.json").write_text('{"run": {"ranks": 4, "device": "cpu"}}')
+    (run / "findings.json").write_text(
+        '{"run": {"ranks": 4, "device": "cpu", "frozen_parameters": 7}}'
+    )
     (run / "config.yaml").write_text(
         "trainer: {accumulate_grad_batches: 2}\ndata: {init_args: {batch_size: 10}}"
     )
@@ -109,7 +111,7 @@ def test_a_run_tells_all_but_the_samples(planned, tmp_path):
     measured = {name: given.pop(name) for name in ("step_time", "bandwidth", "parameters")}
     assert measured == pytest.approx({"step_time": 0.1, "bandwidth": 8e6, "parameters": 250_000})
     known = {"ranks": 4, "accumulated": 2, "batch_size": 10, "noise_scale": 640, "backend": "gloo"}
-    assert given == {"samples": 4_000_000, "latency": 0.001, "frozen_parameters": 0, **known}
+    assert given == {"samples": 4_000_000, "latency": 0.001, "frozen_parameters": 7, **known}
     assert planned(run, "--samples", "4M", "--ranks", "64")["given"]["ranks"] == 64
 
 
