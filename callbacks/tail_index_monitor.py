@@ -31,7 +31,7 @@ CURVES = {
 }
 """By quantity: its label, colour and line in the figure."""
 NEARLY_GAUSSIAN = 1.8
-"""The end message gives no advice from this index on."""
+"""Tails count as heavy below this index."""
 MANY_ZEROS = 0.1
 """The end message mentions zero entries from this fraction on."""
 
@@ -169,18 +169,18 @@ class TailIndexMonitor(GradientMonitor):
         return f"{finding}: {index} at step {self.times[-1]} (Gaussian: 2, Cauchy: 1).{sparse} {advice}"
 
     def _interpret(self, alpha: float, error: float) -> tuple[str, str]:
-        """Return the finding and the advice."""
-        if alpha > 0 and alpha + SIGMAS * error < 2 and self.verdict != "finite variance":
-            if alpha >= NEARLY_GAUSSIAN:
-                return "gradient noise has nearly Gaussian tails", "No action needed."
+        """Return the finding and the advice that follow from the printed estimate."""
+        is_below_two = alpha + SIGMAS * error < 2
+        if alpha - 2 * error >= NEARLY_GAUSSIAN:
+            tails = "has nearly Gaussian tails" if is_below_two else "shows no heavy tails"
+            return f"gradient noise {tails}", "No action needed."
+        if 0 < alpha < NEARLY_GAUSSIAN and is_below_two:
             kind = (
                 "heavy, α-stable tails"
                 if self.verdict == "stable"
                 else "heavier tails than a Gaussian"
             )
             return f"gradient noise has {kind}", "If the loss spikes, set `gradient_clip_val`."
-        if self.verdict == "finite variance" or alpha - 2 * error >= NEARLY_GAUSSIAN:
-            return "gradient noise shows no heavy tails", "No action needed."
         finding = (
             "gradient noise may have heavy tails"
             if 0 < alpha < NEARLY_GAUSSIAN

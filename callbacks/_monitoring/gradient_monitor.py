@@ -146,6 +146,9 @@ class GradientMonitor(Monitor):
         if self.collector.trouble is not None:
             step, reason = self.collector.trouble
             lost = f" At step {step} nothing could be measured, because {reason}."
+            # Advice from earlier measurements still holds after a float16 overflow, but not after divergence.
+            if not all(p.isfinite().all() for p in pl_module.parameters() if p.requires_grad):
+                return f"training diverged.{lost} Try a lower learning rate."
         few = lost or self.too_few(trainer, len(self.history.times))
         if self.history.times:
             if not lost and self.times[-1] + 1 < trainer.global_step and self.collector.steps:

@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 from torchmetrics import MeanMetric
 
 from lightning_sgd import TailIndexMonitor, sample_stable
+from lightning_sgd.callbacks._monitoring.extra_batches import gradient_of
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector
 from lightning_sgd.callbacks._monitoring.module_state import module_state_kept
 from lightning_sgd.callbacks._monitoring.step_gradients import gather_interleaved
@@ -347,6 +348,8 @@ def test_gradients_that_are_not_finite_at_the_end_are_told(tmp_path, caplog):
     assert run.state.finished
     assert monitor.times == [0, 2]
     assert "At step 6 nothing could be measured, because its gradients are not" in caplog.text
+    assert "TailIndexMonitor: training diverged." in caplog.text
+    assert "For more gradients" not in caplog.text
     assert (tmp_path / "tail_index.png").exists()
 
 
@@ -418,3 +421,36 @@ def test_impossible_settings_are_refused(settings, argument):
 def test_settings_tell_collectors_apart():
     assert GradientCollector(4, None).settings == GradientCollector(4, None).settings
     assert GradientCollector(4, None).settings != GradientCollector(4, None, seed=1).settings
+
+
+def test_reentrant_checkpoints_give_the_exact_gradient_for_their_dropout_mask(tmp_path):
+    torch.manual_seed(0)
+    layer, x, outputs = torch.nn.Linear(3, 8), torch.randn(5, 3, requires_grad=True), []
+    net = torch.nn.Sequential(layer, torch.nn.Dropout(0.5))
+
+    def loss_fn(module, batch):
+        outputs.append(checkpoint(module, batch, use_reentrant=True))
+        return outputs[-1].sum()
+
+    found = gradient_of(trainer(tmp_path), net, x, loss_fn)
+    mask = 2.0 * (outputs[-1] != 0)
+    torch.testing.assert_close(found, [mask.T @ x, mask.sum(0)])
+
+
+@pytest.mark.parametrize("profile", ["finite variance", "undecided"])
+@pytest.mark.parametrize(
+    ("alpha", "error", "expected"),
+    [
+        (1.5, 0.05, "heavier tails than a Gaussian"),
+        (1.74, 0.10, "may have heavy tails"),
+        (1.81, 0.06, "inconclusive"),
+        (2.03, 0.15, "inconclusive"),
+        (1.9, 0.02, "nearly Gaussian"),
+        (2.03, 0.05, "no heavy tails"),
+    ],
+)
+def test_the_verdict_follows_the_printed_index(alpha, error, expected, profile):
+    monitor = TailIndexMonitor()
+    monitor.history.add(1, {"coordinate": alpha, "coordinate_error": error, "zero_fraction": 0.0})
+    monitor.verdict = profile
+    assert expected in monitor.describe_findings()
