@@ -206,6 +206,18 @@ class PrioritySampling(Callback):
         """Tells instances with different settings apart in a checkpoint."""
         return self._state_key
 
+    def first_effect(self, trainer: Trainer) -> tuple[float, str]:
+        """Return the first step that is drawn by priority, and the argument that controls it."""
+        if self._is_passive or self.selection is not None:
+            return 0, "warmup_epochs"
+        warmup = self.run.sampler.warmup_epochs if self.run else self.settings["warmup_epochs"]
+        per_epoch = -(-trainer.num_training_batches // trainer.accumulate_grad_batches)
+        first = warmup * per_epoch + 1
+        if trainer.max_steps < 0 and (trainer.max_epochs or 0) > warmup:
+            # Warm-up does end, even if a growing batch size leaves fewer steps than estimated here.
+            first = min(first, num_training_steps(trainer))
+        return first, "warmup_epochs"
+
     # Set-up.
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
@@ -441,12 +453,10 @@ class PrioritySampling(Callback):
         if self.selection is not None:
             what = self.selection.describe()
         else:
-            beta = (
-                f"{self.beta:g}" if self.beta_end is None else f"{self.beta:g} → {self.beta_end:g}"
-            )
+            end = "" if self.beta_end is None else f", beta_end={self.beta_end:g}"
             what = (
-                f"{sampler.warmup_epochs} uniform epochs, then {self.settings['order']}, "
-                f"λ = {self.settings['uniform_mix']:g}, β = {beta}"
+                f"warmup_epochs={sampler.warmup_epochs}, order={self.settings['order']}, "
+                f"uniform_mix={self.settings['uniform_mix']:g}, beta={self.beta:g}{end}"
             )
         ranks = sampler.num_replicas
         exchange = f"{8 * size} bytes gathered per batch, " if ranks > 1 else ""

@@ -72,6 +72,7 @@ class PriorityRun:
         """Latest loss per token of each sample, for the closing message; ``None`` unless samples are sequences."""
         self.num_batches = self.num_by_priority = self.num_rows = self.num_trained = 0
         self._generator = torch.Generator().manual_seed(seed)
+        self._has_diverged = False
         self._draw: Draw | None = None
         self._rows = BatchRows(0)
         self._weights: Tensor | None = None
@@ -146,7 +147,9 @@ class PriorityRun:
             self._keep_token_losses(draw.indices, token_losses.flatten().cpu())
         scores = self._reduced(scores.flatten().cpu(), draw.indices)
         values = self._values(draw, scores) if wants_values else {}
+        num_before = sampler.num_not_finite
         sampler.update(draw, scores)
+        self._has_diverged = sampler.num_not_finite > num_before and not scores.isfinite().any()
         if self.selection is not None:
             self.selection.observe(finite(scores[scores != UNKNOWN]))
             sampler.num_candidates = self.selection.num_candidates
@@ -230,6 +233,8 @@ class PriorityRun:
         else:
             rows = f"{self.num_trained} of {self.num_rows} rows"
             drawn = f"{rows} trained on in {self.num_batches} batches"
+        if self._has_diverged:
+            return f"{drawn}; no score of the last batch is finite. If training diverged, try a lower learning rate."
         if self.token_losses is None:
             named = hardest(table.scores, table.measured_at, torch.from_numpy(self.classes))
         else:

@@ -107,7 +107,8 @@ class PriorityDataLoader(DataLoader[Any]):
             self._warned = True
             warn_at_user_line(
                 "PrioritySampling cannot tell whether `collate_fn` keeps the order of its samples, and assumes that it "
-                "does. If it sorts, drops or mixes them, do that in the data set or in `training_step` instead."
+                "does, as tokenizing and padding do. If it sorts, drops or mixes them, "
+                "do that in the data set or in `training_step` instead."
             )
         self.arrived.append(rows)
 

@@ -77,3 +77,10 @@ def test_losses_that_are_not_finite_are_survived_and_named(tmp_path):
     with pytest.warns(UserWarning, match="found losses that are not finite"):
         fit(tmp_path, callback, Broken(lr=0.0))
     assert torch.isfinite(callback.run.sampler.probabilities()).all()
+
+
+@pytest.mark.filterwarnings("ignore:.*losses that are not finite")
+def test_labels_are_not_blamed_after_divergence(tmp_path):
+    callback = quiet()
+    fit(tmp_path, callback, Linear(lr=math.inf))
+    assert callback.run.conclusion().endswith("try a lower learning rate.")

@@ -126,3 +126,16 @@ def test_settings_without_effect_and_dangerous_ones_are_named(settings, category
 def test_a_training_that_is_all_warm_up_is_named(tmp_path):
     with pytest.warns(NoEffectWarning, match="all 3 epochs are warm-up"):
         fit(tmp_path, quiet(warmup_epochs=3))
+
+
+@pytest.mark.filterwarnings("ignore:PrioritySampling has no effect")
+@pytest.mark.parametrize(
+    ("epochs", "steps", "is_flagged"),
+    [(2, -1, True), (3, -1, False), (-1, 4, True), (-1, 5, False)],
+)
+def test_warm_up_is_compared_with_the_run_length(tmp_path, caplog, epochs, steps, is_flagged):
+    two_steps = {"limit_train_batches": 3, "accumulate_grad_batches": 2}
+    with caplog.at_level("INFO"):
+        fit(tmp_path, quiet(warmup_epochs=2), max_epochs=epochs, max_steps=steps, **two_steps)
+    assert ("PrioritySampling starts at step 5" in caplog.text) == is_flagged
+    assert "warmup_epochs=2, order=proportional, uniform_mix=0.3, beta=0.5" in caplog.text
