@@ -11,8 +11,8 @@ from lightning_sgd.callbacks._monitoring.layer_names import shorten_names
 
 MAX_LISTED = 8
 """Of more adapters, only the lowest and the highest are named."""
-LOW, HIGH = 0.5, 0.9
-"""Heuristic utilizations: below the first a smaller r is suggested, above the second a larger one."""
+LOW = 0.5
+"""Heuristic utilization below which a smaller r is suggested."""
 
 
 class AdapterRank(NamedTuple):
@@ -29,7 +29,7 @@ class AdapterRank(NamedTuple):
 
 
 def describe_adapters(adapters: Sequence[AdapterRank]) -> tuple[str, str]:
-    """Return the finding, and a sentence of advice that may be empty.
+    """Return the finding, and a sentence of advice.
 
     Example:
         >>> print(*describe_adapters([AdapterRank("q", 1.0, 8), AdapterRank("v", 3.0, 8)]), sep=".")
@@ -55,4 +55,4 @@ def describe_adapters(adapters: Sequence[AdapterRank]) -> tuple[str, str]:
         return f"{finding}; {num_zero} of {len(adapters)} are still zero", advice
     if mean < LOW:
         return finding, " A smaller r may be enough."
-    return finding, " If the model underfits, try a larger r." if mean > HIGH else ""
+    return finding, " This is no evidence that a larger r helps: random updates also score high."

@@ -45,6 +45,8 @@ LEGEND = {
     "Tail": f"power-law exponent of the largest eigenvalues of WᵀW; needs at least {MIN_EIGENVALUES}",
 }
 """What the columns mean. In trained layers of large models the tail tends to be 2 to 6, in random ones larger."""
+ADAPTER_LEGEND = {"Used": "effective rank of a LoRA update B·A, out of r"}
+"""The additional column of a file with adapters."""
 
 
 class Unread:
@@ -106,7 +108,7 @@ def inspect(file: str) -> None:
     for line in filter(None, (summary, _adapters(measured), _dead(measured), _quantized(weights))):
         out.print(spell(printable(line), out.encoding), markup=False, highlight=False)
     legend = Table.grid(padding=(0, 2, 0, 0))
-    for column, meaning in LEGEND.items():
+    for column, meaning in _columns(measured).items():
         legend.add_row(Text(column, style="bold"), Text(spell(meaning, out.encoding)))
     out.print(legend)
 
@@ -266,10 +268,14 @@ def _nothing_found(file: str, checkpoint: object) -> str:
     return f"'{file}' holds no weight matrix with {MIN_SIDE} or more rows and columns: is it the state of an optimizer?"
 
 
+def _columns(measured: list[Measured]) -> dict[str, str]:
+    return LEGEND | ADAPTER_LEGEND if any(matrix.is_adapter for matrix in measured) else LEGEND
+
+
 def _table(measured: list[Measured]) -> Table:
     table = Table(header_style="bold", box=None, padding=(0, 2, 0, 0))
     table.add_column("Weight", style="cyan", overflow="fold")
-    for heading in ("Shape", *LEGEND):
+    for heading in ("Shape", *_columns(measured)):
         table.add_column(heading, justify="right", no_wrap=True)
     for matrix in measured:
         spectrum = matrix.spectrum
@@ -282,6 +288,8 @@ def _table(measured: list[Measured]) -> Table:
             _number(float(stable_rank(spectrum))),
             _tail(spectrum),
         ]
+        if matrix.is_adapter:
+            cells.append(f"{_number(float(effective_rank(spectrum)))}/{len(spectrum)}")
         table.add_row(Name(matrix.name), shape, *cells)
     return table
 

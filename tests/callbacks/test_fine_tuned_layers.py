@@ -95,7 +95,7 @@ def test_the_heat_map_is_readable_with_long_names_and_ends_with_the_run(tmp_path
     [
         ([0.0, 4.0], "1 of 2 are still zero. Check that"),
         ([torch.nan, 4.0], "1 of 2 LoRA updates are not finite"),
-        ([7.9] * 8 + [7.0], "from a8 7.0/8 to a7 7.9/8). If the model underfits"),
+        ([7.9] * 8 + [7.0], "from a8 7.0/8 to a7 7.9/8). This is no evidence that a larger r"),
     ],
 )
 def test_advice_follows_the_finding(used, expected):

@@ -61,6 +61,8 @@ def test_adapters_are_measured_as_their_updates(tmp_path, inspect, safe):
     for row, layer in zip(inspect(tmp_path)[0].values(), layers, strict=True):
         assert row[:3] == ["48×16", "r=4", "3"]
         assert row[4] == stable_rank(layer.get_delta_weight("default"))
+        sigma = torch.linalg.svdvals(layer.get_delta_weight("default").detach())
+        assert row[-1] == f"{torch.distributions.Categorical(sigma).perplexity():.1f}/4"
 
 
 def test_tensors_are_read_one_at_a_time_in_layer_order(tmp_path, inspect, monkeypatch):
