@@ -138,8 +138,8 @@ def test_a_rank_that_runs_out_of_data_is_found_out(make, tmp_path, every):
     # With Lightning's own broadcast before every batch, one rank waits there and the other one here.
     data = DataLoader(Stream(), batch_size=4)
     module = Failing(raises, rank=None)
-    timeout = 6 if every else HANG_SECONDS  # only the timeout ends that wait
-    work = train(make, tmp_path, module, data, timeout=timeout, every=every, max_epochs=1)
+    # Some strategies notice only when the timeout expires.
+    work = train(make, tmp_path, module, data, timeout=6, every=every, max_epochs=1)
     outcomes = run_as_torchrun(work, 2, tmp_path)
     for outcome in outcomes:
         assert "The ranks are out of sync" in outcome.error
