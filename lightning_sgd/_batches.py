@@ -11,6 +11,7 @@ import dataclasses
 import inspect
 from collections import Counter, UserDict
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from numbers import Number
 from typing import Any, TypeAlias
 
@@ -377,7 +378,11 @@ class ModelCall:
             takes_any and name.isidentifier() and (len(params) == 1 or is_wrapper)
         )
 
+        needs_labels = is_encoder_decoder(model) and "decoder_input_ids" not in fields
+
         def is_passed(key: str) -> bool:
+            if key == "labels" and needs_labels:  # the decoder's inputs are built from them
+                return takes_any or key in params
             if key in _LABELS or (*inputs[:-1], key) == targets:  # the model would compute a loss
                 return key in params and params[key].default is inspect.Parameter.empty
             return key != name and (takes_any or key in params)
@@ -391,7 +396,12 @@ class ModelCall:
             apply(signature.bind, None, context)
         except TypeError as error:
             raise _call_error(argument, f"`forward` does not match the batch ({error})") from None
-        return cls(module, lambda _, value, /, **rest: apply(model, value, rest), context, argument)
+
+        def forward(_: nn.Module, value: Any, /, **rest: Any) -> Any:
+            with _naming_remedy(argument):
+                return apply(model, value, rest)
+
+        return cls(module, forward, context, argument)
 
     def for_rows(self, rows: Tensor, num_rows: int) -> ModelCall:
         """Return the call for some of the batch's ``num_rows`` samples."""
@@ -404,6 +414,26 @@ class ModelCall:
             reason = f"the model returns a {type(logits).__name__} without `logits`"
             raise _call_error(self.argument, reason)
         return logits
+
+
+def is_encoder_decoder(module: nn.Module) -> bool:
+    """Return whether a module is or contains a Hugging Face encoder-decoder model."""
+    configs = (getattr(part, "config", None) for part in module.modules())
+    return any(getattr(config, "is_encoder_decoder", False) for config in configs)
+
+
+@contextmanager
+def _naming_remedy(argument: str) -> Iterator[None]:
+    """Add the argument to set to the error of a model whose call was inferred."""
+    try:
+        yield
+    except (TypeError, ValueError, LookupError, AttributeError, AssertionError) as error:
+        raise _call_error(argument, f"calling it raised {error!r}") from error
+    except RuntimeError as error:
+        # Callers handle these by type. Subclasses, such as running out of memory, have other remedies.
+        if type(error) is RuntimeError:
+            error.args = _call_error(argument, f"calling it raised {error!r}").args
+        raise
 
 
 def _model_in(module: nn.Module, input_name: str, argument: str) -> nn.Module:

@@ -13,6 +13,7 @@ from lightning.pytorch import LightningModule
 from torch.nn.utils.rnn import pack_sequence, unpack_sequence
 
 from lightning_sgd import _batches as batches
+from lightning_sgd.callbacks.tangent_kernel_monitor.samples import pose_problem
 
 X, Y = torch.arange(12.0).view(4, 3), torch.arange(4)
 TOKENS = X.long()
@@ -126,3 +127,31 @@ def test_the_model_gets_the_fields_that_it_takes(forward):
 def test_a_model_that_cannot_be_called_names_the_remedy(forward):
     with pytest.raises(ValueError, match="Set `forward_fn`"):
         call(forward)(X)
+
+
+@pytest.mark.parametrize(
+    ("forward", "kind"),
+    [(lambda self, x: x.pixels, ValueError), (lambda self, x: x @ x, RuntimeError)],
+)
+def test_a_model_that_raises_names_the_cause_and_the_remedy(forward, kind):
+    with pytest.raises(kind, match=r"(pixels|shapes).*Set `forward_fn`"):
+        call(forward)(X)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("labels", [TOKENS, TOKENS[:, :2] + 1], ids=["copy", "translation"])
+def test_outputs_and_targets_of_an_encoder_decoder_give_its_own_loss(labels):
+    from transformers import T5Config, T5ForConditionalGeneration
+
+    torch.manual_seed(0)
+    config = T5Config(
+        vocab_size=12, d_model=8, d_kv=2, d_ff=8, num_layers=1, decoder_start_token_id=0
+    )
+    module = LightningModule()
+    module.model = T5ForConditionalGeneration(config).eval()
+    batch = {"input_ids": TOKENS, "labels": labels}
+    problem = pose_problem(module, batch, (None, None), None, None)
+    loss = torch.nn.functional.cross_entropy(
+        problem.kernel(2).outputs.reshape(-1, 12), problem.targets.flatten()
+    )
+    torch.testing.assert_close(loss, module.model(**batch).loss)

@@ -11,7 +11,14 @@ from torch import Tensor
 from torch.nn.functional import pad
 from torch.utils.data import DataLoader, IterableDataset
 
-from lightning_sgd._batches import IGNORE_INDEX, ModelCall, find_places, map_leaves, value_at
+from lightning_sgd._batches import (
+    IGNORE_INDEX,
+    ModelCall,
+    find_places,
+    is_encoder_decoder,
+    map_leaves,
+    value_at,
+)
 from lightning_sgd.callbacks._monitoring.extra_batches import (
     draws_from_all_rows,
     load_samples,
@@ -109,7 +116,8 @@ def pose_problem(
     """
     places = find_places(batch, *keys)
     inputs, targets = value_at(batch, places.inputs), value_at(batch, places.targets)
-    if places.inputs[-1] == "input_ids" and _are_unshifted(targets, inputs):
+    may_be_causal = places.inputs[-1] == "input_ids" and not is_encoder_decoder(module)
+    if may_be_causal and _are_unshifted(targets, inputs):
         targets = pad(targets[:, 1:], (0, 1), value=IGNORE_INDEX)
     model = ModelCall.of(module, batch, places.inputs, places.targets, forward_fn)
     single = Problem(model, inputs, targets[:1]).kernel(1)
