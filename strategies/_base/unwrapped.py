@@ -458,7 +458,7 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
             steps += " steps"
         gradients, _ = all_reduce_traffic(self._gradient_bytes, self.num_ranks)
         return (
-            f"{steps}, {traffic.num_bytes / 1e6:.3g} MB sent per rank in {traffic.num_messages} messages "
+            f"{steps}, {traffic.num_bytes / 1e6:.3g} MB sent by rank 0 in {traffic.num_messages} messages "
             f"({gradients / 1e6:.3g} MB with a gradient all-reduce in every step, as in DDP), waited "
             f"{traffic.seconds:.2f} s for the other ranks."
         )

@@ -265,6 +265,7 @@ class Collectives:
         """Gather containers of CPU tensors on rank 0, in order of rank; other ranks get ``None``.
 
         Rank 0 gets an :class:`UnreadableError` in place of a part that it refuses to read; its own is not copied.
+        The parts are checkpoint contents, so they do not count as training traffic.
         """
         # Rank 0 sends nothing: of its part the size is enough, without a second copy in memory.
         mine = torch.empty(0) if self.rank == 0 else to_bytes(part)
@@ -277,7 +278,6 @@ class Collectives:
             if self.rank:
                 if size <= limit:
                     dist.send(mine, dst=0, group=self.objects)
-                    self._count(*send_traffic(mine.nbytes, 1))
                 return None
             others = list(enumerate(sizes))[1:]
             return [part, *(self._receive_part(peer, size, limit) for peer, size in others)]

@@ -131,8 +131,7 @@ def filtered(params):
 def test_frozen_tensors_are_not_sent_copied_or_saved_twice(make, tmp_path):
     least = fit(tmp_path / "least", make(), Tuner(1, filtered))
     usual = fit(tmp_path / "usual", make(), Tuner(BALLAST), Watch())
-    # Rank 0's count: the others also send their part of the checkpoint, which lists the optimizer's parameters.
-    assert usual.ranks[0]["num_bytes"] == least.ranks[0]["num_bytes"]
+    assert [r["num_bytes"] for r in usual.ranks] == [r["num_bytes"] for r in least.ranks]
     assert torch.equal(flat(usual.module.model), flat(least.module.model))
     for new, old in zip(usual.module.parameters(), Tuner(BALLAST).parameters(), strict=True):
         assert torch.equal(new, old) != new.requires_grad
@@ -176,3 +175,8 @@ def test_adapter_only_checkpoints_resume_exactly(make, tmp_path):
 @pytest.mark.parametrize("kind", [RenamedAdapter, CopiedAdapter, PeftAdapter])
 def test_the_hook_may_rename_or_copy_the_adapter(tmp_path, kind):
     assert_resumes_exactly(lambda: LocalSGDStrategy(**FORK), kind, tmp_path)
+
+
+def test_gathering_a_checkpoint_is_not_training_traffic(tmp_path):
+    first, second = fit(tmp_path, LocalSGDStrategy(**FORK), Tuner()).ranks
+    assert first["num_bytes"] == second["num_bytes"] > 0
