@@ -62,8 +62,10 @@ class LoraLanguageModel(LightningModule):
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Drop the frozen weights, which ``from_pretrained`` restores."""
-        weights = checkpoint["state_dict"]
-        checkpoint["state_dict"] = {key: weights[key] for key in weights if "lora_" in key}
+        params = self.named_parameters(remove_duplicate=False)  # every name of a tied weight
+        frozen = {name for name, param in params if not param.requires_grad}
+        state = checkpoint["state_dict"]
+        checkpoint["state_dict"] = {key: state[key] for key in state if key not in frozen}
 
 
 class TextData(LightningDataModule):

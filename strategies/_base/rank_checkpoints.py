@@ -38,6 +38,7 @@ class RankCheckpoints(DDPStrategy, ABC):
     """Read by the examination before the first step."""
 
     _is_resumed = False
+    _has_warned_of_missing = False
     _random_states: PendingRandomStates | None = None
     _restored_names: frozenset[str] = frozenset()
     _written = SavedWeights({})
@@ -116,6 +117,7 @@ class RankCheckpoints(DDPStrategy, ABC):
                 f"{filepath} was not overwritten: the run failed before its first step and has nothing to save."
             )
             return
+        self._warn_of_missing_parameters(checkpoint)
         if "optimizer_states" in checkpoint and self.replicas:
             checkpoint = self._with_all_ranks(checkpoint)
         self._written = SavedWeights({})
@@ -124,6 +126,18 @@ class RankCheckpoints(DDPStrategy, ABC):
                 super().save_checkpoint(checkpoint, beside, storage_options)
         else:
             super().save_checkpoint(checkpoint, filepath, storage_options)
+
+    def _warn_of_missing_parameters(self, checkpoint: dict[str, Any]) -> None:
+        module = self.lightning_module
+        if module is None or self._has_warned_of_missing or not self.is_global_zero:
+            return
+        if names := self._written.missing_trainable(checkpoint, module):
+            self._has_warned_of_missing = True
+            rank_zero_warn(
+                f"The checkpoint omits {len(names)} of the trainable parameters, such as `{names[0]}`. Their training "
+                "is lost unless you save them elsewhere. In `on_save_checkpoint`, drop only parameters with "
+                "`requires_grad=False`."
+            )
 
     def _has_failed_at_the_start(self, checkpoint: dict[str, Any]) -> bool:
         module = self.lightning_module

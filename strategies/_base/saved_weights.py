@@ -6,7 +6,11 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+
+from lightning_sgd._batches import tensors_in
+
+_TRAINER_STATE = ("optimizer_states", "callbacks", "loops", "hyper_parameters")
 
 
 class SavedWeights:
@@ -45,6 +49,29 @@ class SavedWeights:
             return {k: own.get(name, state[k]) for k, name in names.items() if name not in omitted}
 
         return {k: replace(x) if isinstance(x, Mapping) else x for k, x in checkpoint.items()}
+
+    def missing_trainable(self, checkpoint: Mapping[str, Any], module: nn.Module) -> list[str]:
+        """Return the trainable parameters that the checkpoint holds neither by name nor by value."""
+        params = dict(module.named_parameters(remove_duplicate=False))
+        known = params.keys() | dict(module.named_buffers(remove_duplicate=False)).keys()
+        if not known.issuperset(self._names.values()):
+            # The module's own `state_dict` renames entries, which cannot be traced.
+            params = {name: p for name, p in params.items() if name in self._entries}
+        missing = {p: name for name, p in params.items() if p.requires_grad}
+        saved = tensors_in({k: x for k, x in checkpoint.items() if k not in _TRAINER_STATE})
+        unnamed = []
+        for place, entry in saved.items():
+            name = self._names.get(id(entry), place[-1])
+            if name in params:
+                missing.pop(params[name], None)
+            elif name not in known:
+                unnamed.append(entry)
+        for entry in unnamed:
+            for param, name in missing.items():
+                if _is_copy(entry, self._entries.get(name)) or _is_copy(entry, param):
+                    del missing[param]
+                    break
+        return list(missing.values())
 
     def _name_of(self, key: str, state: Mapping[str, Any], diverged: Iterable[str]) -> str:
         """Return the module's name for an entry, or an empty string if it is not the module's."""

@@ -233,6 +233,7 @@ def test_weight_averaging_beside_it_resumes_exactly(make, tmp_path):
     assert spread([record["final"] for record in resumed.ranks]) == 0.0
 
 
+@pytest.mark.filterwarnings("ignore:The checkpoint omits 1 of the trainable")
 def test_entries_that_somebody_took_out_stay_out(make, tmp_path):
     # Adapters keep the frozen weights out of their checkpoints.
     class Adapter(Regression):
