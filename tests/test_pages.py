@@ -104,7 +104,7 @@ def test_what_takes_the_place_of_another_library_runs(line):
 def test_the_table_of_metric_keys_holds_what_docstrings_say(tables):
     rows = tables.metric_keys().splitlines()
     assert "| `robust/eps` | radius in training | `AdversarialTraining` |" in rows
-    both = "| `tangent_kernel/learnable_low`, `tangent_kernel/learnable_high` | between"
+    both = "| `tangent_kernel/learnable_low`, `tangent_kernel/learnable_high` | bounds"
     assert sum(row.startswith(both) for row in rows) == 1, "a shortened key is spelt out"
 
 

@@ -25,7 +25,7 @@ EXPECTED = re.compile(r"Expected an? (?:<class '([^']+)'>|typing\.Literal\[(.+)\
 GIVEN = re.compile(r"(?:Given|Got) value: (.+)")
 EMPTY = re.compile(r"[\s-]*(Does not validate|Subtypes:|Errors:|Expected a path|Given value|$)")
 ALIASES = re.compile(r"(argument --[\w.]+)(?:/--[\w.]+(?::\w+)*)+")
-HOUSE_FORM = re.compile(r"Expected `[^`]+` to (?:be|give) ")
+HOUSE_FORM = re.compile(r"Expected `[^`]+` to ")
 LISTED = re.compile(rf"^\s*- ({HOUSE_FORM.pattern}.+)$", re.MULTILINE)
 CHECKED_PACKAGES = ("torch.optim.", "lightning.")
 

@@ -139,7 +139,7 @@ class HogwildStrategy(EqualReplicasStrategy):
         expect_switch(lockstep, "lockstep")
         expect_whole(threads_per_process, 1, "threads_per_process", "The default is 1.")
         check_update_filter(update_filter)
-        remedy = "Concurrent buffer updates would be nondeterministic."
+        remedy = "Concurrent buffer updates would be nondeterministic; turn one of them off."
         expect(not (lockstep and share_buffers), "share_buffers", "False in lockstep", True, remedy)
         if num_processes is not None:
             expect_whole(num_processes, 1, "num_processes", "Omit it to use `devices`.")

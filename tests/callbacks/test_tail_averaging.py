@@ -451,8 +451,8 @@ def test_a_training_in_other_processes_brings_its_average_back(tmp_path):
     ("callbacks", "message"),
     [
         (lambda: [TailAveraging(), TailAveraging(3)], "`use_for` to be different for each average"),
-        (lambda: [TailAveraging(), WeightAveraging()], "got WeightAveraging beside TailAveraging"),
-        (lambda: [TailAveraging(), StochasticWeightAveraging(0.1)], "got StochasticWeightAv"),
+        (lambda: [TailAveraging(), WeightAveraging()], "both WeightAveraging and TailAveraging"),
+        (lambda: [TailAveraging(), StochasticWeightAveraging(0.1)], "both StochasticWeightAv"),
     ],
 )
 def test_other_averages_in_place_are_refused(tmp_path, callbacks, message):

@@ -52,6 +52,7 @@ def _settings_of_torch():
         yield
 
 
+@pytest.mark.ranks
 @pytest.mark.parametrize("name", CHECKS)
 def test_a_monitor_that_behaves_passes(name, tmp_path):
     CHECKS[name](subject(SteadyMonitor), tmp_path)

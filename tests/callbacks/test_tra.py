@@ -342,7 +342,7 @@ def test_copies_made_during_training_have_no_hooks(tmp_path):
 
 
 def test_optimizers_with_stages_of_their_own_are_refused(tmp_path):
-    with pytest.raises(ValueError, match=r"to be one without stages, got TRSGD\. Leave"):
+    with pytest.raises(ValueError, match=r"to be one without stages, got TRSGD\. Remove"):
         fit(tmp_path, trsgd, TrajectoryRegularization())
 
 

@@ -682,7 +682,9 @@ def test_outputs_that_come_close_to_eps_are_named(tmp_path):
 def test_a_network_without_normalisation_is_named(tmp_path):
     with pytest.warns(NoEffectWarning, match="no layer is directly followed by a normalisation"):
         fit(tmp_path, sgd, WeightRescaling(), module=Regression)
-    with pytest.warns(NoEffectWarning, match=r"no layer that matches head\.\* is followed"):
+    with pytest.warns(
+        NoEffectWarning, match=r"no layer that matches head\.\* is directly followed"
+    ):
         fit(tmp_path, sgd, WeightRescaling(layers=["head.*"]))
 
 

@@ -411,7 +411,7 @@ def test_devices_other_than_cpus_are_refused():
 
 def test_shared_buffers_in_lockstep_are_refused():
     with pytest.raises(
-        ValueError, match=r"`share_buffers` to be False in lockstep, got True\. Pro"
+        ValueError, match=r"`share_buffers` to be False in lockstep, got True\. Concurrent"
     ):
         hogwild(lockstep=True, share_buffers=True)
 

@@ -352,6 +352,7 @@ def test_messages_and_bytes(tmp_path, monkeypatch, settings, num_means):
     # Without the eight bytes per batch by which ranks agree on SIGTERM.
     Run(tmp_path, overlap(sigterm_every_n_batches=0, **settings), Counted(sgd), ranks=4)
     started, num_bytes = torch.load(tmp_path / "counted")
+    assert started.pop(0) == (4 * 16, False)  # checksums of the four initial tensors
     assert started == [(SIZE, True)] * num_means + [(SIZE, False)]  # and the mean at the end
     assert num_bytes == (num_means + 1) * SIZE * 1.5
 
