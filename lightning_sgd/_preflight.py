@@ -210,7 +210,7 @@ def about_looks(intervals: Mapping[str, float], num_steps: float) -> Finding:
     """Compare the intervals of all monitors with the length of the run.
 
     Args:
-        intervals: Optimizer steps between two looks, by monitor.
+        intervals: Optimizer steps between two measurements, by monitor.
         num_steps: Optimizer steps of the run; infinite where that is not known.
 
     Example:

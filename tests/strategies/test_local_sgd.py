@@ -229,7 +229,7 @@ def test_a_tail_as_a_share_of_all_steps(tmp_path):
 @pytest.mark.ranks
 def test_a_share_of_unknown_length_is_refused(tmp_path):
     strategy = local_sgd(period=None, average="tail")
-    with pytest.raises(Exception, match=r"Expected `tail_start` to be a step when .* got 0\.5"):
+    with pytest.raises(Exception, match=r"Expected `tail_start` to be a step where .* got 0\.5"):
         Run(tmp_path, strategy, max_epochs=-1, max_time="00:00:00:05")
 
 
