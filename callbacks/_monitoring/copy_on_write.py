@@ -52,7 +52,7 @@ class _WriteWatcher(TorchDispatchMode):
     supports_higher_order_operators = True
 
     def __init__(self, tensors: Iterable[Tensor]) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()  # type: ignore[no-untyped-call]  # untyped in torch
         self.untouched: dict[torch.UntypedStorage, list[Tensor]] = {}
         self.copies: list[tuple[Tensor, Tensor]] = []
         for tensor in tensors:

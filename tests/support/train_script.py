@@ -32,7 +32,7 @@ class Killed(Callback):
         self.step = step
 
     def on_train_start(self, trainer: Trainer, *_: object) -> None:
-        print(f"resumes at step {trainer.global_step}")  # noqa: T201
+        print(f"resumes at step {trainer.global_step}")  # noqa: T201  # read by the test
 
     def on_train_batch_start(self, trainer: Trainer, *_: object) -> None:
         first = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") == "0"
