@@ -12,9 +12,10 @@ from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._distributed import gather_texts
 from lightning_sgd._protocols import ReportsAggregation, StepReport
-from lightning_sgd._validation import expect, read_numbers
+from lightning_sgd._validation import expect
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.functional.robust.rejections import RejectionTally, by_rank, rejected
 
@@ -24,7 +25,7 @@ ENOUGH_STEPS = 20
 ADVICE = "Check the data and hardware of the workers named."
 
 
-@read_numbers
+@check_arguments
 class ByzantineMonitor(Monitor):
     """Log how ``ByzantineStrategy`` weights each worker's gradient, and report workers that it keeps rejecting.
 

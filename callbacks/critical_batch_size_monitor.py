@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._preflight import ENOUGH_LOOKS
-from lightning_sgd._validation import expect, read_numbers
+from lightning_sgd._validation import expect
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector, GradientSource
 from lightning_sgd.callbacks._monitoring.gradient_monitor import GradientMonitor
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 BLUE, ORANGE, GREY = "#0072B2", "#D55E00", "#555555"
 
 
-@read_numbers
+@check_arguments
 class CriticalBatchSizeMonitor(GradientMonitor):
     r"""Log the gradient noise scale, an estimate of the critical batch size, and recommend a batch size.
 

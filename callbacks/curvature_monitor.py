@@ -8,13 +8,13 @@ from typing import ClassVar
 
 from lightning.pytorch import LightningModule, Trainer
 
-from lightning_sgd._validation import read_numbers
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.optimizers.ml_bfgs.block import CurvatureStats
 from lightning_sgd.optimizers.ml_bfgs.ml_bfgs import MLBFGS
 
 
-@read_numbers
+@check_arguments
 class CurvatureMonitor(Monitor):
     """Log the curvature pairs of ``MLBFGS``, and how its directions differ from the gradient.
 

@@ -12,7 +12,8 @@ import torch
 from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 
-from lightning_sgd._validation import expect, read_numbers
+from lightning_sgd._arguments import check_arguments
+from lightning_sgd._validation import expect
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector, GradientSource
 from lightning_sgd.callbacks._monitoring.gradient_monitor import GradientMonitor
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
@@ -43,7 +44,7 @@ CURVES = {
 """By family of directions: its label, colour and line in the figure, and the prefix of its quantities."""
 
 
-@read_numbers
+@check_arguments
 class GaussianityMonitor(GradientMonitor):
     r"""Test gradient noise for normality along random directions and coordinates, against a Gaussian baseline.
 

@@ -10,7 +10,8 @@ import torch
 from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 
-from lightning_sgd._validation import expect, read_numbers
+from lightning_sgd._arguments import check_arguments
+from lightning_sgd._validation import expect
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector, GradientSource
 from lightning_sgd.callbacks._monitoring.gradient_monitor import GradientMonitor
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
@@ -36,7 +37,7 @@ MANY_ZEROS = 0.1
 """The end message mentions zero entries from this fraction on."""
 
 
-@read_numbers
+@check_arguments
 class TailIndexMonitor(GradientMonitor):
     r"""Log the tail index of gradient noise, and checks of whether that number can be trusted.
 

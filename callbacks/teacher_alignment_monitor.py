@@ -12,13 +12,14 @@ import torch
 from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._distributed import (
     free_gathered_weights,
     full_tensor,
     reduce_sum,
     refuse_flattened_model,
 )
-from lightning_sgd._validation import Words, expect, read_numbers
+from lightning_sgd._validation import Words, expect
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
@@ -38,7 +39,7 @@ MAX_CURVES = 64
 """The figure shows so many students, the first ones."""
 
 
-@read_numbers
+@check_arguments
 class TeacherAlignmentMonitor(Monitor):
     """Log the angles between the neurons of a layer and those of a reference layer.
 

@@ -13,9 +13,10 @@ from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._batches import ModelCall, find_continuous_inputs, value_at
 from lightning_sgd._distributed import reduce_sum, refuse_sharded_model
-from lightning_sgd._validation import Words, expect, expect_one_of, expect_whole, read_numbers
+from lightning_sgd._validation import Words, expect, expect_one_of, expect_whole
 from lightning_sgd.callbacks._monitoring.extra_batches import (
     draws_from_all_rows,
     load_samples,
@@ -47,7 +48,7 @@ ProbeSource: TypeAlias = Literal["validation", "noise"]
 _FEWEST_PROBES, _FEWEST_FINAL_PROBES = 8, 32
 
 
-@read_numbers
+@check_arguments
 class TitrationMonitor(Monitor):
     """Log how the confident predictions of a classifier change as Gaussian noise is added to its inputs.
 

@@ -13,10 +13,11 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._preflight import preflight
 from lightning_sgd._protocols import refuse_cut_gradients
 from lightning_sgd._run_log import announce
-from lightning_sgd._validation import expect, expect_lightning, is_finite_at_least, read_numbers
+from lightning_sgd._validation import expect, expect_lightning, is_finite_at_least
 from lightning_sgd.callbacks._training.scheduled_lrs import (
     keep_scheduled_lrs,
     restore_lr,
@@ -33,7 +34,7 @@ from lightning_sgd.optimizers._stages import StagedOptimizer, check_stages
 from lightning_sgd.optimizers._tensors import refuse_sharded, refuse_sparse
 
 
-@read_numbers
+@check_arguments
 class TrajectoryRegularization(Callback):
     r"""Stabilize small-batch training in stages, each with a proximal pull to its start and a decaying learning rate.
 

@@ -1,30 +1,74 @@
-"""Annotation-based argument checks for public functions, and a parser for calls written as strings."""
+"""Annotation-based conversion and checking of public arguments, and a parser for calls written as strings."""
 
 from __future__ import annotations
 
 import ast
+import contextlib
 import functools
 import inspect
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import NoneType, UnionType
-from typing import Any, Literal, ParamSpec, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Any, Literal, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import Words, expect, number_arguments, read_number
+from lightning_sgd._validation import Words, expect, expect_switch
 
-P = ParamSpec("P")
-R = TypeVar("R")
+Target = TypeVar("Target", bound=Callable[..., Any])
+
+_CONTAINERS = frozenset({list, tuple, dict, Sequence, Mapping})
+_NAMES_IN_GROUPS = frozenset({"params", "param_names", "name", "blocks"})
+"""Keys of a parameter group whose strings are names, even if they look like numbers."""
 
 
-def check_arguments(function: Callable[P, R]) -> Callable[P, R]:
-    """Decorate a function to reject non-finite numbers and arguments that do not match their annotations.
+def plain_data(value: Any, *, parse_numbers: bool = False) -> Any:
+    """Recursively convert mappings, sequences and NumPy values to built-in types. Other objects are left unchanged.
 
-    Numeric strings, NumPy scalars, NumPy arrays and integer tensors are converted. Non-finite tensor elements are left
-    to the function.
+    A checkpoint that holds OmegaConf containers or NumPy values cannot be loaded with ``weights_only=True``.
+
+    Args:
+        value: The value to convert.
+        parse_numbers: Also convert numeric strings. YAML parses ``1e-3`` as a string.
+
+    Example:
+        >>> plain_data({"betas": np.array([0.5, 0.25]), "ranks": range(2), "lr": "1e-3"}, parse_numbers=True)
+        {'betas': [0.5, 0.25], 'ranks': [0, 1], 'lr': 0.001}
+    """
+    if isinstance(value, (np.ndarray, np.generic)):
+        value = value.tolist()
+    if isinstance(value, str):
+        return _parse_number(value) if parse_numbers else value
+    convert = functools.partial(plain_data, parse_numbers=parse_numbers)
+    if isinstance(value, Mapping):
+        return {convert(key): convert(item) for key, item in value.items()}
+    is_record = isinstance(value, tuple) and hasattr(value, "_fields")
+    if isinstance(value, Sequence) and not isinstance(value, bytes) and not is_record:
+        return (tuple if isinstance(value, tuple) else list)(map(convert, value))
+    return value
+
+
+def plain_group(group: Mapping[str, Any]) -> dict[str, Any]:
+    """Apply :func:`plain_data` to an optimizer's parameter group, which has no annotations to go by."""
+    return {k: plain_data(v, parse_numbers=k not in _NAMES_IN_GROUPS) for k, v in group.items()}
+
+
+def _parse_number(text: str) -> int | float | str:
+    # Integers first: a count must not become 1.0.
+    for kind in (int, float):
+        with contextlib.suppress(ValueError):
+            return kind(text)
+    return text
+
+
+def check_arguments(target: Target) -> Target:
+    """Decorate a class or function to convert its arguments to plain data and check them against their annotations.
+
+    A list or dict argument accepts any sequence, NumPy array or mapping, and a numeric one accepts numeric strings.
+    Functions also convert arrays to tensors, and reject objects of other types and non-finite numbers. Constructors
+    check those themselves, with remedies of their own.
 
     Example:
         >>> @check_arguments
@@ -37,72 +81,145 @@ def check_arguments(function: Callable[P, R]) -> Callable[P, R]:
         ...
         ValueError: Expected `values` to be a Tensor, got 'x'. See the documentation of `double`.
     """
+    is_class = isinstance(target, type)
+    function: Any = cast("Any", target).__init__ if is_class else target
     names = list(inspect.signature(function).parameters)
 
-    @functools.wraps(function)
-    def check_and_call(*args: P.args, **kwargs: P.kwargs) -> R:
-        read = functools.partial(_read, function)
-        # Python itself reports surplus positional arguments.
-        named = [read(name, value) for name, value in zip(names, args, strict=False)]
-        others: Any = {name: read(name, value) for name, value in kwargs.items()}
-        try:
-            result = function(*named, *args[len(names) :], **others)  # type: ignore[arg-type]  # as they were given
-        except (ArithmeticError, torch.linalg.LinAlgError):  # type: ignore[attr-defined]
-            # Raised far below, where nobody knows the names of the arguments.
-            got = Words("values that overflow or underflow")
-            expect(False, ", ".join(names), "of moderate magnitude", got, "Rescale them first.")
-        # Afterwards, because a function that refuses such a number itself says what it may be.
-        for name, value in [*zip(names, named, strict=False), *others.items()]:
-            expect(_is_finite(value), name, "finite", value, "Check how it was computed.")
-        return result
+    def read(name: str, value: Any) -> Any:
+        argument = _annotated(function).get(name)
+        if argument is None:
+            return value
+        value = argument.convert(value)
+        return value if is_class else argument.check_type(value, function.__name__)
 
-    return check_and_call
+    @functools.wraps(function)
+    def check_and_call(*args: Any, **kwargs: Any) -> Any:
+        # Python itself reports surplus positional arguments.
+        args = (*map(read, names, args), *args[len(names) :])
+        kwargs = {name: read(name, value) for name, value in kwargs.items()}
+        if is_class:
+            return function(*args, **kwargs)
+        return _call_with_finite_numbers(function, names, args, kwargs)
+
+    if is_class:
+        cast("Any", target).__init__ = check_and_call
+    return target if is_class else cast("Target", check_and_call)
+
+
+def _call_with_finite_numbers(
+    function: Callable[..., Any], names: list[str], args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> Any:
+    try:
+        result = function(*args, **kwargs)
+    except (ArithmeticError, torch.linalg.LinAlgError):  # type: ignore[attr-defined]  # not in the stubs
+        # Raised far below, where the argument names are unknown.
+        got = Words("values that overflow or underflow")
+        expect(False, ", ".join(names), "of moderate magnitude", got, "Rescale them first.")
+    # Checked last, because a function that rejects such a number itself states the valid range.
+    for name, value in [*zip(names, args, strict=False), *kwargs.items()]:
+        is_finite = all(math.isfinite(item) for item in _items(value) if isinstance(item, float))
+        expect(is_finite, name, "finite", value, "Check how it was computed.")
+    return result
 
 
 @functools.cache
-def _types(function: Callable[..., Any]) -> Mapping[str, tuple[Any, ...]]:
-    """Return the types that each argument may have."""
-    unions = (Union, UnionType)
-    hints = get_type_hints(function).items()
-    return {key: get_args(hint) if get_origin(hint) in unions else (hint,) for key, hint in hints}
+def _annotated(function: Callable[..., Any]) -> dict[str, _Argument]:
+    # Resolved at the first call: an annotation may name a class that is defined later.
+    return {name: _Argument(name, hint) for name, hint in get_type_hints(function).items()}
 
 
-def _read(function: Callable[..., Any], name: str, value: Any) -> Any:
-    types = _types(function).get(name, (Any,))
-    if isinstance(value, np.ndarray) and Tensor not in types:
-        value = value.tolist()
-    value = read_number(name, value, number_arguments(function).get(name))
-    if Tensor in types:
-        value = torch.tensor(value) if isinstance(value, np.ndarray) else value
-        if isinstance(value, Tensor):
+class _Argument:
+    """What an annotation accepts.
+
+    Attributes:
+        types: The members of the union, without subscripts.
+        leaves: The types at any depth of nesting.
+    """
+
+    def __init__(self, name: str, hint: Any) -> None:
+        parts = get_args(hint) if get_origin(hint) in (Union, UnionType) else (hint,)
+        self.name = name
+        self.types: list[Any] = [get_origin(part) or part for part in parts]
+        self.leaves = set(_leaves(hint))
+        self.is_numeric = bool({int, float} & self.leaves) and str not in self.leaves
+        # Datasets and batches can be sequences too, and must be neither read nor copied.
+        self.is_container = bool(_CONTAINERS.intersection(self.types)) or (
+            self.is_numeric and Any not in self.leaves and Tensor not in self.types
+        )
+
+    def convert(self, given: Any) -> Any:
+        """Return the value as plain data, rejecting invalid numbers and booleans."""
+        if self.types == [bool] and isinstance(given, str):
+            expect_switch(given, self.name)
+        if not (self.is_container or isinstance(given, (str, int, float, np.generic, NoneType))):
+            return given
+        value = plain_data(given, parse_numbers=self.is_numeric)
+        # An argument with named choices has its own check, which lists them.
+        if self.is_numeric and Literal not in self.leaves:
+            return self._check_numbers(value, given)
+        return value
+
+    def _check_numbers(self, value: Any, given: Any) -> Any:
+        takes_floats, takes_scalar = float in self.leaves, int in self.types or float in self.types
+        one, many = ("a number", "numbers") if takes_floats else ("an integer", "integers")
+        items = _items(value)
+        expect(
+            all(map(self._accepts, items))
+            and (takes_scalar or not isinstance(value, (int, float))),
+            self.name,
+            one if takes_scalar else f"a list of {many}",
+            given,
+            "Remove any quotes. In YAML, write 1e-3 as 1.0e-3."
+            if any(isinstance(item, str) for item in items)
+            else "Omit it to use the default, if there is one.",
+        )
+        if takes_floats:
+            return value
+        counts = [int(item) if isinstance(item, float) else item for item in items]
+        return type(value)(counts) if items is value else counts[0]
+
+    def _accepts(self, item: object) -> bool:
+        if isinstance(item, float) and float not in self.leaves:
+            return item % 1 == 0
+        # Other objects, such as tensors, are left to the callee.
+        return not isinstance(item, (str, bool, NoneType)) or type(item) in self.leaves
+
+    def check_type(self, value: Any, function: str) -> Any:
+        """Return the value, with arrays converted to tensors, if it has one of the annotated types."""
+        if Tensor in self.types and isinstance(value, (Tensor, np.ndarray)):
+            value = torch.tensor(value) if isinstance(value, np.ndarray) else value
             remedy = "Take the real part, or the absolute value."
-            expect(not value.is_complex(), name, "real", value.dtype, remedy)
-            expect(value.ndim > 0, name, "at least 1-dimensional", value, "Pass a vector.")
+            expect(not value.is_complex(), self.name, "real", value.dtype, remedy)
+            expect(value.ndim > 0, self.name, "at least 1-dimensional", value, "Pass a vector.")
             # If the argument also accepts other types, an integer tensor may hold indices.
-            is_number = value.is_floating_point() or len(types) > 1
-            return value if is_number else value.double()
-    expected = " or ".join("None" if kind is NoneType else _name(kind) for kind in types)
-    remedy = f"See the documentation of `{function.__name__}`."
-    expect(any(_is_a(value, kind) for kind in types), name, f"a {expected}", value, remedy)
-    return value
+            return value if value.is_floating_point() or len(self.types) > 1 else value.double()
+        if isinstance(value, list) and tuple in self.types:
+            return tuple(value)
+        expected = " or ".join("None" if kind is NoneType else kind.__name__ for kind in self.types)
+        fits = any(_is_a(value, kind) for kind in self.types)
+        expect(fits, self.name, f"a {expected}", value, f"See the documentation of `{function}`.")
+        return value
 
 
-def _is_finite(value: object) -> bool:
-    numbers = value if isinstance(value, (list, tuple)) else [value]
-    return all(math.isfinite(number) for number in numbers if isinstance(number, float))
+def _leaves(hint: Any) -> Iterator[Any]:
+    if get_origin(hint) is Literal or not get_args(hint):
+        yield get_origin(hint) or hint
+    else:
+        for part in get_args(hint):
+            if not isinstance(part, list):  # the parameters of a Callable
+                yield from _leaves(part)
+
+
+def _items(value: Any) -> Sequence[Any]:
+    return value if type(value) in (list, tuple) else [value]
 
 
 def _is_a(value: object, kind: Any) -> bool:
-    if kind is Any or get_origin(kind) is Literal:  # words have a check of their own
+    if kind is Any or kind is Literal:
         return True
-    plain = get_origin(kind) or kind
-    if isinstance(value, str) and plain is not str:  # a text is a sequence, too
+    if isinstance(value, str) and kind is not str:  # a string is a sequence too
         return False
-    return isinstance(value, (int, float) if plain is float else plain)
-
-
-def _name(kind: Any) -> str:
-    return str(getattr(kind, "__name__", kind))
+    return isinstance(value, (int, float) if kind is float else kind)
 
 
 def named_calls(text: str) -> list[tuple[str, dict[str, Any]]]:

@@ -2,33 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
 import difflib
-import functools
-import inspect
 import math
 import sys
 import warnings
-from collections.abc import Callable, Iterator
-from types import NoneType, UnionType
-from typing import (
-    TYPE_CHECKING,
-    Any,
-    Literal,
-    NamedTuple,
-    TypeVar,
-    Union,
-    get_args,
-    get_origin,
-    get_type_hints,
-)
+from types import NoneType
+from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin
 
 import numpy as np
 
 if TYPE_CHECKING:
     from types import FrameType
-
-T = TypeVar("T")
 
 LIBRARIES = frozenset(
     {
@@ -197,139 +181,6 @@ def expect_whole(value: object, least: int, argument: str, remedy: str) -> None:
     """Raise a ``ValueError`` unless ``value`` is an integer of at least ``least``."""
     kind = "" if is_whole(value, -sys.maxsize) else "an integer of "
     expect(is_whole(value, least), argument, f"{kind}at least {least}", value, remedy)
-
-
-def plain_number(value: Any) -> Any:
-    """Convert numeric strings and NumPy scalars to Python numbers, recursing into lists, tuples and dicts.
-
-    Other values are returned unchanged. YAML parses ``1e-3`` as a string, and NumPy scalars cannot be loaded from a
-    checkpoint with ``weights_only=True``.
-
-    Example:
-        >>> plain_number("1e-3"), plain_number(np.float32(0.5)), plain_number(["0.9", 1])
-        (0.001, 0.5, [0.9, 1])
-    """
-    if isinstance(value, str):
-        # Integers first: a count must not become 1.0.
-        for kind in (int, float):
-            with contextlib.suppress(ValueError):
-                return kind(value)
-    elif isinstance(value, np.generic):
-        return value.item()
-    elif type(value) is dict:
-        return {plain_number(key): plain_number(number) for key, number in value.items()}
-    elif type(value) in (list, tuple):
-        return type(value)(map(plain_number, value))
-    return value
-
-
-def read_numbers(cls: type[T]) -> type[T]:
-    """Decorate a class so that its constructor converts and type-checks numeric arguments.
-
-    Strings are rejected for boolean arguments, because "no" would be truthy.
-
-    YAML parses ``1e-3`` as a string. The CLI converts it, but a script that loads its own config may not.
-
-    Example:
-        >>> @read_numbers
-        ... class Half:
-        ...     def __init__(self, share: float = 0.5) -> None:
-        ...         self.share = share
-        >>> Half("1e-3").share
-        0.001
-        >>> Half("x")
-        Traceback (most recent call last):
-        ...
-        ValueError: Expected `share` to be a number, got 'x'. Remove any quotes. In YAML, write 1e-3 as 1.0e-3.
-    """
-    construct = cls.__init__
-    names = list(inspect.signature(construct).parameters)[1:]
-
-    @functools.wraps(construct)
-    def read_and_construct(self: T, *args: Any, **kwargs: Any) -> None:
-        wanted = number_arguments(construct)
-        for key, value in (*zip(names, args, strict=False), *kwargs.items()):
-            if isinstance(value, str) and key in switch_arguments(construct):
-                expect_switch(value, key)
-        # Python itself reports surplus positional arguments.
-        named = zip(names, args, strict=False)
-        args = (*(read_number(k, v, wanted.get(k)) for k, v in named), *args[len(names) :])
-        construct(self, *args, **{k: read_number(k, v, wanted.get(k)) for k, v in kwargs.items()})
-
-    type.__setattr__(cls, "__init__", read_and_construct)
-    return cls
-
-
-class _Numbers(NamedTuple):
-    """The types that a numeric argument accepts: directly, and at any depth of nesting."""
-
-    own: frozenset[type]
-    within: frozenset[type]
-
-
-@functools.cache
-def switch_arguments(construct: Callable[..., None]) -> frozenset[str]:
-    """Return the names of the boolean arguments."""
-    return frozenset(key for key, hint in get_type_hints(construct).items() if hint is bool)
-
-
-_PLAIN = (int, float, bool, str, NoneType)
-
-
-@functools.cache
-def number_arguments(construct: Callable[..., None]) -> dict[str, _Numbers]:
-    """Return the arguments that accept numbers but not strings."""
-    found = {}
-    for key, hint in get_type_hints(construct).items():
-        parts = get_args(hint) if get_origin(hint) in (Union, UnionType) else (hint,)
-        within = frozenset(_plain_types(hint))
-        if {int, float} & within and str not in within:
-            found[key] = _Numbers(frozenset(part for part in _PLAIN if part in parts), within)
-    return found
-
-
-def _plain_types(hint: Any) -> Iterator[type]:
-    if get_origin(hint) is Literal:
-        yield str  # such arguments have a check of their own
-    elif isinstance(hint, list):  # the arguments of a Callable
-        return
-    else:
-        yield from (plain for plain in _PLAIN if hint is plain)
-        for part in get_args(hint):
-            yield from _plain_types(part)
-
-
-def read_number(argument: str, given: Any, wanted: _Numbers | None) -> Any:
-    if wanted is None:
-        return given
-    value = plain_number(given)
-    is_list = isinstance(value, (list, tuple))
-    is_single = {int, float} & wanted.own
-    one, many = ("a number", "numbers") if float in wanted.within else ("an integer", "integers")
-    fits = all(_is_wanted(number, wanted.within) for number in (value if is_list else [value]))
-    if isinstance(value, (int, float)) and not is_single:
-        fits = False
-    is_text = isinstance(value, str) or (is_list and any(isinstance(v, str) for v in value))
-    remedy = (
-        "Remove any quotes. In YAML, write 1e-3 as 1.0e-3."
-        if is_text
-        else "Omit it to use the default, if there is one."
-    )
-    expect(fits, argument, one if is_single else f"a list of {many}", given, remedy)
-    if float in wanted.within:
-        return value
-    return type(value)(map(_as_count, value)) if is_list else _as_count(value)
-
-
-def _as_count(value: Any) -> Any:
-    return int(value) if isinstance(value, float) else value
-
-
-def _is_wanted(value: object, types: frozenset[type]) -> bool:
-    if isinstance(value, float) and float not in types:
-        return value % 1 == 0
-    # What is none of the plain types, such as a tensor, the constructor knows better.
-    return not isinstance(value, (str, bool, NoneType)) or type(value) in types
 
 
 def warn_no_effect(message: str) -> None:

@@ -11,12 +11,11 @@ import torch
 from lightning.pytorch import Trainer
 from torch import Tensor
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import (
     expect,
     expect_one_of,
     expect_whole,
-    plain_number,
-    read_numbers,
     warn_no_effect,
 )
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
@@ -43,7 +42,7 @@ WireType: TypeAlias = Literal["full", "bfloat16"]
 BOUNDS = ("adaptive_warmup_steps", "min_period", "max_period")
 
 
-@read_numbers
+@check_arguments
 class GossipPGAStrategy(ParameterAveragingStrategy):
     r"""Gossip SGD: averages each rank's model with its neighbours after every step, and globally at intervals.
 
@@ -166,7 +165,6 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         )
         expect(known, "topology", "a graph or the name of one", topology, remedy)
         self.topology = NAMED[topology]() if isinstance(topology, str) else topology
-        period, loss_smoothing = plain_number(period), plain_number(loss_smoothing)
         if period is not None:
             expect_whole(
                 period, 1, "period", "Use null to disable global averaging; the default is 6."
@@ -179,7 +177,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         self._warned = False
         self.in_background = order == "overlap"
         self.wire_dtype = torch.bfloat16 if wire_dtype == "bfloat16" else None
-        self._bounds = plain_number((adaptive_warmup_steps, min_period, max_period))
+        self._bounds = (adaptive_warmup_steps, min_period, max_period)
         for name, bound in zip(BOUNDS, self._bounds, strict=True):
             expect_whole(bound, 0, name, "Omit it for the default.")
         if adaptive:

@@ -8,13 +8,12 @@ from typing import Any, ClassVar, Literal, TypeAlias
 from lightning.pytorch import Trainer
 from torch import Tensor
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._tail_start import expect_tail_start, num_steps_before_tail
 from lightning_sgd._validation import (
     expect,
     expect_one_of,
     expect_whole,
-    plain_number,
-    read_numbers,
 )
 from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
 from lightning_sgd.functional.distributed.outer_optimizer import (
@@ -43,7 +42,7 @@ from lightning_sgd.strategies._base.replica import Replica
 WhatToAverage: TypeAlias = Literal["last", "tail"]
 
 
-@read_numbers
+@check_arguments
 class LocalSGDStrategy(ParameterAveragingStrategy):
     r"""Trains a model on each rank; every ``period`` steps all ranks continue from the mean of their models.
 
@@ -147,8 +146,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         )
         expect_one_of(average, WhatToAverage, "average", "The default is 'last'.")
         self.schedule = PeriodSchedule(period)
-        self.period, self.average_of = plain_number(period), average
-        warmup_steps, tail_start = plain_number(warmup_steps), plain_number(tail_start)
+        self.period, self.average_of = period, average
         expect_whole(warmup_steps, 0, "warmup_steps", "The default is 0.")
         remedy = "Set period to null, or average to 'last'."
         expect(
@@ -158,7 +156,6 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         self.warmup_steps, self.tail_start = warmup_steps, tail_start
         self._first_step_of_tail = 0
         self._tails: list[RunningMean] = []
-        outer_lr, fragments = plain_number(outer_lr), plain_number(fragments)
         self.make_outer = read_outer_settings(outer_optimizer, outer_lr, fragments, self.period)
         self.outer_optimizer, self.outer_lr, self.fragments = outer_optimizer, outer_lr, fragments
         self._rounds: list[OuterRounds] = []

@@ -104,7 +104,7 @@ def test_the_walk_finds_the_numbers() -> None:
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_what_is_no_number_is_refused(name: str, argument: str) -> None:
     """By an error that names the argument, not by one about a comparison in the middle of the constructor."""
-    wrong: list[Any] = ["x", "", ["x"]]
+    wrong: list[Any] = ["x", ""] if argument == "dataset" else ["x", "", ["x"]]
     if bool not in number_arguments(name)[argument]:
         wrong.append(True)
     if type(None) not in number_arguments(name)[argument]:

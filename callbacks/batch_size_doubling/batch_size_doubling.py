@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias
 from lightning.pytorch import Callback, LightningModule, Trainer
 from torch.optim import Optimizer
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._preflight import preflight
 from lightning_sgd._run_log import announce, log_metrics
 from lightning_sgd._validation import (
@@ -17,7 +18,6 @@ from lightning_sgd._validation import (
     expect_one_of,
     expect_whole,
     is_whole,
-    read_numbers,
     warn_no_effect,
 )
 from lightning_sgd.callbacks._training.scheduled_lrs import keep_scheduled_lrs, restore_lr
@@ -48,7 +48,7 @@ LearningRate: TypeAlias = Literal["keep", "scale"]
 DEFAULT_EVERY = 1000
 
 
-@read_numbers
+@check_arguments
 class BatchSizeDoubling(Callback):
     r"""Double the batch size during training, so that a run takes fewer optimizer steps.
 

@@ -18,9 +18,10 @@ from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 from torch.utils.data import DataLoader
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._batches import clone_batch
 from lightning_sgd._distributed import reduce_max, reduce_sum, refuse_sharded_model
-from lightning_sgd._validation import expect, read_numbers, warn_outside_intended_use
+from lightning_sgd._validation import expect, warn_outside_intended_use
 from lightning_sgd.callbacks._monitoring.extra_batches import (
     compute_loss,
     obstacle_to_extra_batches,
@@ -56,7 +57,7 @@ Look: TypeAlias = dict[str, Any]
 """The optimizer step, and by layer the three quantities."""
 
 
-@read_numbers
+@check_arguments
 class InputSpanMonitor(Monitor):
     r"""Log which part of each weight is orthogonal to the inputs of its layer, where SGD cannot change it.
 

@@ -12,6 +12,7 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
 from torch import Tensor
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._distributed import gather_numbers
 from lightning_sgd._preflight import preflight
 from lightning_sgd._run_log import announce, is_log_due, log_metrics, logger_names
@@ -19,8 +20,6 @@ from lightning_sgd._training_length import num_training_steps
 from lightning_sgd._validation import (
     expect,
     expect_lightning,
-    plain_number,
-    read_numbers,
     warn_no_effect,
 )
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
@@ -52,7 +51,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
-@read_numbers
+@check_arguments
 class PrioritySampling(Callback):
     r"""Draw samples with a high score more often, and weight their losses (importance sampling).
 
@@ -166,10 +165,10 @@ class PrioritySampling(Callback):
         save_figure: bool = True,
     ) -> None:
         self.score, self.weight_norm, self.selection = score, weight_norm, selection
-        self.beta, self.beta_end, self.pressure_end = plain_number([beta, beta_end, pressure_end])
-        self.refresh_every_n_epochs = plain_number(refresh_every_n_epochs)
+        self.beta, self.beta_end, self.pressure_end = beta, beta_end, pressure_end
+        self.refresh_every_n_epochs = refresh_every_n_epochs
         self.irreducible_losses = irreducible_losses
-        self.seed, self.save_figure = plain_number(seed), save_figure
+        self.seed, self.save_figure = seed, save_figure
         # The order is part of the state key, which checkpoints know.
         self.settings: dict[str, Any] = {
             "order": order,
@@ -183,7 +182,6 @@ class PrioritySampling(Callback):
             "pressure": pressure,
             "top": top,
         }
-        self.settings = {name: plain_number(value) for name, value in self.settings.items()}
         checked = {name: value for name, value in self.settings.items() if name != "stratified"}
         check_sampler_settings(**checked)
         check_settings(self._everything())

@@ -11,13 +11,14 @@ from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._distributed import (
     free_gathered_weights,
     is_sharded,
     reduce_sum,
     refuse_flattened_model,
 )
-from lightning_sgd._validation import expect, expect_switch, read_numbers, warn_outside_intended_use
+from lightning_sgd._validation import expect, expect_switch, warn_outside_intended_use
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.look_schedule import Sizes
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
@@ -48,7 +49,7 @@ SIZES = Sizes(full=16, smallest=4, final=16)
 """In sixteenths of the work. With less than a quarter, a mean would consist almost entirely of old values."""
 
 
-@read_numbers
+@check_arguments
 class RankMonitor(Monitor):
     r"""Log how the rank of weight matrices falls during training.
 

@@ -11,6 +11,7 @@ from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities import rank_zero_info
 from torch import Tensor
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._distributed import refuse_sharded_model
 from lightning_sgd._preflight import preflight
 from lightning_sgd._protocols import HasReplicas
@@ -21,7 +22,6 @@ from lightning_sgd._validation import (
     expect_lightning,
     expect_one_of,
     expect_whole,
-    read_numbers,
     warn_no_effect,
 )
 from lightning_sgd.callbacks._monitoring.extra_batches import obstacle_to_extra_batches
@@ -48,7 +48,7 @@ Entry: TypeAlias = Literal["validate", "test", "predict"]
 START, DECAY, NUM_BATCHES = 0.5, 0.999, 100
 
 
-@read_numbers
+@check_arguments
 class TailAveraging(Callback):
     r"""Average the weights over the last part of a run (as in SWA) or exponentially (EMA), and evaluate the average.
 

@@ -12,6 +12,7 @@ import torch
 from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._distributed import gather_numbers, reduce_max, refuse_sharded_model
 from lightning_sgd._preflight import steps_left
 from lightning_sgd._validation import (
@@ -20,7 +21,6 @@ from lightning_sgd._validation import (
     expect_switch,
     expect_whole,
     is_finite_at_least,
-    read_numbers,
 )
 from lightning_sgd.callbacks._monitoring.extra_batches import side_effect_free
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
@@ -56,7 +56,7 @@ KEY = "tangent_kernel"
 _SKETCH_PRODUCTS = 80  # roughly what `log_change` adds
 
 
-@read_numbers
+@check_arguments
 class TangentKernelMonitor(Monitor):
     r"""Forecast from the neural tangent kernel (NTK) how much of the remaining error training can remove, and how soon.
 

@@ -9,6 +9,7 @@ import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from torch import Tensor
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._preflight import preflight
 from lightning_sgd._run_log import announce, is_log_due, log_metrics, logger_names
 from lightning_sgd._validation import (
@@ -18,8 +19,6 @@ from lightning_sgd._validation import (
     expect_switch,
     expect_whole,
     is_finite_at_least,
-    plain_number,
-    read_numbers,
     warn_at_user_line,
 )
 from lightning_sgd.callbacks.weight_rescaling.find_layers import find_layers
@@ -43,7 +42,7 @@ LARGE_EPS = 1e-2
 """Fraction of a variance from which the constant of a normalisation matters."""
 
 
-@read_numbers
+@check_arguments
 class WeightRescaling(Callback):
     r"""Periodically reset the norms of scale-invariant weights, as a replacement for weight decay.
 
@@ -126,7 +125,6 @@ class WeightRescaling(Callback):
         weight_decay: DecayPolicy = "off",
         log_layers: bool = False,
     ) -> None:
-        target = plain_number(target)
         if isinstance(target, str) or target is None:
             expect_one_of(target, Target | None, "target", "Or give a number.")
         else:

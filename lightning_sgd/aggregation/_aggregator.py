@@ -19,7 +19,8 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import Words, expect, plain_number, read_numbers
+from lightning_sgd._arguments import check_arguments
+from lightning_sgd._validation import Words, expect
 from lightning_sgd.functional.robust.stacked_rows import (
     BLOCK,
     Rows,
@@ -49,7 +50,7 @@ class AggregationReport:
     top_eigenvalue: float | None = None
 
 
-@read_numbers
+@check_arguments
 class Aggregator(ABC):
     """Base class of robust aggregation rules. Call it with an (n, d) tensor that has one row per worker.
 
@@ -71,7 +72,6 @@ class Aggregator(ABC):
 
     def __init__(self, num_byzantine: int) -> None:
         remedy = "It is the number of workers that may be faulty."
-        num_byzantine = plain_number(num_byzantine)
         is_count = isinstance(num_byzantine, int) and num_byzantine >= 0
         expect(is_count, "num_byzantine", "a non-negative integer", num_byzantine, remedy)
         self.num_byzantine = num_byzantine

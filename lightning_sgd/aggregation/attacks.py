@@ -8,7 +8,8 @@ from typing import Literal, TypeAlias
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import expect, expect_one_of, is_finite_at_least, read_numbers
+from lightning_sgd._arguments import check_arguments
+from lightning_sgd._validation import expect, expect_one_of, is_finite_at_least
 from lightning_sgd.aggregation._aggregator import Aggregator
 from lightning_sgd.aggregation._attack import Attack, Scope
 from lightning_sgd.functional.robust.attacks import alie_factor, largest_hidden_factor, maximize
@@ -17,7 +18,7 @@ Sign: TypeAlias = Literal[-1, 1]
 Direction: TypeAlias = Literal["alie", "ipm"]
 
 
-@read_numbers
+@check_arguments
 class SignFlip(Attack):
     """Send the negated local gradient, or the negated mean of the honest gradients.
 
@@ -39,7 +40,7 @@ class SignFlip(Attack):
         return -honest.mean(dim=0).expand_as(own) if self.omniscient else -own
 
 
-@read_numbers
+@check_arguments
 class IPM(Attack):
     """Inner-product manipulation, or fall of empires: −ε times the mean of the honest rows.
 
@@ -67,7 +68,7 @@ class IPM(Attack):
         return (-self.epsilon * honest.mean(dim=0)).expand_as(own)
 
 
-@read_numbers
+@check_arguments
 class ALIE(Attack):
     r"""A Little Is Enough: send :math:`\mu - z \sigma`, which stays within the honest spread in every coordinate.
 
@@ -104,7 +105,7 @@ class ALIE(Attack):
         return (honest.mean(dim=0) + self.sign * z * _deviation(honest)).expand_as(own)
 
 
-@read_numbers
+@check_arguments
 class MinMax(Attack):
     r"""Min-max attack: move as far as possible along −σ while staying within the diameter of the honest rows.
 
@@ -135,7 +136,7 @@ class MinMax(Attack):
         return (honest.mean(dim=0) + gamma * direction).expand_as(own)
 
 
-@read_numbers
+@check_arguments
 class OptimalFactor(Attack):
     r"""Send :math:`\mu - \gamma \sigma` or :math:`\mu - \gamma \mu` with the γ that maximizes a known rule's error.
 

@@ -8,12 +8,13 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import expect, is_finite_at_least, plain_number, read_numbers
+from lightning_sgd._arguments import check_arguments
+from lightning_sgd._validation import expect, is_finite_at_least
 from lightning_sgd.aggregation._aggregator import GramRule
 from lightning_sgd.functional.robust.geometric_median import distances_from
 
 
-@read_numbers
+@check_arguments
 class CenteredClipping(GramRule):
     r"""Centered clipping: the previous result plus the mean deviation from it, with each clipped to ``radius``.
 
@@ -54,7 +55,6 @@ class CenteredClipping(GramRule):
     ) -> None:
         super().__init__(num_byzantine)
         self._weigh_workers(worker_weights)
-        radius = plain_number(radius)
         fits = radius == "auto" or (is_finite_at_least(radius, 0.0) and radius > 0)
         expect(
             fits,

@@ -7,12 +7,13 @@ from typing import ClassVar, Literal, TypeAlias
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import expect, expect_one_of, is_finite_at_least, read_numbers
+from lightning_sgd._arguments import check_arguments
+from lightning_sgd._validation import expect, expect_one_of, is_finite_at_least
 from lightning_sgd.aggregation._attack import Attack, Scope
 from lightning_sgd.functional.robust.attacks import flip_exponent_bit
 
 
-@read_numbers
+@check_arguments
 class GaussianAttack(Attack):
     """Independent normal noise in place of a gradient.
 
@@ -39,7 +40,7 @@ class GaussianAttack(Attack):
         return (self.mean + self.std * noise).to(own)
 
 
-@read_numbers
+@check_arguments
 class ConstantAttack(Attack):
     """The same number in every coordinate, such as 0 for a worker that does not train.
 
@@ -80,7 +81,7 @@ class NonFinite(ConstantAttack):
         super().__init__(float(value))
 
 
-@read_numbers
+@check_arguments
 class BitFlip(Attack):
     """Simulate memory faults by flipping one exponent bit in random coordinates of the worker's gradient.
 
@@ -113,7 +114,7 @@ class BitFlip(Attack):
         return sent
 
 
-@read_numbers
+@check_arguments
 class LabelFlip:
     """Label flipping: a faulty worker trains normally, but with each label y replaced by K − 1 − y.
 

@@ -8,7 +8,8 @@ from typing import Literal, TypeAlias
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import expect, expect_one_of, is_finite_at_least, read_numbers
+from lightning_sgd._arguments import check_arguments
+from lightning_sgd._validation import expect, expect_one_of, is_finite_at_least
 from lightning_sgd.aggregation._aggregator import GramRule
 from lightning_sgd.functional.robust.geometric_median import median_among_rows, weiszfeld
 from lightning_sgd.functional.robust.stacked_rows import squared_distances
@@ -16,7 +17,7 @@ from lightning_sgd.functional.robust.stacked_rows import squared_distances
 Start: TypeAlias = Literal["mean", "zero"]
 
 
-@read_numbers
+@check_arguments
 class GeometricMedian(GramRule):
     r"""The point :math:`\operatorname{argmin}_z \sum_i w_i \lVert x_i - z \rVert` with the smallest sum of distances.
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import expect, read_numbers
+from lightning_sgd._arguments import check_arguments
+from lightning_sgd._validation import expect
 from lightning_sgd.aggregation._aggregator import Aggregator, GramRule
 from lightning_sgd.functional.robust.order_statistics import mean_near_median
 from lightning_sgd.functional.robust.stacked_rows import squared_distances
@@ -26,7 +27,7 @@ def krum_scores(distances: Tensor, num_neighbours: int) -> Tensor:
     return distances.sort(dim=1).values[:, 1 : num_neighbours + 1].sum(dim=1)
 
 
-@read_numbers
+@check_arguments
 class MultiKrum(GramRule):
     """The mean of the ``num_selected`` rows of smallest Krum score.
 
@@ -96,7 +97,7 @@ class MultiKrum(GramRule):
         return weights
 
 
-@read_numbers
+@check_arguments
 class Krum(MultiKrum):
     """The row with the smallest sum of squared distances to the n − f − 2 rows nearest to it.
 
@@ -124,7 +125,7 @@ class Krum(MultiKrum):
         super().__init__(num_byzantine, 1, num_neighbours)
 
 
-@read_numbers
+@check_arguments
 class Bulyan(Aggregator):
     """Select n − 2f rows by repeated Krum, then average the n − 4f values nearest to each coordinate's median.
 

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
-from lightning_sgd._validation import read_numbers
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd.aggregation._aggregator import CoordinateRule
 from lightning_sgd.functional.robust.stacked_rows import combine
 
 
-@read_numbers
+@check_arguments
 class Mean(CoordinateRule):
     r"""The mean of the rows, :math:`\sum_i w_i x_i / \sum_i w_i`. Not robust: one faulty row can move it arbitrarily.
 

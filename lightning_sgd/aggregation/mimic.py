@@ -7,11 +7,12 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import expect, read_numbers
+from lightning_sgd._arguments import check_arguments
+from lightning_sgd._validation import expect
 from lightning_sgd.aggregation._attack import Attack
 
 
-@read_numbers
+@check_arguments
 class Mimic(Attack):
     r"""A copy of one honest worker's row, so that it counts several times.
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import expect, read_numbers
+from lightning_sgd._arguments import check_arguments
+from lightning_sgd._validation import expect
 from lightning_sgd.aggregation._aggregator import GramRule
 from lightning_sgd.functional.robust.stacked_rows import squared_distances
 
@@ -40,7 +41,7 @@ class FABA(GramRule):
         return weights / weights.sum()
 
 
-@read_numbers
+@check_arguments
 class MoNNA(GramRule):
     """The mean of the n − f rows nearest to a trusted worker's row, including that row.
 

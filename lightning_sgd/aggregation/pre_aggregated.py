@@ -8,11 +8,13 @@ from typing import cast
 import torch
 from torch import Tensor
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import expect
 from lightning_sgd.aggregation._aggregator import Aggregator
 from lightning_sgd.aggregation.pre_aggregation import PreAggregator
 
 
+@check_arguments
 class PreAggregated(Aggregator):
     """An aggregation rule preceded by one or more linear pre-aggregations.
 

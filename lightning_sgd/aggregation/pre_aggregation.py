@@ -9,7 +9,8 @@ from typing import Literal, cast
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import expect, is_finite_at_least, read_numbers
+from lightning_sgd._arguments import check_arguments
+from lightning_sgd._validation import expect, is_finite_at_least
 from lightning_sgd.aggregation._draws import Draws
 from lightning_sgd.functional.robust.stacked_rows import (
     Rows,
@@ -125,7 +126,7 @@ class NNM(PreAggregator):
         return torch.zeros_like(gram).scatter_(1, nearest, 1 / num_nearest)
 
 
-@read_numbers
+@check_arguments
 class Bucketing(PreAggregator):
     """Average the rows in random buckets of ``bucket_size``, reshuffled on every call.
 
@@ -185,7 +186,7 @@ class Bucketing(PreAggregator):
         return f"Bucketing(bucket_size={self.bucket_size})"
 
 
-@read_numbers
+@check_arguments
 class Clip(PreAggregator):
     r"""Clip each row's norm to ``radius``: :math:`x_i \min(1, c / \lVert x_i \rVert)`.
 

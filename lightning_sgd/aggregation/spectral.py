@@ -8,11 +8,11 @@ from typing import Literal, TypeAlias, cast
 import torch
 from torch import Tensor
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import (
     expect,
     expect_one_of,
     is_finite_at_least,
-    read_numbers,
     warn_no_effect,
 )
 from lightning_sgd.aggregation._aggregator import GramRule
@@ -27,7 +27,7 @@ FilterStop: TypeAlias = Literal["noise_floor", "agnostic", "threshold"]
 FilterMode: TypeAlias = Literal["soft", "hard"]
 
 
-@read_numbers
+@check_arguments
 class SpectralFilter(GramRule):
     r"""A mean that down-weights outliers along the top principal component. Its error has no :math:`\sqrt d` factor.
 
@@ -141,7 +141,7 @@ def _check_sigma0(stop: str, sigma0: float | None) -> None:
         warn_no_effect(f"sigma0 has no effect with stop={stop!r}.")
 
 
-@read_numbers
+@check_arguments
 class DnC(GramRule):
     """Divide and conquer: the mean without the rows that project most onto the top principal component.
 

@@ -9,7 +9,8 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
-from lightning_sgd._validation import expect, expect_one_of, read_numbers, warn_no_effect
+from lightning_sgd._arguments import check_arguments
+from lightning_sgd._validation import expect, expect_one_of, warn_no_effect
 from lightning_sgd.data._resumable_module import ResumableDataModule
 from lightning_sgd.data.resumable import ResumableDataLoader
 from lightning_sgd.functional.partition import partition_by_label
@@ -21,7 +22,7 @@ NUM_CLASSES = 10
 BatchFormat: TypeAlias = Literal["tuple", "dict"]
 
 
-@read_numbers
+@check_arguments
 class DigitsDataModule(ResumableDataModule):
     """The 1797 handwritten digits of scikit-learn, 8×8 pixels in [0, 1], ten classes.
 

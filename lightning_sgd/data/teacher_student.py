@@ -9,12 +9,12 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, DistributedSampler
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import (
     expect,
     expect_one_of,
     expect_whole,
     is_finite_at_least,
-    read_numbers,
 )
 from lightning_sgd.data._resumable_module import ResumableDataModule
 from lightning_sgd.data.resumable import ResumableDataLoader
@@ -24,7 +24,7 @@ from lightning_sgd.functional.teacher_student.population_loss import Activation,
 Batch = tuple[Tensor, Tensor]
 
 
-@read_numbers
+@check_arguments
 class TeacherStudentData(ResumableDataModule):
     """Gaussian inputs x, and the outputs Σ_i σ(⟨v_i, x⟩) of a planted two-layer network.
 

@@ -8,10 +8,10 @@ from typing import Any, Protocol
 
 from torch.optim import Optimizer
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import (
     expect,
     is_finite_at_least,
-    read_numbers,
     warn_no_effect,
     warn_outside_intended_use,
 )
@@ -45,7 +45,7 @@ class SupportsErrorModel(Protocol):
         """Return the pair (δ, c); ``None`` before anything was measured."""
 
 
-@read_numbers
+@check_arguments
 class BiasedSGDLR(PlannedLR):
     r"""Worst-case optimal learning rate schedule for compressed, quantized or otherwise biased gradients.
 

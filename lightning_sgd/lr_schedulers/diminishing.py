@@ -6,7 +6,8 @@ from dataclasses import asdict
 
 from torch.optim import Optimizer
 
-from lightning_sgd._validation import read_numbers, warn_outside_intended_use
+from lightning_sgd._arguments import check_arguments
+from lightning_sgd._validation import warn_outside_intended_use
 from lightning_sgd.functional.step_size.diminishing import (
     DiminishingSteps,
     StepForm,
@@ -17,7 +18,7 @@ from lightning_sgd.lr_schedulers._plain_sgd import differences_from_plain_sgd
 from lightning_sgd.lr_schedulers._planned import PlannedLR
 
 
-@read_numbers
+@check_arguments
 class DiminishingLR(PlannedLR):
     r"""A 1/t learning rate decay with convergence guarantees for strongly convex objectives.
 

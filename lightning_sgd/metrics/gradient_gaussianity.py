@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect, read_numbers
+from lightning_sgd._validation import expect
 from lightning_sgd.functional.noise.gaussian_null import TestName
 from lightning_sgd.functional.noise.gradient_gaussianity import (
     GaussianityResult,
@@ -20,7 +20,7 @@ from lightning_sgd.functional.noise.normality_tests import MAX_SAMPLES
 from lightning_sgd.metrics._scalar_metric import ScalarMetric
 
 
-@read_numbers
+@check_arguments
 class GradientGaussianity(ScalarMetric):
     """Fraction of random projections of the gradients that fail a normality test.
 

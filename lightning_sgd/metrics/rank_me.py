@@ -8,13 +8,13 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect, is_finite_at_least, read_numbers
+from lightning_sgd._validation import expect, is_finite_at_least
 from lightning_sgd.functional.spectra.gram import gram_singular_values
 from lightning_sgd.functional.spectra.rank_measures import rankme
 from lightning_sgd.metrics._scalar_metric import ScalarMetric
 
 
-@read_numbers
+@check_arguments
 class RankMe(ScalarMetric):
     r"""Effective rank of features, for self-supervised learning without labels.
 

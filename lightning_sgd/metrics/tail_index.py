@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect, expect_one_of, read_numbers
+from lightning_sgd._validation import expect, expect_one_of
 from lightning_sgd.functional.noise.dyadic_ladder import LadderSums, coordinate_sums, pooled_sums
 from lightning_sgd.functional.noise.tail_index import TailIndexResult, tail_index_of
 from lightning_sgd.metrics._scalar_metric import ScalarMetric
@@ -16,7 +16,7 @@ from lightning_sgd.metrics._scalar_metric import ScalarMetric
 TailIndexMode: TypeAlias = Literal["pooled", "coordinate"]
 
 
-@read_numbers
+@check_arguments
 class TailIndex(ScalarMetric):
     r"""Tail index of all samples since the last reset: 2 for Gaussian samples, lower for heavier tails.
 

@@ -8,14 +8,14 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect, expect_one_of, read_numbers
+from lightning_sgd._validation import expect, expect_one_of
 from lightning_sgd.functional.noise.titration import expect_confidence
 from lightning_sgd.metrics._scalar_metric import ScalarMetric
 
 ScoreName: TypeAlias = Literal["joint", "conditional", "confident"]
 
 
-@read_numbers
+@check_arguments
 class TitrationScore(ScalarMetric):
     """Fraction of predictions on noisy inputs that are confident and differ from the reference.
 

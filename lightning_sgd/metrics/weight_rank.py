@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torchmetrics import Metric
 
 from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import Words, expect, read_numbers
+from lightning_sgd._validation import Words, expect
 from lightning_sgd.functional.spectra.spectral_stats import Measure, SpectralMeasures, StatsMethod
 from lightning_sgd.functional.spectra.weight_matrices import find_weight_matrices, without_frozen
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from torchmetrics.utilities.plot import _AX_TYPE, _PLOT_OUT_TYPE
 
 
-@read_numbers
+@check_arguments
 class WeightRank(Metric):
     """Measures of the rank of weight matrices, per matrix and on average.
 

@@ -11,7 +11,8 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torchmetrics.classification import MulticlassAccuracy
 
-from lightning_sgd._validation import expect, expect_one_of, read_numbers
+from lightning_sgd._arguments import check_arguments
+from lightning_sgd._validation import expect, expect_one_of
 
 Batch: TypeAlias = Sequence[Tensor] | dict[str, Tensor]
 NUM_CLASSES = 10
@@ -20,7 +21,7 @@ IMAGE_SIZE = 8
 Architecture: TypeAlias = Literal["mlp", "cnn"]
 
 
-@read_numbers
+@check_arguments
 class DigitsClassifier(LightningModule):
     """A small network for 8×8 digits: an MLP, or a CNN that reaches over 97 % test accuracy.
 

@@ -8,11 +8,11 @@ import torch
 from lightning.pytorch import LightningModule
 from torch import Tensor, nn
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import (
     expect,
     expect_one_of,
     expect_whole,
-    read_numbers,
     warn_no_effect,
 )
 from lightning_sgd.data.teacher_student import Batch, TeacherStudentData
@@ -34,7 +34,7 @@ SHARED = ("dim", "num_teachers", "separation", "activation", "seed")
 """Arguments from which model and data draw the same teacher."""
 
 
-@read_numbers
+@check_arguments
 class TeacherStudent(LightningModule):
     r"""A two-layer student network that recovers the neurons of a teacher from Gaussian inputs.
 

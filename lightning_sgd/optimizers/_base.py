@@ -12,12 +12,12 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import Optimizer, ParamsT, StateDict
 
+from lightning_sgd._arguments import plain_data, plain_group
 from lightning_sgd._validation import (
     Words,
     expect,
     expect_switch,
     is_finite_at_least,
-    plain_number,
     warn_at_user_line,
     warn_no_effect,
 )
@@ -70,8 +70,7 @@ class GroupwiseOptimizer(Optimizer):
     _warned: frozenset[str] = frozenset()
 
     def __init__(self, params: ParamsT, defaults: ParamGroup) -> None:
-        # YAML reads 1e-3 as text, and NumPy scalars would keep a checkpoint from loading with `weights_only=True`.
-        super().__init__(params, {name: plain_number(value) for name, value in defaults.items()})
+        super().__init__(plain_data(params), plain_group(defaults))
 
     @abstractmethod
     def step_group(self, group: ParamGroup) -> None:
@@ -106,8 +105,7 @@ class GroupwiseOptimizer(Optimizer):
     def add_param_group(self, param_group: ParamGroup) -> None:
         """Add a parameter group, which may override any constructor argument."""
         # Checked before torch appends the group: an error leaves the optimizer as it was.
-        settings = {k: v if k == "params" else plain_number(v) for k, v in param_group.items()}
-        group = self.complete_group(settings)
+        group = self.complete_group(plain_group(param_group))
         self._warn_of_misspelling(group)
         self.check_group({**self.defaults, **group})
         super().add_param_group(group)

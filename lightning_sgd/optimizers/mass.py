@@ -11,11 +11,11 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import ParamsT, StateDict
 
+from lightning_sgd._arguments import plain_data
 from lightning_sgd._validation import (
     Words,
     expect,
     is_finite_at_least,
-    plain_number,
     warn_no_effect,
     warn_outside_intended_use,
 )
@@ -138,7 +138,7 @@ class MaSS(GroupwiseOptimizer):
             "fused": fused,
             "differentiable": differentiable,
         }
-        gamma, eta2 = plain_number(gamma), plain_number(eta2)
+        gamma, eta2 = plain_data((gamma, eta2), parse_numbers=True)
         if gamma is not None or eta2 is not None:
             if (alpha, kappa_tilde) != (0.05, 2.0):
                 warn_no_effect(

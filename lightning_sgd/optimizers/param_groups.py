@@ -12,8 +12,9 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.optim import Optimizer
 
+from lightning_sgd._arguments import plain_data, plain_group
 from lightning_sgd._distributed import refuse_flattened_model
-from lightning_sgd._validation import Words, expect, is_finite_at_least, plain_number
+from lightning_sgd._validation import Words, expect, is_finite_at_least
 
 Settings: TypeAlias = Mapping[str, Any]
 
@@ -59,11 +60,10 @@ def param_groups(
     names = _names(module)
     left = dict(names)
     found: list[dict[str, Any]] = []
-    for group in groups:
+    for group in plain_data(groups):
         _check_settings(group)
         chosen = _take(group["params"], names, left)
-        settings = {key: _plain(key, value) for key, value in group.items()}
-        found.append(settings | {"params": chosen})
+        found.append(plain_group(group) | {"params": chosen})
     found.append({"params": list(left)})
     if not decay_norms_and_biases:
         undecayed = set(_norms_and_biases(module, names))
@@ -154,7 +154,7 @@ def _check_settings(group: Settings) -> None:
     )
     for key in ("lr", "weight_decay"):
         # torch checks the optimizer's own, not those of a group.
-        value = _plain(key, group.get(key, 0.0))
+        value = plain_group(group).get(key, 0.0)
         fits = isinstance(value, Tensor) or is_finite_at_least(value, 0)
         expect(
             fits, key, "a number ≥ 0 in each group", value, "Omit it to use the optimizer's value."
@@ -174,11 +174,6 @@ def _family(base: type[Optimizer]) -> Iterator[type[Optimizer]]:
     yield base
     for subclass in base.__subclasses__():
         yield from _family(subclass)
-
-
-def _plain(key: str, value: Any) -> Any:
-    """Read numbers that YAML takes for text, such as ``1e-3``."""
-    return value if key in {"params", "name"} else plain_number(value)
 
 
 def _norms_and_biases(module: nn.Module, names: dict[Tensor, list[str]]) -> Iterator[Tensor]:

@@ -8,12 +8,11 @@ from typing import Any, Literal, TypeAlias
 import torch
 from torch import Tensor
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import (
     expect,
     expect_one_of,
     is_finite_at_least,
-    plain_number,
-    read_numbers,
 )
 from lightning_sgd.functional.sampling.batch_selection import (
     draw_rows,
@@ -89,7 +88,7 @@ class Selection(ABC):
         """
 
 
-@read_numbers
+@check_arguments
 class Presampling(Selection):
     r"""Score a larger batch of candidates and importance-sample from it, whenever the gain outweighs the cost.
 
@@ -125,7 +124,6 @@ class Presampling(Selection):
     def __init__(
         self, factor: float = 3.0, threshold: float | None = None, decay: float = 0.9
     ) -> None:
-        factor, threshold, decay = plain_number([factor, threshold, decay])
         expect(is_finite_at_least(factor, 1), "factor", "at least 1", factor, "3 is usual.")
         expect(
             threshold is None or threshold >= 0,
@@ -198,7 +196,7 @@ class Presampling(Selection):
         return round(self.factor * batch_size)
 
 
-@read_numbers
+@check_arguments
 class InBatchSelection(Selection):
     """Train on the harder part of each batch, which saves backward passes and is biased.
 
@@ -245,8 +243,6 @@ class InBatchSelection(Selection):
         floor: float = 0.0,
         num_history: int = 1024,
     ) -> None:
-        keep, start, end, floor = plain_number([keep, start, end, floor])
-        interrupt, num_history = plain_number([interrupt, num_history])
         expect(0 < keep <= 1, "keep", "in (0, 1]", keep, "It is a fraction of the batch.")
         expect_one_of(rule, SelectionRule, "rule")
         expect(

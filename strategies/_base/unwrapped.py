@@ -58,7 +58,6 @@ from lightning_sgd._validation import (
     expect,
     expect_one_of,
     expect_whole,
-    plain_number,
     warn_no_effect,
 )
 from lightning_sgd.functional.distributed.traffic import Traffic, all_reduce_traffic
@@ -130,7 +129,6 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
         super().__init__(
             process_group_backend=process_group_backend, timeout=timeout, start_method=start_method
         )
-        sigterm_every_n_batches = plain_number(sigterm_every_n_batches)
         remedy = "Use 1 to check after every batch, or 0 to disable the check."
         expect_whole(sigterm_every_n_batches, 0, "sigterm_every_n_batches", remedy)
         self.initial_weights = initial_weights

@@ -14,12 +14,11 @@ from typing import Any, ClassVar, Literal, TypeAlias
 from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import (
     expect,
     expect_one_of,
     expect_whole,
-    plain_number,
-    read_numbers,
     warn_no_effect,
     warn_outside_intended_use,
 )
@@ -54,7 +53,7 @@ MIN_IDLE = 10
 """Fewest steps without a result in succession, after which the training ends."""
 
 
-@read_numbers
+@check_arguments
 class ByzantineStrategy(RobustReduce, OverlappedAggregation):
     r"""Aggregates gradients with a robust rule that tolerates a minority of faulty workers.
 
@@ -166,8 +165,6 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
             timeout=timeout,
             start_method=start_method,
         )
-        num_byzantine, worker_momentum = plain_number(num_byzantine), plain_number(worker_momentum)
-        audit_every, byzantine_ranks = plain_number(audit_every), plain_number(byzantine_ranks)
         if num_byzantine is None:
             num_byzantine = aggregator.num_byzantine if isinstance(aggregator, Aggregator) else 0
         self.rule = get_aggregator(aggregator, num_byzantine)

@@ -9,11 +9,11 @@ from typing import Any, ClassVar
 import torch
 from lightning.pytorch import Trainer
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import (
     expect,
     expect_switch,
     expect_whole,
-    read_numbers,
     warn_no_effect,
     warn_outside_intended_use,
 )
@@ -38,7 +38,7 @@ LOOK_SECONDS = 0.5
 """How often a rank looks whether the others still run."""
 
 
-@read_numbers
+@check_arguments
 class HogwildStrategy(EqualReplicasStrategy):
     r"""Trains one model in shared memory with lock-free, asynchronous updates from several processes.
 

@@ -9,12 +9,11 @@ from typing import Any, ClassVar, Literal, TypeAlias
 from lightning.pytorch import Trainer
 from torch import Tensor
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import (
     expect,
     expect_one_of,
     expect_whole,
-    plain_number,
-    read_numbers,
     warn_no_effect,
 )
 from lightning_sgd.functional.distributed.flat_buffers import real
@@ -48,7 +47,7 @@ EvaluatedModel: TypeAlias = Literal["mean", "anchor", "local"]
 PULLBACK, ANCHOR_MOMENTUM = 0.6, 0.7
 
 
-@read_numbers
+@check_arguments
 class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
     r"""Trains a model on each rank; every ``period`` steps it is pulled towards a mean computed in the background.
 
@@ -172,8 +171,6 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
             start_method=start_method,
         )
         expect_one_of(eval_model, EvaluatedModel, "eval_model")
-        period, warmup_steps = plain_number(period), plain_number(warmup_steps)
-        pullback, anchor_momentum = plain_number(pullback), plain_number(anchor_momentum)
         expect_whole(period, 1, "period", "The default is 2.")
         remedy = "With 1 training makes no progress, and with 0 the ranks drift apart. The default is 0.6."
         expect(0 < pullback < 1, "pullback", "in (0, 1)", pullback, remedy)
@@ -185,7 +182,6 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         self.lr_compensation, self.scale_velocity_with_lr = lr_compensation, scale_velocity_with_lr
         self.warmup_steps, self.in_background = warmup_steps, overlap
         self.eval_model = eval_model
-        outer_lr, fragments = plain_number(outer_lr), plain_number(fragments)
         self.make_outer = read_outer_settings(outer_optimizer, outer_lr, fragments, period)
         self.outer_optimizer, self.outer_lr, self.fragments = outer_optimizer, outer_lr, fragments
         if self.make_outer is not None:

@@ -13,7 +13,8 @@ from lightning.pytorch.core.optimizer import LightningOptimizer
 from lightning.pytorch.utilities import rank_zero_info
 from torch.optim import Optimizer
 
-from lightning_sgd._validation import Words, expect, read_numbers
+from lightning_sgd._arguments import check_arguments
+from lightning_sgd._validation import Words, expect
 from lightning_sgd.strategies._base.common_model import BufferRule
 from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
 from lightning_sgd.strategies._base.replica import Replica
@@ -36,7 +37,7 @@ ELEMENTWISE = (
 """Optimizers of torch that treat every element alone."""
 
 
-@read_numbers
+@check_arguments
 class ShardedStepStrategy(EqualReplicasStrategy):
     r"""Shards optimizer state and computation across ranks, like ZeRO-1, with DDP's communication volume.
 

@@ -10,14 +10,12 @@ from typing import Any, Literal, TypeAlias
 import torch
 from torch import Tensor
 
-from lightning_sgd._arguments import named_calls
+from lightning_sgd._arguments import check_arguments, named_calls
 from lightning_sgd._validation import (
     expect,
     expect_one_of,
     expect_switch,
     is_finite_at_least,
-    plain_number,
-    read_numbers,
     warn_no_effect,
 )
 from lightning_sgd.functional.distributed.stochastic_sign import (
@@ -102,7 +100,7 @@ class SignCompressor(ABC):
         return ""
 
 
-@read_numbers
+@check_arguments
 class StoSign(SignCompressor):
     r"""The sign of the gradient with uniform noise: its mean is the gradient, divided by the width of the noise.
 
@@ -133,7 +131,6 @@ class StoSign(SignCompressor):
         smoothing: float = SMOOTHING,
         clip: float | None = None,
     ) -> None:
-        b = plain_number(b)
         if isinstance(b, str):
             expect_one_of(
                 b, WidthRule, "b", "Or pass a number to use one width for all coordinates."
@@ -216,7 +213,7 @@ class Sign(SignCompressor):
         return signs
 
 
-@read_numbers
+@check_arguments
 class ProxSign(Sign):
     """The sign of a proximal-gradient step, for losses with a penalty or bounds on the weights.
 
@@ -277,7 +274,7 @@ class ProxSign(Sign):
         self._signs = []
 
 
-@read_numbers
+@check_arguments
 class DPSign(SignCompressor):
     r"""The sign of the clipped gradient with Gaussian noise, which makes each message differentially private.
 

@@ -10,6 +10,7 @@ import torch
 from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import (
     Words,
     expect,
@@ -42,6 +43,7 @@ SAMPLE = 2**14
 """Coordinates on which flipped and certain signs are counted."""
 
 
+@check_arguments
 class StochasticSignStrategy(GradientAggregationStrategy):
     r"""Compresses gradients to one stochastic sign per coordinate, and aggregates them by majority vote.
 

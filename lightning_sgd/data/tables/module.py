@@ -13,8 +13,9 @@ from numpy.typing import NDArray  # noqa: TC002 - LightningCLI resolves annotati
 from torch import Tensor
 from torch.utils.data import DataLoader, DistributedSampler
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._run_log import announce
-from lightning_sgd._validation import Words, expect, expect_one_of, expect_whole, read_numbers
+from lightning_sgd._validation import Words, expect, expect_one_of, expect_whole
 from lightning_sgd.data._resumable_module import ResumableDataModule
 from lightning_sgd.data.resumable import ResumableDataLoader
 from lightning_sgd.data.tables.batches import Batch, TableGroups, TableRows, as_it_is
@@ -26,7 +27,7 @@ from lightning_sgd.data.tables.splitting import Split
 TaskOrAuto: TypeAlias = Literal["auto", "regression", "classification", "ranking"]
 
 
-@read_numbers
+@check_arguments
 class TableDataModule(ResumableDataModule):
     """A data module for tables with numeric and categorical columns, for any model that takes ``(x, y)``.
 

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import (
     Words,
     expect,
@@ -21,7 +22,6 @@ from lightning_sgd._validation import (
     expect_switch,
     expect_whole,
     is_finite_at_least,
-    read_numbers,
     warn_no_effect,
 )
 from lightning_sgd.functional.adversarial.frozen import Mode, frozen, module_of
@@ -34,7 +34,7 @@ OVERSHOOT = 2.5
 """All steps together are as long as so many radii, so that the boundary can be reached from any start."""
 
 
-@read_numbers
+@check_arguments
 @dataclass(frozen=True)
 class LpAttack:
     r"""A PGD attack that maximizes a model's loss over input perturbations of norm at most ε.

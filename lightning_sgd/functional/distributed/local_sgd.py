@@ -21,7 +21,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 
-from lightning_sgd._validation import expect, is_whole, plain_number
+from lightning_sgd._validation import expect, is_whole
 
 PERIOD_REMEDY = (
     "Pass an integer, or a schedule such as {0: 1, 1000: 8} that maps start steps to periods."
@@ -51,7 +51,6 @@ class PeriodSchedule:
     """
 
     def __init__(self, period: int | Mapping[int, int] | None) -> None:
-        period = plain_number(period)
         table = period if isinstance(period, Mapping) else {0: period}
         periods = [h for h in table.values() if h is not None]
         for h in periods:

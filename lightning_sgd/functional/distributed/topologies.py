@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
 
-from lightning_sgd._validation import expect, read_numbers
+from lightning_sgd._arguments import check_arguments
+from lightning_sgd._validation import expect
 from lightning_sgd.functional.distributed.mixing import Mixing
 
 
@@ -91,7 +92,7 @@ class Ring(Topology):
         return _evenly({(rank + step) % num_ranks for step in (-1, 0, 1)})
 
 
-@read_numbers
+@check_arguments
 @dataclass(frozen=True)
 class Torus(Topology):
     """Connects each rank with four neighbours in a wrap-around grid, with weights ⅕.

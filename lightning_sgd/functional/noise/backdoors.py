@@ -9,12 +9,12 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import (
     Words,
     expect,
     expect_whole,
     is_finite_at_least,
-    read_numbers,
 )
 from lightning_sgd.functional.noise.titration import MIN_CONFIDENT, TitrationCurve
 
@@ -104,7 +104,7 @@ def _median(values: Tensor) -> Tensor:
     return values.quantile(0.5, dim=0)
 
 
-@read_numbers
+@check_arguments
 class PatchTrigger:
     """A backdoor trigger for testing detectors: a bright corner patch associated with a target class.
 

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect, expect_one_of, read_numbers
+from lightning_sgd._validation import expect, expect_one_of
 from lightning_sgd.functional.noise.gaussian_null import (
     TESTS,
     DirectionTests,
@@ -33,7 +33,7 @@ NUM_FAMILIES = 2  # random directions, coordinates
 MIN_GRADIENTS = 20
 
 
-@read_numbers
+@check_arguments
 @dataclass(frozen=True)
 class GaussianitySettings:
     """Normality test settings, shared by the function, the metric and the monitor.

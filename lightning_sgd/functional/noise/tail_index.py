@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect, expect_one_of, is_whole, plain_number
+from lightning_sgd._validation import expect, expect_one_of, is_whole
 from lightning_sgd.functional.noise.dyadic_ladder import (
     LadderSums,
     coordinate_sums,
@@ -216,7 +216,6 @@ def largest_divisor(num: int) -> int:
 
 
 def _block_length(num: int, wanted: int | Literal["sqrt"]) -> int:
-    wanted = plain_number(wanted)
     if isinstance(wanted, str):
         expect_one_of(wanted, Literal["sqrt"], "block_length", "Or pass an integer.")
     length = largest_divisor(num) if wanted == "sqrt" else wanted

@@ -45,7 +45,7 @@ from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
 from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect, expect_one_of, is_finite_at_least, read_numbers
+from lightning_sgd._validation import expect, expect_one_of, is_finite_at_least
 
 Assumption: TypeAlias = Literal["smooth", "convex", "strongly_convex", "shifted"]
 Branch: TypeAlias = Literal["closed_form", "searched"]
@@ -55,7 +55,7 @@ LARGEST_EXCESS = 1e12
 """Where only the error moves the parameters, s would have to be infinite."""
 
 
-@read_numbers
+@check_arguments
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BiasedSGDProblem:
     r"""Assumptions about a finite-sum objective, the mean of functions :math:`f_i` sampled one per step.

@@ -30,12 +30,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import (
     expect,
     expect_switch,
     expect_whole,
     is_finite_at_least,
-    read_numbers,
 )
 from lightning_sgd.functional.tangent_kernel.lanczos import Lanczos, tridiagonal, wide_dtype
 from lightning_sgd.functional.tangent_kernel.operator import SymmetricOperator
@@ -45,7 +45,7 @@ MARGIN = 3
 largest one."""
 
 
-@read_numbers
+@check_arguments
 @dataclass(frozen=True, slots=True)
 class DescentStep:
     """The gradient descent hyperparameters that determine the convergence rate along each eigendirection.

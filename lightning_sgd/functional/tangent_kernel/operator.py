@@ -23,8 +23,9 @@ from torch import Tensor, nn
 from torch.func import functional_call
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._batches import logits_of
-from lightning_sgd._validation import Words, expect, expect_whole, read_numbers
+from lightning_sgd._validation import Words, expect, expect_whole
 from lightning_sgd.functional.evaluation_mode import evaluating
 from lightning_sgd.functional.precision import full_precision
 
@@ -47,7 +48,7 @@ class SymmetricOperator(Protocol):
         """Multiply a vector, and keep its dtype."""
 
 
-@read_numbers
+@check_arguments
 class TangentKernelOperator:
     """The empirical neural tangent kernel (NTK) as a linear operator that never materializes the Jacobian.
 

@@ -10,8 +10,9 @@ import torch
 from lightning.pytorch.cli import OptimizerCallable
 from torch import Tensor
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._distributed import reduce_mean, reduce_sum
-from lightning_sgd._validation import Words, expect, read_numbers, warn_no_effect
+from lightning_sgd._validation import Words, expect, warn_no_effect
 from lightning_sgd.functional.boosting import (
     BinaryLogistic,
     BoostingLoss,
@@ -31,7 +32,7 @@ from lightning_sgd.models.grownet.settings import Order, check_settings
 from lightning_sgd.models.grownet.step_sizes import StepSizes
 
 
-@read_numbers
+@check_arguments
 class GrowNet(PhasedModule):
     r"""Gradient boosting with shallow networks, which are fine-tuned jointly after each new one is added.
 
