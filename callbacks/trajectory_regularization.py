@@ -30,6 +30,7 @@ from lightning_sgd.functional.optim.tra import (
     pull_strength,
     regularized_gradients,
 )
+from lightning_sgd.optimizers._frozen import drop_frozen_gradients
 from lightning_sgd.optimizers._stages import StagedOptimizer, check_stages
 from lightning_sgd.optimizers._tensors import refuse_sharded, refuse_sparse
 
@@ -164,6 +165,7 @@ class TrajectoryRegularization(Callback):
             if loop.optimizer is optimizer:
                 for group in optimizer.param_groups:
                     refuse_sparse(group["params"], "TrajectoryRegularization")
+                drop_frozen_gradients(optimizer)
                 loop.add_pull()
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from torch import Tensor
@@ -39,6 +40,17 @@ class HasReplicas(Protocol):
     @property
     def replicas(self) -> Sequence[SharedReplica]:
         """One for each optimizer."""
+
+
+@runtime_checkable
+class SharesWeights(Protocol):
+    """A strategy whose ranks update the same memory."""
+
+    lockstep: bool
+    """Whether all ranks see the same weights after each step."""
+
+    def private_weights(self) -> AbstractContextManager[None]:
+        """Give this rank its own weights for a block, and discard changes to them afterwards."""
 
 
 class StepReport(Protocol):

@@ -32,10 +32,16 @@ class WorkerResults:
 
     def take(self) -> dict[str, Any] | None:
         """Read the results, once; ``None`` if there are none."""
-        if os.getpid() != self._process or not self._file.exists():
+        state = self.peek() if os.getpid() == self._process else None
+        if state is not None:
+            self._file.unlink()
+        return state
+
+    def peek(self) -> dict[str, Any] | None:
+        """Read the results in any process, such as a later worker, and leave them for the others."""
+        if not self._file.exists():
             return None
-        state: dict[str, Any] = torch.load(self._file, weights_only=True)
-        self._file.unlink()
+        state: dict[str, Any] = torch.load(self._file, map_location="cpu", weights_only=True)
         return state
 
 

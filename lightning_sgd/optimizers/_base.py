@@ -22,6 +22,7 @@ from lightning_sgd._validation import (
     warn_no_effect,
 )
 from lightning_sgd.optimizers._foreign_states import Relative, translate
+from lightning_sgd.optimizers._frozen import drop_frozen_gradients
 from lightning_sgd.optimizers._shards import placed_like
 from lightning_sgd.optimizers._tensors import TensorType, refuse_complex, refuse_sparse
 
@@ -151,6 +152,7 @@ class GroupwiseOptimizer(Optimizer):
             # As in torch's optimizers: the caller may have switched gradients off around the step.
             with torch.enable_grad():
                 loss = closure()
+        drop_frozen_gradients(self)
         # All groups are asked before any is changed: who catches the error has the parameters of before.
         for group in self.param_groups:
             refuse_sparse(group["params"], type(self).__name__)

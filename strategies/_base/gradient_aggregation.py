@@ -11,6 +11,7 @@ from lightning.pytorch.callbacks import GradientAccumulationScheduler
 from torch import Tensor
 
 from lightning_sgd._validation import expect, expect_one_of, warn_no_effect
+from lightning_sgd.optimizers._frozen import drop_frozen_gradients
 from lightning_sgd.strategies._base.common_model import BufferRule
 from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
 from lightning_sgd.strategies._base.replica import GradientReplica, Replica
@@ -233,6 +234,8 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
             # Lightning divides by the full number of micro-batches, also in an incomplete group.
             factor *= gradients.num_packed / self._accumulation
         gradients.unpack(result, used, factor)
+        # A layer that was frozen after the first micro-batch still has its columns.
+        drop_frozen_gradients(replica.optimizer)
 
     def _loss_scale(self) -> float:
         return float(self.precision_plugin.scaler.get_scale()) if self.has_scaler else 1.0  # type: ignore[attr-defined]  # of MixedPrecision

@@ -61,6 +61,7 @@ from lightning_sgd._validation import (
     warn_no_effect,
 )
 from lightning_sgd.functional.distributed.traffic import Traffic, all_reduce_traffic
+from lightning_sgd.optimizers._frozen import drop_frozen_gradients
 from lightning_sgd.strategies._base.agreement import (
     broadcast_weights,
     verify_equal_layouts,
@@ -296,6 +297,7 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
                 refuse_second_gradient(optimizer)
             result = closure()
             replica.loss = result.detach() if isinstance(result, Tensor) else None
+            drop_frozen_gradients(optimizer)
             self._update_replica(replica)
             self.before_step(replica)
             return result
