@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any, Literal, TypeAlias
 
 import torch
@@ -9,7 +10,7 @@ from torch import Tensor
 
 from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import expect, expect_one_of
-from lightning_sgd.functional.noise.dyadic_ladder import LadderSums, coordinate_sums, pooled_sums
+from lightning_sgd.functional.noise.dyadic_ladder import LadderSums, coordinate_sums, pack_nonzero, pooled_sums
 from lightning_sgd.functional.noise.tail_index import TailIndexResult, tail_index_of
 from lightning_sgd.metrics._scalar_metric import ScalarMetric
 
@@ -23,6 +24,8 @@ class TailIndex(ScalarMetric):
     The index is :func:`~lightning_sgd.dyadic_tail_index` of all updates as one sequence; it does not depend on how the
     sequence is divided into updates. The state is a few hundred numbers, and the samples that do not fill a block yet.
     Each rank has a sequence of its own; their sums are added.
+
+    Exact zeros are removed from each sequence first, so that sparse gradients, as of embeddings, do not bias the index.
 
     Args:
         mode: ``"pooled"`` treats all values as one sequence, which assumes that they are independent and equally
@@ -81,6 +84,8 @@ class TailIndex(ScalarMetric):
                 of coordinates.
         """
         sums, rest = self._ladder(self._after_rest(samples))
+        zeros = (samples == 0).sum()
+        sums = replace(sums, num_samples=sums.num_samples + zeros, num_zeros=sums.num_zeros + zeros)
         self._set(self._sums() + sums)
         self.rest = [rest.clone()] if len(rest) else []  # a view would keep all samples
 
@@ -90,7 +95,9 @@ class TailIndex(ScalarMetric):
             return tail_index_of(self._sums())
         # After ranks were combined, their remaining samples together may fill blocks.
         rest = self.rest if isinstance(self.rest, Tensor) else torch.cat(self.rest)
-        return tail_index_of(self._sums() + self._ladder(rest)[0])
+        sums = self._sums()
+        zero_fraction = float(sums.num_zeros / (sums.num_samples + rest.count_nonzero()))
+        return replace(tail_index_of(sums + self._ladder(rest)[0]), zero_fraction=zero_fraction)
 
     def compute(self) -> Tensor:
         """Compute the index; NaN before the first block is complete."""
@@ -108,8 +115,13 @@ class TailIndex(ScalarMetric):
         return torch.cat([*(rest.to(samples) for rest in self.rest), samples])
 
     def _ladder(self, samples: Tensor) -> tuple[LadderSums, Tensor]:
-        ladder = pooled_sums if self.mode == "pooled" else coordinate_sums
-        return ladder(samples, self.levels)
+        """Sum over the complete blocks of nonzero samples, and return the remaining ones."""
+        if self.mode == "pooled":
+            return pooled_sums(samples if samples.all() else samples[samples != 0], self.levels)
+        blocks, rest = pack_nonzero(samples, 1 << self.levels)
+        sums, _ = coordinate_sums(blocks, self.levels, weighted=True)
+        padding = sums.num_zeros
+        return replace(sums, num_samples=sums.num_samples - padding, num_zeros=0 * padding), rest
 
     def _sums(self) -> LadderSums:
         return LadderSums(*(getattr(self, name) for name in LadderSums.__dataclass_fields__))

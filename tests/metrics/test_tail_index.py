@@ -115,3 +115,19 @@ def test_it_can_be_drawn_and_saved():
     other.update(stable(1.5, 50, seed=1))
     metric.update(stable(1.5, 50, seed=1))
     assert other.result() == metric.result()
+
+
+@pytest.mark.parametrize("mode", ["pooled", "coordinate"])
+@pytest.mark.parametrize("num_rows", [1, 7, 96])
+def test_zeros_do_not_bias_the_index(mode, num_rows):
+    draws = torch.rand(96, 1000, generator=torch.Generator().manual_seed(1))
+    rows = stable(1.5, (96, 1000)) * (draws < torch.linspace(0, 0.6, 1000))
+    metric = TailIndex(mode, levels=2)
+    for part in rows.split(num_rows):
+        metric.update(part)
+    sequences = [x[x != 0] for x in (rows.T if mode == "coordinate" else [rows])]
+    blocks = torch.cat([x[: len(x) // 4 * 4] for x in sequences])
+    result = metric.result()
+    assert result.alpha == pytest.approx(oracle(blocks, 2), rel=1e-5)
+    assert abs(result.alpha - 1.5) < 3 * result.standard_error < 0.15
+    assert result.zero_fraction == pytest.approx((rows == 0).double().mean().item())

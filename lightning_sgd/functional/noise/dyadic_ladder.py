@@ -118,7 +118,35 @@ def stream_sums(chunks: Iterable[Tensor], levels: int) -> LadderSums:
     return sums
 
 
-def coordinate_sums(rows: Tensor, levels: int) -> tuple[LadderSums, Tensor]:
+def pack_nonzero(rows: Tensor, block: int) -> tuple[Tensor, Tensor]:
+    """Move each column's nonzero entries to the top, and split them into complete blocks and a remainder.
+
+    Sums that add mostly zeros hardly grow, which would inflate the index. Both results are padded with zeros.
+
+    Args:
+        rows: Shape (samples, coordinates).
+        block: Number of rows in a block.
+
+    Example:
+        >>> [part.tolist() for part in pack_nonzero(torch.tensor([[1, 0], [0, 0], [2, 4], [3, 0]]), 2)]
+        [[[1, 0], [2, 0]], [[3, 4]]]
+    """
+    nonzero = rows != 0
+    if nonzero.all():
+        whole = len(rows) // block * block
+        return rows[:whole], rows[whole:]
+    counts = nonzero.sum(dim=0)
+    packed = rows.gather(0, nonzero.byte().argsort(dim=0, descending=True, stable=True))
+
+    def between(starts: Tensor | int, ends: Tensor) -> Tensor:
+        index = starts + torch.arange(int((ends - starts).max()), device=rows.device)[:, None]
+        return packed.take_along_dim(index.clamp(max=len(rows) - 1), 0).where(index < ends, 0)
+
+    complete = counts // block * block
+    return between(0, complete), between(complete, counts)
+
+
+def coordinate_sums(rows: Tensor, levels: int, weighted: bool = False) -> tuple[LadderSums, Tensor]:
     """Sum over complete blocks of rows, with every column as a sequence of its own, and return the remaining rows.
 
     A block adds the mean over columns of their mean logarithms, so that the slope is the mean of the columns' slopes,
@@ -127,6 +155,8 @@ def coordinate_sums(rows: Tensor, levels: int) -> tuple[LadderSums, Tensor]:
     Args:
         rows: Shape (samples, coordinates).
         levels: Number of doublings.
+        weighted: Weight each block by the fraction of columns that it uses, so that the slope does not depend on which
+            columns share a block.
     """
     whole = len(rows) >> levels << levels
     values = rows.detach()[:whole].double().reshape(-1, 1 << levels, rows.shape[1])
@@ -145,6 +175,8 @@ def coordinate_sums(rows: Tensor, levels: int) -> tuple[LadderSums, Tensor]:
     # As many as there are sums at each level, so that the fit weighs levels as in a pooled sequence.
     counts = 0.5 ** torch.arange(levels + 1, dtype=torch.float64, device=rows.device) * 2**levels
     counts = counts.expand(int(found.sum()), -1)
+    if weighted:
+        counts = counts * alive[found].double().mean(1, keepdim=True)
     sums = LadderSums.of_blocks(table.mT[found] * counts, counts, rows[:whole].numel(), num_zeros)
     return sums, rows[whole:]
 

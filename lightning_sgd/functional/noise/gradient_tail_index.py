@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 import torch
 from torch import Tensor
 
+from lightning_sgd.functional.noise.dyadic_ladder import pack_nonzero
 from lightning_sgd.functional.noise.gradient_sample import GradientSample, pair_differences
 from lightning_sgd.functional.noise.tail_index import (
     MIN_ROW_BLOCKS,
@@ -94,11 +95,10 @@ def _by_nonzero_entries(rows: Tensor) -> TailIndexResult:
     levels = default_levels(typical // 2, MIN_ROW_BLOCKS)
     block = 2 << levels  # rows behind one sum of the top level
     # Only complete blocks count: the estimator skips a column in a block where it is all zero.
-    is_kept = torch.arange(len(rows), device=rows.device)[:, None] < counts // block * block
-    packed = rows.gather(0, nonzero.byte().argsort(dim=0, descending=True, stable=True)) * is_kept
+    packed, _ = pack_nonzero(rows, block)
     # Blocks are weighted equally, so one that few columns reach would mostly add variance.
-    widths = is_kept.sum(dim=1)
-    found = _by_coordinate(packed[widths > widths[0] // 4], levels)
+    widths = packed.count_nonzero(dim=1)
+    found = _by_coordinate(packed[widths > widths[:1] // 4], levels)
     return replace(found, zero_fraction=float((pair_differences(rows) == 0).float().mean()))
 
 

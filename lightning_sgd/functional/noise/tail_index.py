@@ -120,7 +120,8 @@ def dyadic_tail_index(
     With :math:`m_j` the mean log magnitude of sums of :math:`2^j` samples, 1/α is the slope of :math:`m_j` over
     :math:`j\ln 2`, by least squares with the numbers of sums as weights; the profile is
     :math:`\alpha_j = \ln 2/(m_{j+1} - m_j)`. Standard errors come from the spread over blocks of :math:`2^J` samples,
-    which allows for dependence within a block, not between blocks.
+    which allows for dependence within a block, not between blocks. Exact zeros stay in the sums and inflate the index
+    of sparse samples; :class:`~lightning_sgd.TailIndex` removes them first.
 
     Cost: one pass, about 4 ns per sample on one CPU core, O(1) memory besides the samples; a stream of chunks of any
     sizes gives the same as one tensor.
