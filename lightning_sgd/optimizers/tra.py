@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import torch
 from torch import Tensor
 from torch.optim.optimizer import ParamsT
 
@@ -164,7 +165,7 @@ class TRAdam(StagedOptimizer):
         inner_steps: Number of steps per stage [S].
         inner_lr_decay: ``harmonic`` divides the learning rate by k + 1 within a stage; ``none`` keeps it constant.
         betas: Decay rates of the moments [β₁, β₂], each in [0, 1).
-        eps: Term added to the square root of the second moment [ε].
+        eps: Added to the denominator [ε]; at least 2⁻¹² is used for float16 parameters.
         weight_decay: L2 penalty, added to the gradient [d].
         amsgrad: Use the running maximum of the second moment (AMSGrad).
         maximize: Maximize the objective instead of minimizing it.
@@ -244,8 +245,10 @@ class TRAdam(StagedOptimizer):
         """Apply the Adam update."""
         params, grads, averages, squares, *largest = portion.tensors
         beta1, beta2 = group["betas"]
+        # float16 rounds second moments below 2⁻²⁴ to zero, and would round the default `eps` to zero too.
+        eps = max(group["eps"], 2**-12) if kind.dtype == torch.float16 else group["eps"]
         # Rebuilt at every step, because a schedule may change any setting of a group.
-        settings = AdamSettings(beta1, beta2, group["eps"], group["weight_decay"])
+        settings = AdamSettings(beta1, beta2, eps, group["weight_decay"])
         step = self.select_kernel(_ADAM_KERNELS, group, kind)
         step(
             params,

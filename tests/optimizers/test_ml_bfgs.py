@@ -531,3 +531,39 @@ def test_impossible_settings_are_refused(settings):
 def test_a_length_beside_the_reference_has_no_effect():
     with pytest.warns(NoEffectWarning, match="always normalizes directions"):
         MLBFGS(parameters(), variant="reference", direction_norm="graft")
+
+
+# Underflow and overflow
+
+
+@pytest.mark.parametrize("size", [1e-3, 1e4])
+def test_a_float16_history_follows_float32_where_its_squares_are_out_of_range(size):
+    ends = []
+    for dtype in ("float16", "float32"):
+        w = torch.nn.Parameter(torch.full((6,), size))
+        optimizer = MLBFGS([w], lr=0.1, history_dtype=dtype, history_size=2, **PLAIN)
+        descend(optimizer, w, quadratic(6).float(), steps=8)
+        assert optimizer.curvature_stats().num_skipped == 0
+        ends.append(w.detach() / size)
+    torch.testing.assert_close(*ends, rtol=0, atol=5e-3)
+
+
+@pytest.mark.parametrize(
+    ("dtype", "size"),
+    [("float16", 1e-7), ("float16", 1e7), ("float32", 1e-21), ("float64", 1e-158)],
+)
+def test_pairs_out_of_range_are_skipped_which_leaves_gradient_descent(dtype, size):
+    w = torch.nn.Parameter(torch.full((2,), size, dtype=torch.float64))
+    optimizer = MLBFGS([w], lr=0.5, history_dtype=dtype, **PLAIN)
+    descend(optimizer, w, 0.5 * torch.eye(2).double(), steps=4)
+    assert optimizer.curvature_stats().num_skipped == 3
+    assert (w / size).tolist() == pytest.approx([0.75**4] * 2)
+
+
+def test_the_measured_scale_does_not_decay_while_the_weights_rest():
+    w, hessian = torch.nn.Parameter(torch.ones(2)), 4 * torch.eye(2)
+    optimizer = MLBFGS([w], lr=0.1, curvature_scale="auto", **PLAIN)
+    descend(optimizer, w, hessian, steps=3)
+    optimizer.param_groups[0]["lr"] = 0.0
+    descend(optimizer, w, hessian, steps=10)
+    assert optimizer.param_groups[0]["records"]["0"]["scale"] == pytest.approx(4)

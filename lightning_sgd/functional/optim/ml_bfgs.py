@@ -24,8 +24,14 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from lightning_sgd.functional.precision import accumulation_dtype
+
 _COLUMNS = 2**16
 """Elements of a row that are multiplied at a time on a CPU: they stay in the cache, and their sum is exact to 1e-6."""
+_CONVERTED_COLUMNS = 2**22
+"""The same for half-precision rows on other devices, which bounds the size of their float32 copies."""
+_MIN_QUANTA = 16
+"""A typical stored element must be this many times the smallest positive number of its dtype."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +109,7 @@ def invert_hessian(products: Tensor) -> InverseHessian | None:
     step_by_change, change_by_change = products.chunk(2)
     curvatures = step_by_change.diagonal()
     # A pair without positive curvature, for instance after rounding to 16 bits, would not give a descent direction.
-    there = (curvatures > 0).nonzero().flatten()
+    there = ((curvatures > 0) & (change_by_change.diagonal() > 0)).nonzero().flatten()
     if not there.numel():
         return None
     last = there[-1]
@@ -127,12 +133,14 @@ def multiply_rows(rows: Tensor, vectors: Tensor) -> Tensor:
     Returns:
         Of shape (m, k).
     """
-    width = _COLUMNS if rows.device.type == "cpu" else max(rows.shape[1], 1)
+    width = _chunk_width(rows)
+    # In float16 the square of 1e-4 is zero, and that of 256 is infinite.
+    dtype = accumulation_dtype(vectors.dtype)
     # MPS has no float64.
     wide = torch.float32 if rows.device.type == "mps" else torch.float64
     total = torch.zeros(len(rows), len(vectors), dtype=wide, device=rows.device)
     for part, other in zip(rows.split(width, dim=1), vectors.split(width, dim=1), strict=True):
-        total += part.to(other.dtype) @ other.T
+        total += part.to(dtype) @ other.to(dtype).T
     return total
 
 
@@ -146,9 +154,34 @@ def add_rows_(vector: Tensor, rows: Tensor, coefficients: Tensor, scale: float) 
         scale: Factor of the vector.
     """
     weights = coefficients.to(vector.dtype)
-    width = _COLUMNS if rows.device.type == "cpu" else max(rows.shape[1], 1)
+    width = _chunk_width(rows)
     for part, columns in zip(vector.split(width), rows.split(width, dim=1), strict=True):
         torch.addmv(part, columns.to(part.dtype).T, weights, beta=scale, out=part)
+
+
+def _chunk_width(rows: Tensor) -> int:
+    if rows.device.type == "cpu":
+        return _COLUMNS
+    return _CONVERTED_COLUMNS if rows.itemsize == 2 else max(rows.shape[1], 1)
+
+
+def is_representable(square: float, num_elements: float, dtype: torch.dtype) -> bool:
+    """Return whether a vector can be stored in a dtype, and multiplied, without underflow or overflow.
+
+    Pairs shrink to zero as a run converges, and the inverse Hessian divides by their products.
+
+    Args:
+        square: Squared norm of the vector.
+        num_elements: Number of its nonzero elements.
+        dtype: Storage dtype; products are computed in at least float32.
+
+    Example:
+        >>> is_representable(1e-14, 1, torch.float32), is_representable(1e-14, 1, torch.float16)
+        (True, False)
+    """
+    stored, product = torch.finfo(dtype), torch.finfo(accumulation_dtype(dtype))
+    smallest = max((_MIN_QUANTA * stored.tiny * stored.eps) ** 2, product.tiny / product.eps)
+    return max(num_elements, 1) * smallest <= square <= min(stored.max * stored.max, product.max)
 
 
 def push_row_(rows: Tensor, row: Tensor) -> None:
@@ -169,8 +202,7 @@ def grown_scale(scale: float, step_square: float, change_square: float) -> float
 
     Args:
         scale: The one of the last pair, 0 before the first.
-        step_square: Squared norm of the step.
+        step_square: Squared norm of the step, positive.
         change_square: Squared norm of the change of the gradient.
     """
-    measured = math.sqrt(change_square / step_square) if step_square > 0 else 0.0
-    return max(0.9 * scale, measured)
+    return max(0.9 * scale, math.sqrt(change_square / step_square))

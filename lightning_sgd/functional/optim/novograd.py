@@ -26,7 +26,7 @@ apex          γ                                  0      see below
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import Literal, TypeAlias
 
@@ -90,6 +90,14 @@ class NovoGradCoefficients:
     gradient: Tensor
     decay: float | Tensor
     step: Tensor | None = None
+
+    def within(self, dtype: torch.dtype) -> NovoGradCoefficients:
+        """Limit the coefficients to the range of a dtype: in float16, 1/ε times a zero gradient would be NaN."""
+        if dtype != torch.float16:
+            return self
+        largest = torch.finfo(dtype).max
+        step = None if self.step is None else self.step.clamp(max=largest)
+        return NovoGradCoefficients(self.gradient.clamp(max=largest), self.decay, step)
 
 
 def novograd_coefficients_(
@@ -172,6 +180,7 @@ def novograd_for_loop_(
         settings: See :class:`NovoGradSettings`.
         maximize: Ascend instead of descend.
     """
+    coefficients = coefficients.within(params[0].dtype)
     sign = -1.0 if maximize else 1.0
     for index, (param, grad, momentum) in enumerate(zip(params, grads, momenta, strict=True)):
         decay, step = coefficients.decay, coefficients.step
@@ -203,6 +212,7 @@ def novograd_foreach_(
 
     The tensors of a list are of one device and dtype.
     """
+    coefficients = coefficients.within(params[0].dtype)
     num, decay, step = len(params), coefficients.decay, coefficients.step
     torch._foreach_mul_(momenta, settings.beta1)
     if isinstance(decay, Tensor):
@@ -269,7 +279,8 @@ def novograd_fused_without_waiting_(
     """
     # Then the kernel has only the decay to add, whose gradient is the parameter: each element is read before it is
     # written.
-    gains = list((coefficients.gradient / settings.beta1).unbind())
+    scaled = replace(coefficients, gradient=coefficients.gradient / settings.beta1)
+    gains = list(scaled.within(params[0].dtype).gradient.unbind())
     torch._foreach_addcmul_(momenta, grads, gains, -1.0 if maximize else 1.0)
     torch._fused_sgd_(
         params,

@@ -15,6 +15,7 @@ from lightning_sgd.functional.optim.ml_bfgs import (
     add_rows_,
     grown_scale,
     invert_hessian,
+    is_representable,
     multiply_rows,
     push_row_,
 )
@@ -140,10 +141,28 @@ class Block:
         for part in self.parts:
             part.vector.mul_(factor.to(part.vector))
 
-    def choose_weight(self, step_square: float, product: float) -> float | None:
-        """Return the weight of the measured change in a pair, or ``None`` if the pair is of no use."""
-        group, record = self.group, self.record
-        measured = product / (self.scale * step_square) if step_square and self.scale else math.nan
+    def choose_weight(
+        self, step_square: float, product: float, change_square: float, num_moved: float
+    ) -> float | None:
+        """Record a pair, and return the weight of its measured change, or ``None`` to skip it.
+
+        Args:
+            step_square: sᵀs.
+            product: sᵀy.
+            change_square: yᵀy.
+            num_moved: Number of nonzero elements of s.
+        """
+        group, record, part = self.group, self.record, self.parts[0]
+
+        def fits(square: float) -> bool:
+            dtypes = part.vector.dtype, part.pairs.dtype
+            return all(is_representable(square, num_moved, dtype) for dtype in dtypes)
+
+        # Without a measurement the scale must not decay: directions may be as long as its inverse.
+        if fits(step_square) and fits(change_square):
+            record["scale"] = grown_scale(record["scale"], step_square, change_square)
+        unit = self.scale * step_square
+        measured = product / unit if fits(step_square) and unit else math.nan
         record["num_pairs"] += 1
         record["num_negative"] += measured < 0
         record["damped"] = 0.0
@@ -152,7 +171,11 @@ class Block:
             damping = Damping(1 - group["damping"], group["sigma_low"], group["sigma_high"])
             weight = damping.choose_weight(measured)
             damped = weight * measured + 1 - weight
-            if damped > group["min_curvature"]:
+            shift = (1 - weight) * self.scale
+            square = weight**2 * change_square + shift * (
+                2 * weight * product + shift * step_square
+            )
+            if damped > group["min_curvature"] and fits(square):
                 record["damped"] = damped
                 return weight
         record["num_skipped"] += 1
@@ -189,13 +212,9 @@ def learn(blocks: list[Block], states: States) -> None:
 def add_pairs(blocks: list[Block]) -> None:
     """Add a curvature pair to each block from the change in its averages since the last pair."""
     pairs = {part: _difference(block, part) for block in blocks for part in block.parts}
-    sums = add_up(
-        [block.parts for block in blocks], lambda part: multiply_rows(pairs[part], pairs[part])
-    )
-    for block, products in zip(blocks, sums, strict=True):
-        (step_square, product), (_, change_square) = products.tolist()
-        block.record["scale"] = grown_scale(block.record["scale"], step_square, change_square)
-        weight = block.choose_weight(step_square, product)
+    sums = add_up([block.parts for block in blocks], lambda part: _measure(pairs[part]))
+    for block, measurements in zip(blocks, sums, strict=True):
+        weight = block.choose_weight(*measurements.tolist())
         if weight is None:
             continue
         for part in block.parts:
@@ -204,6 +223,12 @@ def add_pairs(blocks: list[Block]) -> None:
             for rows, row in zip(part.pairs.chunk(2), (step, change), strict=True):
                 push_row_(rows, row)
         block.is_stale = True
+
+
+def _measure(pair: Tensor) -> Tensor:
+    """Return sᵀs, sᵀy, yᵀy and the number of nonzero elements of s."""
+    products = multiply_rows(pair, pair)
+    return torch.stack([*products[0], products[1, 1], pair[0].count_nonzero().to(products)])
 
 
 def _difference(block: Block, part: Slice) -> Tensor:
@@ -221,7 +246,6 @@ def renew_hessians(blocks: list[Block]) -> None:
     stale = [block for block in blocks if block.is_stale]
     sums = add_up(
         [block.parts for block in stale],
-        # In the type of the history no row needs a copy.
         lambda part: multiply_rows(part.pairs, part.pairs[len(part.pairs) // 2 :]),
     )
     for block, products in zip(stale, sums, strict=True):
@@ -307,5 +331,5 @@ def describe(blocks: list[Block]) -> CurvatureStats:
         num_negative=sum(record["num_negative"] for record in records),
         num_skipped=sum(record["num_skipped"] for record in records),
         norm_ratio=math.sqrt(direction / gradient) if is_moving else math.nan,
-        cosine=product / math.sqrt(direction * gradient) if is_moving else math.nan,
+        cosine=product / math.sqrt(direction) / math.sqrt(gradient) if is_moving else math.nan,
     )

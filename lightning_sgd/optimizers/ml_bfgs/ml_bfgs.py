@@ -122,7 +122,8 @@ class MLBFGS(GroupwiseOptimizer):
             for about eight blocks of adjacent layers, or lists of names. Unlisted parameters are trained with SGD.
         direction_norm: Rescale the update direction to the gradient norm (``graft``) or to norm 1 (``unit``).
         curvature_scale: The unit of curvature, or ``auto`` to use the largest recent curvature.
-        history_dtype: Storage dtype of the pairs. Defaults to float32, or float64 for float64 parameters.
+        history_dtype: Storage dtype of the pairs. Defaults to float32, or float64 for float64 parameters. Pairs that
+            would underflow or overflow in it are skipped.
         min_curvature: Pairs whose damped curvature is at or below this value are skipped.
         max_norm_ratio: Clip each block's direction to this multiple of its gradient norm. ``None`` disables
             clipping, as in the paper. For a convex loss the ratio is at most 1 / ``damping``, which is 5 by default.
