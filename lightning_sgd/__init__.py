@@ -32,6 +32,7 @@ if TYPE_CHECKING or not asks_for_text(sys.argv):
             sampling,
             strategies,
         )
+    from lightning_sgd._compat.restore import restore_old_names as _restore_old_names
     from lightning_sgd._validation import NoEffectWarning, OutsideIntendedUseWarning
     from lightning_sgd.aggregation import *
     from lightning_sgd.callbacks import *
@@ -54,6 +55,8 @@ if TYPE_CHECKING or not asks_for_text(sys.argv):
     __all__ += optimizers.__all__
     __all__ += sampling.__all__
     __all__ += strategies.__all__
+
+    _restore_old_names()
 
 ESTIMATORS = ("GrowNetClassifier", "GrowNetRanker", "GrowNetRegressor")
 
