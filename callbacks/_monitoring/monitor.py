@@ -14,6 +14,7 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import Timer
 from lightning.pytorch.utilities import rank_zero_info
 
+from lightning_sgd._compat.aliases import without_duplicates
 from lightning_sgd._distributed import reduce_max
 from lightning_sgd._preflight import ENOUGH_LOOKS, preflight
 from lightning_sgd._run_log import announce, keep_metrics, log_metrics, logger_names
@@ -171,6 +172,11 @@ class Monitor(Callback):
         """Save a figure or a table at the end, and return the sentence that says where; called on all ranks."""
         return ""
 
+    def conclude(self, trainer: Trainer, pl_module: LightningModule) -> str:
+        """Save the figure or table, and return the whole end message; called on all ranks."""
+        found = self.describe_end(trainer, pl_module)
+        return f"{found}{self._describe_overhead()}{self.publish(trainer)}"
+
     def take_first_calls(self) -> float:
         """Return the seconds of the last measurement that were one-time work, such as compilation."""
         return 0.0
@@ -192,7 +198,7 @@ class Monitor(Callback):
         self.fetch_results()
         if not self._logged:
             raise RuntimeError("No measurements recorded. Call `plot()` after `Trainer.fit()`.")
-        return draw_logged(self._logged)
+        return draw_logged(without_duplicates(self._logged))
 
     # Hooks of Lightning.
 
@@ -267,12 +273,9 @@ class Monitor(Callback):
         """Measure the final model, and print the end message."""
         self._look_if_affordable(trainer, pl_module, last=True)
         self._seconds_before, self._clock_start = self._seconds(), None
-        found, time_taken = self.describe_end(trainer, pl_module), ""
-        if self._last_keys:
-            time_taken = messages.describe_overhead(self.schedule, self._seconds_before)
-        files = self.publish(trainer)
-        sentence = f"{found}{time_taken}{files}"
-        announce(trainer, type(self).__name__, "end", sentence, brief=f"{found}{files}")
+        sentence = self.conclude(trainer, pl_module)
+        brief = sentence.replace(self._describe_overhead(), "")
+        announce(trainer, type(self).__name__, "end", sentence, brief=brief)
 
     def state_dict(self) -> dict[str, Any]:
         """Return what the next measurement depends on."""
@@ -341,6 +344,11 @@ class Monitor(Callback):
             unit = 10.0 ** math.floor(math.log10(share))
             remedies.append(f"`max_overhead` to {math.ceil(share / unit) * unit:g}")
         return f"{said}; set {' and '.join(remedies)}." if remedies else f"{said}."
+
+    def _describe_overhead(self) -> str:
+        if not self._last_keys:
+            return ""
+        return messages.describe_overhead(self.schedule, self._seconds_before)
 
     def _describe_interval(self, trainer: Trainer) -> str:
         if self._is_short(trainer):

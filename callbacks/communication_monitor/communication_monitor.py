@@ -8,12 +8,12 @@ import time
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
-import torch
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.utilities import rank_zero_info
 from torch import Tensor
 
 from lightning_sgd._arguments import check_arguments
+from lightning_sgd._compat.aliases import under_old_keys
 from lightning_sgd._distributed import gather_numbers, gather_texts
 from lightning_sgd._preflight import ENOUGH_LOOKS
 from lightning_sgd._run_log import log_folder, reporting, save_file
@@ -86,8 +86,7 @@ class CommunicationMonitor(Monitor):
     exchange was its last one, and which rank gives no answer. Training is not ended: that is left to the time limit of
     the process group.
 
-    ``trainer.callback_metrics`` also holds the five keys that are not per rank under the deprecated prefix
-    ``communication/``. These aliases are not sent to loggers.
+    The five keys that are not per rank are also logged under their earlier prefix, ``communication/``.
 
     Cost: under a millisecond per step, a gather of four numbers per measurement. The distance takes an all-reduce and a
     temporary float64 copy of the trainable parameters, and is skipped when that would exceed
@@ -256,14 +255,10 @@ class CommunicationMonitor(Monitor):
         return self._to_log(trainer, values)
 
     def _to_log(self, trainer: Trainer, values: Mapping[str, float]) -> dict[str, float]:
-        old_names = {
-            f"communication/{name}": torch.tensor(x)
-            for name, x in values.items()
-            if "/" not in name
-        }
-        trainer.callback_metrics.update(old_names)
+        aliases = under_old_keys({f"comm/{name}": x for name, x in values.items()})
         left_to_strategy = COUNTS if self._strategy_logs(trainer) else ()
-        return {f"comm/{name}": x for name, x in values.items() if name not in left_to_strategy}
+        own = {f"comm/{name}": x for name, x in values.items() if name not in left_to_strategy}
+        return own | aliases
 
     def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return what is counted, and by whom."""

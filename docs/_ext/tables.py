@@ -18,6 +18,7 @@ from docutils.core import publish_doctree
 import lightning_sgd
 from lightning_sgd._claims import CLAIMS, WITHOUT_CLAIM
 from lightning_sgd._claims.tables import claims_table
+from lightning_sgd._compat.aliases import METRIC_KEYS
 from lightning_sgd.catalogue import CATALOGUE, GROUPS, Group, Method, find, plugins
 
 DOCS = Path(__file__).resolve().parents[1]
@@ -26,8 +27,6 @@ SHARDING = "sharded parameters: "
 PAIRS = "strategy: "
 COMBINATIONS = "all monitors and settings: "
 """Beginnings of the features that have tables of their own."""
-DEPRECATED = "communication/"
-"""Beginning of the metric keys that loggers no longer get."""
 HEADINGS = {
     "optimizer": "Optimizers",
     "lr_scheduler": "Schedulers",
@@ -149,7 +148,7 @@ def metric_keys() -> str:
         rows = list(_explained_keys(getattr(lightning_sgd, plugin.name)))
         texts = [key for keys, _ in rows for key in keys]
         for declared in plugin.metric_keys:
-            if not declared.startswith(DEPRECATED) and not _is_explained(declared, texts):
+            if declared not in METRIC_KEYS and not _is_explained(declared, texts):
                 raise ValueError(f"the docstring of {plugin.name} has no row for {declared!r}")
         for keys, meaning in rows:
             row = ", ".join(f"`{key}`" for key in keys), meaning

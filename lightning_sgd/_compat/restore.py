@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec, module_from_spec
-from inspect import getattr_static
+from inspect import getattr_static, signature
 from pkgutil import resolve_name
 from types import ModuleType
 from typing import Any
@@ -38,10 +38,14 @@ def alias_module(path: str, target: ModuleType) -> None:
     # The parent may export a function of this name by now, such as `functional.critical_batch_size`. The function
     # stays, and carries the module's names as attributes, so that both readings of the path work.
     attribute = vars(sys.modules[parent]).setdefault(name, module)
-    for key, value in vars(target).items():
-        if not key.startswith("_"):
-            vars(module).setdefault(key, value)
-            vars(attribute).setdefault(key, value)
+    public = {key: value for key, value in vars(target).items() if not key.startswith("_")}
+    for key, value in public.items():
+        vars(attribute).setdefault(key, value)
+        present = vars(module).setdefault(key, value)
+        # The reverse: a submodule has taken the name of a function, such as `spectra.singular_values`.
+        if isinstance(present, ModuleType) and callable(value):
+            members = {"__call__": staticmethod(value), "__signature__": signature(value)}
+            present.__class__ = type("CallableModule", (ModuleType,), members)
 
 
 class MemberAlias:

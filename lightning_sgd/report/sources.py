@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
 
+from lightning_sgd._compat.aliases import without_duplicates
 from lightning_sgd._terminal import printable
 from lightning_sgd.report.config import CONFIG, MAX_BYTES, parse, read_config
 from lightning_sgd.report.csv_log import MAX_STEP, read_csv
@@ -87,9 +88,8 @@ def read_run(run: Path) -> RunLog:
         ReportError: If there are no metrics, or they cannot be read.
     """
     try:
-        if not run.is_dir():
-            return _read_csv_logger(run)
-        return READERS[_kind(run)](run)
+        log = READERS[_kind(run)](run) if run.is_dir() else _read_csv_logger(run)
+        return replace(log, metrics=without_duplicates(log.metrics))
     except FileNotFoundError as error:
         raise ReportError(f"'{error.filename}' does not exist any more") from error
     except OSError as error:

@@ -40,6 +40,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from datetime import timedelta
+from functools import cached_property
 from itertools import count
 from typing import Any, ClassVar, Literal, TypeAlias
 
@@ -262,6 +263,11 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
             self.shared_stop = self.make_shared_stop(self.exchange)
         announce(self._trainer, type(self).__name__, "start", f"{self._introduction()}.")
 
+    @cached_property
+    def logs(self) -> str:
+        """The metric keys as the start message names them."""
+        return ", ".join(dict.fromkeys(f"{key.split('/')[0]}/*" for key in self.metric_keys))
+
     def _introduction(self) -> str:
         ranks = (
             "1 rank, nothing to exchange" if self.exchange is None else f"{self.num_ranks} ranks"
@@ -273,8 +279,7 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
         if self.exchange is None:
             alone = self.describe_alone()
             return f"{ranks}, {size} of {self.exchanged}{alone and f', {alone}'}"
-        prefixes = dict.fromkeys(f"{key.split('/')[0]}/*" for key in self.metric_keys)
-        logs = f"logs {', '.join(prefixes)} ({logger_names(self._trainer)})"
+        logs = f"logs {self.logs} ({logger_names(self._trainer)})"
         return f"{ranks}, {size} of {self.exchanged} each, {self.describe()}; {logs}"
 
     # Training.

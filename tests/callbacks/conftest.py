@@ -17,9 +17,6 @@ OTHER_SETTINGS: dict[str, dict[str, object]] = {
 }
 """By name, what distinguishes two instances in one Trainer, where a longer interval does not."""
 
-DEPRECATED = {"CommunicationMonitor": "communication/*"}
-"""By name, the keys that only ``trainer.callback_metrics`` still has."""
-
 
 def is_observer(plugin):
     """Whether it promises to leave training as it is."""
@@ -51,7 +48,6 @@ def subject(plugin):
         plugin.metric_keys,
         is_observer(plugin),
         other_settings,
-        DEPRECATED.get(plugin.name),
     )
 
 

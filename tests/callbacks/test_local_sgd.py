@@ -74,19 +74,19 @@ def test_a_loss_and_what_the_same_step_sent_stand_beside_each_other(tmp_path):
 
 @pytest.mark.ranks
 @pytest.mark.parametrize(("every", "writer"), [(1, "the strategy"), (0, "the monitor")])
-def test_one_number_has_one_key(tmp_path, every, writer):
+def test_each_key_is_logged_once_per_step(tmp_path, every, writer):
     logger = CSVLogger(tmp_path / "log", name="", version="")
     settings = {"callbacks": [monitor()], "logger": logger, "log_every_n_steps": every}
     result = Run(tmp_path, LocalSGDStrategy(period=1, **FORK), **settings)
     found = rows_of(tmp_path)
     assert len(found["comm/bytes_per_step"]) == NUM_STEPS, f"only {writer} logs them"
-    assert not [key for key in found if key.startswith("communication/")]
+    assert len(found["communication/bytes_per_step"]) == NUM_STEPS
     last = result.ranks[0]["metrics"][-1]
     names = {key.removeprefix("comm/") for key in found if key.startswith("comm/")}
     names.discard("peak_bytes")  # of the strategy alone, and newer than the other spelling
     names -= {"work_seconds_per_step/rank_0", "work_seconds_per_step/rank_1"}  # newer, too
     assert names == {*COUNTS, "blocked_share", "consensus_distance"}
-    assert {f"communication/{name}" for name in names} <= set(last), "readable as before"
+    assert {f"communication/{name}" for name in names} <= set(last) & set(found)
     assert last["communication/bytes_per_step"] == 4 * (NUM_PARAMS + 2)
 
 

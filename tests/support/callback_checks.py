@@ -41,19 +41,12 @@ class Subject:
         metric_keys: Patterns of the keys that it logs.
         observes: Whether it leaves training as it is.
         other_settings: What distinguishes a second instance in the same Trainer.
-        deprecated: Pattern of the old keys that are kept in ``trainer.callback_metrics``, and no longer logged.
     """
 
     make: Callable[..., Callback]
     metric_keys: tuple[str, ...] = ()
     observes: bool = True
     other_settings: Mapping[str, object] = field(default_factory=dict)
-    deprecated: str | None = None
-
-    @property
-    def logged_keys(self):
-        """The patterns whose values go to loggers."""
-        return [key for key in self.metric_keys if not fnmatchcase(key, self.deprecated or "")]
 
     def matches(self, key):
         """Whether a key is one of those that it is known to log."""
@@ -103,11 +96,8 @@ def check_metric_keys(subject, folder):
     logged = (record.keys | record.metrics) - (usual.keys | usual.metrics)
     unknown = {key for key in logged if not subject.matches(key)}
     assert not unknown, f"logged, but not in the catalogue: {sorted(unknown)}"
-    for pattern in subject.logged_keys:
+    for pattern in subject.metric_keys:
         assert any(fnmatchcase(key, pattern) for key in record.keys), f"never logged: {pattern}"
-    for pattern in set(subject.metric_keys) - set(subject.logged_keys):
-        assert any(fnmatchcase(key, pattern) for key in record.metrics), f"never kept: {pattern}"
-        assert not any(fnmatchcase(key, pattern) for key in record.keys), f"logged: {pattern}"
 
 
 def check_progress_bar(subject, folder):
@@ -161,7 +151,7 @@ def check_tensorboard_logger(subject, folder):
 
 
 def _assert_arrived(subject, keys):
-    for pattern in subject.logged_keys:
+    for pattern in subject.metric_keys:
         assert any(fnmatchcase(key, pattern) for key in keys), f"missing in the log: {pattern}"
 
 
@@ -233,7 +223,7 @@ def check_two_ranks(subject, folder, timeout=HANG_SECONDS):
     (first, second), (_, silent) = with_it.records, usual.records
     said = Counter(text for _, text in second.lines) - Counter(text for _, text in silent.lines)
     assert not said, f"said on the second rank: {list(said)}"
-    for pattern in subject.logged_keys:
+    for pattern in subject.metric_keys:
         assert any(fnmatchcase(key, pattern) for key in first.keys), f"never logged: {pattern}"
 
 

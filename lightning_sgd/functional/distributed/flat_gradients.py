@@ -68,6 +68,10 @@ class FlatGradients:
         """Size of one gradient, in bytes."""
         return self.numel * self.rows.element_size()
 
+    def holds(self, tensors: Sequence[Tensor]) -> bool:
+        """Return whether the buffer was built for exactly these tensors, in this order."""
+        return list(map(id, self.tensors)) == list(map(id, unique(tensors)))
+
     def clear(self) -> None:
         """Start the next step without rows."""
         self.num_packed = 0
