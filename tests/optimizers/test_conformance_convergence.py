@@ -80,6 +80,7 @@ def test_every_implementation_stays_converged(make, plugin, implementation, dtyp
     assert_stays_converged(make, dtype, **SHORT_MEMORY[plugin.name])
 
 
+@pytest.mark.filterwarnings("ignore:`strength` has no effect")  # with constraints
 @pytest.mark.parametrize(
     ("name", "variant"),
     [
