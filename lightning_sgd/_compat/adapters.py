@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, get_args
+from typing import Any, NamedTuple, get_args
 
 from torch import Tensor
 
 from lightning_sgd.callbacks import gaussianity_monitor
 from lightning_sgd.callbacks._monitoring.look_schedule import LookKind, LookSchedule
 from lightning_sgd.callbacks.communication_monitor.rank_table import rank_table
+from lightning_sgd.callbacks.rank_monitor import history
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.functional.optim import novograd
 from lightning_sgd.functional.optim.kernels import squared_norms
@@ -40,6 +41,21 @@ def traffic_table(ranks: Sequence[tuple[Traffic, float]]) -> str:
     """Return the Markdown table of all ranks without its last two columns, work time and host."""
     lines = rank_table(ranks, hosts=[""] * len(ranks)).splitlines()
     return "\n".join(f"{line.rsplit('|', 3)[0]}|" for line in lines)
+
+
+def describe_falls(
+    quantity: str, names: Sequence[str], times: Sequence[int], values: Tensor, alive: Tensor
+) -> str:
+    """Describe a measure over time, with one ``alive`` mask of shape (layers,) for all times."""
+    return history.describe_falls(quantity, names, times, values, alive.expand_as(values))
+
+
+class Series(NamedTuple):
+    """One measure over time, without the mask of live layers."""
+
+    quantity: str
+    times: list[int]
+    values: Tensor
 
 
 class GaussianityHistory(gaussianity_monitor.GaussianityHistory):

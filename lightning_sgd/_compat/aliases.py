@@ -86,6 +86,8 @@ NAMES = {
     "functional.local_sgd:RunningMean": "functional.optim.averaging:RunningMean",
     "functional.novograd:novograd_coefficients_": "_compat.adapters:novograd_coefficients_",
     "functional.priority_sampling:WEIGHT_NORMS": "_compat.adapters:WEIGHT_NORMS",
+    "functional.rank_history:Series": "_compat.adapters:Series",
+    "functional.rank_history:describe_falls": "_compat.adapters:describe_falls",
     "functional.rank_history:mean_of_the_living": "callbacks.rank_monitor.history:mean_over_alive",
     "functional.robust_statistics:majority": "_compat.adapters:majority",
     "functional.schatten:next_direction": "functional.spectra.norms:_next_direction",
