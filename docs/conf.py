@@ -7,6 +7,8 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, get_origin
 
+from lightning_sgd._compat.aliases import MEMBERS
+
 if TYPE_CHECKING:
     from sphinx.application import Sphinx
 
@@ -40,7 +42,8 @@ myst_heading_anchors = 3
 myst_links_external_new_tab = True
 
 # scikit-learn generates these methods, with references into its own manual.
-autodoc_default_options = {"exclude-members": "set_fit_request, set_score_request"}
+HIDDEN = ["set_fit_request", "set_score_request", *(old for row in MEMBERS.values() for old in row)]
+autodoc_default_options = {"exclude-members": ", ".join(HIDDEN)}
 autodoc_member_order = "bysource"
 autodoc_typehints = "description"
 autodoc_typehints_description_target = "documented_params"

@@ -1,11 +1,13 @@
-"""What users' configs depend on is frozen in one reviewed file, ``tests/surface.json``."""
+"""The public surface: ``surface.json`` is today's, for review, and ``released.txt`` is that of all releases."""
 
 from __future__ import annotations
 
 import inspect
 import json
 
+import pytest
 import torch
+from support import released
 from support.compatibility import COMPLETE, FILE, PAIRS
 
 import lightning_sgd
@@ -40,6 +42,29 @@ def test_the_public_surface_is_as_reviewed(root, request):
         file.write_text(json.dumps(surface(), indent=2, ensure_ascii=False) + "\n")
     reviewed = json.loads(file.read_text())
     assert surface() == reviewed, "run pytest --write-surface and review the difference"
+
+
+def test_everything_released_still_works():
+    entries = released.FILE.read_text().splitlines()
+    assert entries
+    broken = [f"{entry}: {problem}" for entry in entries if (problem := released.problem(entry))]
+    assert not broken, "\n".join(["restore these, see lightning_sgd/_compat/aliases.py:", *broken])
+
+
+@pytest.mark.parametrize(
+    "entry",
+    [
+        "functional.removed",
+        "functional.mass:removed",
+        ":MaSS.removed",
+        ":MaSS(lr, params)",
+        ":MaSS(params, lr, *, removed=_)",
+        ":MaSS(params=_, lr=_)",
+        ":RankMonitor logs rank/removed",
+    ],
+)
+def test_a_break_is_noticed(entry):
+    assert released.problem(entry)
 
 
 def class_facts():
