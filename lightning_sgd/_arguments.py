@@ -83,7 +83,8 @@ def check_arguments(target: Target) -> Target:
     """
     is_class = isinstance(target, type)
     function: Any = cast("Any", target).__init__ if is_class else target
-    names = list(inspect.signature(function).parameters)
+    parameters = inspect.signature(function).parameters
+    names = [name for name, each in parameters.items() if each.kind < each.VAR_POSITIONAL]
 
     def read(name: str, value: Any) -> Any:
         argument = _annotated(function).get(name)
@@ -99,7 +100,7 @@ def check_arguments(target: Target) -> Target:
         kwargs = {name: read(name, value) for name, value in kwargs.items()}
         if is_class:
             return function(*args, **kwargs)
-        return _call_with_finite_numbers(function, names, args, kwargs)
+        return _call_with_finite_numbers(function, list(parameters), args, kwargs)
 
     if is_class:
         cast("Any", target).__init__ = check_and_call
@@ -176,6 +177,11 @@ class _Argument:
         if takes_floats:
             return value
         counts = [int(item) if isinstance(item, float) else item for item in items]
+        if self.name == "seed" and isinstance(value, (int, float)):
+            # torch would overflow only when it seeds a generator, which may be deep into a run.
+            expect(
+                -(2**63) <= value < 2**64, "seed", "a 64-bit integer", given, "Use a smaller one."
+            )
         return type(value)(counts) if items is value else counts[0]
 
     def _accepts(self, item: object) -> bool:

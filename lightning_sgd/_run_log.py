@@ -21,6 +21,7 @@ from lightning.pytorch.utilities import rank_zero_info
 from torch.nn.parameter import is_lazy
 
 from lightning_sgd._commands import FINDINGS
+from lightning_sgd._files import atomic_path
 from lightning_sgd._validation import warn_at_user_line
 
 PACKAGES = "lightning-sgd", "lightning", "torch", "torchmetrics", "numpy"
@@ -135,14 +136,8 @@ def save_file(folder: str, name: str, content: bytes) -> str:
         return path
     local = Path(folder)
     local.mkdir(parents=True, exist_ok=True)
-    # Write and rename, so that a concurrent reader never sees a partial file.
-    part = local / f"{name}.part"
-    try:
+    with atomic_path(local / name) as part:
         part.write_bytes(content)
-        part.replace(local / name)
-    finally:
-        with suppress(OSError):
-            part.unlink(missing_ok=True)
     return str(local / name)
 
 

@@ -41,6 +41,14 @@ class OutsideIntendedUseWarning(UserWarning):
     """Warning for a method used outside the assumptions of its paper."""
 
 
+class InputError(ValueError):
+    """A file or folder that a run cannot use. The CLI prints the message without a traceback."""
+
+
+class MissingInputError(InputError, FileNotFoundError):
+    """A missing file, which callers can catch as they would Lightning's ``FileNotFoundError``."""
+
+
 class Words(str):
     """A description that error messages print without quotes, in place of an uninformative value.
 

@@ -158,7 +158,7 @@ def wrong(value, hint):
     elif isinstance(value, float):
         found += [NAN, INF, [1.0]]
     elif isinstance(value, int) and not isinstance(value, bool):
-        found += [NAN, INF, 2.5, [1]]
+        found += [NAN, INF, 2.5, [2.5] if tuple[int, ...] in get_args(hint) else [1]]
     elif isinstance(value, (list, tuple)) and value:
         found += [["x"] * len(value), [NAN] * len(value)]
     return found

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -32,7 +33,7 @@ def is_missing_checkpoint(path: object) -> bool:
         (False, True)
     """
     is_file = isinstance(path, str) and Path(path).suffix != "" and ":" not in path
-    return is_file and not Path(str(path)).exists()
+    return is_file and not os.path.exists(Path(str(path)).expanduser())  # noqa: PTH110  # Path.exists may raise
 
 
 def about_trainer(trainer: object) -> str | None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import argparse
+import os
 import re
 import sys
+import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from importlib.metadata import version
@@ -16,6 +18,9 @@ from lightning_sgd._terminal import printable, speak_to_any_terminal
 from lightning_sgd.catalogue import Kind
 from lightning_sgd.cli.errors import UsageError, did_you_mean
 from lightning_sgd.cli.plan_options import add_options
+
+SECONDS_FOR_RANK_ZERO = 10
+"""How long other ranks hold back a usage error, so that each node prints it once."""
 
 
 def main(args: Sequence[str] | None = None) -> None:
@@ -41,6 +46,9 @@ def main(args: Sequence[str] | None = None) -> None:
         else:
             _run_own_command(words)
     except UsageError as error:
+        if os.environ.get("LOCAL_RANK", "0") != "0":
+            # Usually rank 0 reports the same error and the launcher ends this process meanwhile.
+            time.sleep(SECONDS_FOR_RANK_ZERO)
         sys.stderr.write(f"{PROG}: error: {printable(error)}\n")
         raise SystemExit(2) from None
 

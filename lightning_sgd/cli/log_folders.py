@@ -12,6 +12,8 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.cli import SaveConfigCallback
 from lightning.pytorch.loggers import CSVLogger, Logger
 
+from lightning_sgd._run_checks import about_folder, default_folder
+
 METRICS = "metrics.csv"
 
 
@@ -77,6 +79,16 @@ class SaveSettings(SaveConfigCallback):
             if trainer.strategy.broadcast(is_there):
                 return
         super().setup(trainer, pl_module, stage)
+
+
+def about_config_folder(trainer: Trainer, command: str) -> str:
+    """Return an error message if :class:`SaveSettings` could not write the config, else an empty string."""
+    if not trainer.is_global_zero or getattr(trainer, "fast_dev_run", False):
+        return ""
+    folder = default_folder(trainer)
+    if folder is None or (command != "fit" and _has(folder, "config.yaml")):
+        return ""
+    return about_folder("save_dir" if trainer.loggers else "default_root_dir", folder)
 
 
 def _has(folder: str, name: str) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -17,6 +18,8 @@ KeyPath: TypeAlias = tuple[str | int, ...]
 
 MAX_VALUES = 100_000
 """Maximum number of values in a config after alias expansion."""
+MAX_DEPTH = 64
+"""Maximum nesting of lists and mappings after alias expansion. The parsers recurse at every level."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,13 +102,44 @@ def check_configs(words: Sequence[str]) -> None:
     """Validate the config files before the parser reads them.
 
     Raises:
-        UsageError: If a file is not valid YAML, has a duplicate key or is too large after alias expansion.
+        UsageError: If a file is not valid YAML, has a duplicate key, or is too large or too deeply nested.
     """
     for name, value in _options(words):
         # Not a pipe, as the shell makes it for `<(…)`: it can be read only once.
         is_config = name in {"-c", "--config"} and value
-        if is_config and (Path(value).is_file() or Path(value).is_dir()):
-            _read_yaml(value)
+        _check_depth(value, f"option '{name}'")
+        with suppress(OSError):  # an inline value may be too long for a file name
+            if is_config and (Path(value).is_file() or Path(value).is_dir()):
+                _read_yaml(value)
+            elif value.endswith((".yaml", ".yml")) and Path(value).is_file():
+                _check_depth(Path(value).read_bytes(), f"config file '{value}'")
+
+
+def too_deep(source: str) -> str:
+    """Return the error message for YAML that is nested beyond the limit."""
+    return (
+        f"{source} is nested more than {MAX_DEPTH} levels deep: check its brackets and indentation"
+    )
+
+
+def _check_depth(text: str | bytes, source: str) -> None:
+    """Measure the nesting on the event stream, which needs no recursion. Syntax errors are left to the loader."""
+    heights: dict[str | None, int] = {}
+    anchors: list[str | None] = []
+    deepest = [0]  # the greatest depth reached in the document and in each open collection
+    with suppress(yaml.YAMLError):
+        for event in yaml.parse(text, yaml.SafeLoader):
+            if isinstance(event, yaml.CollectionStartEvent):
+                anchors.append(event.anchor)
+                deepest.append(len(anchors))
+            elif isinstance(event, yaml.AliasEvent):
+                deepest[-1] = max(deepest[-1], len(anchors) + heights.get(event.anchor, 0))
+            elif isinstance(event, yaml.CollectionEndEvent):
+                anchor, depth = anchors.pop(), deepest.pop()
+                heights[anchor] = depth - len(anchors)
+                deepest[-1] = max(deepest[-1], depth)
+            if deepest[-1] > MAX_DEPTH:
+                raise UsageError(too_deep(f"{source}, line {event.start_mark.line + 1},"))
 
 
 def missing_file(what: str, file: str) -> str:
@@ -128,7 +162,7 @@ def _options(words: Sequence[str]) -> Iterator[tuple[str, str]]:
 def _parse(value: str) -> object:
     try:
         return yaml.safe_load(value)
-    except yaml.YAMLError:
+    except (yaml.YAMLError, ValueError):  # such as the date 2024-13-01
         return value
 
 
@@ -197,6 +231,7 @@ def _read_yaml(file: str) -> dict[str, object]:
         return {}
     try:
         text = file if file.startswith("{") else Path(file).read_text(encoding="utf-8")
+        _check_depth(text, f"config file '{file}'")
         if root := yaml.compose(text, yaml.SafeLoader):
             _size(root, file, {})
         tree = yaml.safe_load(text)
@@ -206,7 +241,7 @@ def _read_yaml(file: str) -> dict[str, object]:
         mark = error.problem_mark
         where = f" in line {mark.line + 1}, column {mark.column + 1}" if mark else ""
         raise UsageError(f"config file '{file}' is not YAML{where}: {error.problem}") from error
-    except (OSError, UnicodeDecodeError, yaml.YAMLError) as error:
+    except (OSError, ValueError, yaml.YAMLError) as error:
         raise UsageError(f"config file '{file}' cannot be read: {error}") from error
     if not isinstance(tree, dict):
         raise UsageError(f"config file '{file}' contains no settings: expected lines `key: value`")

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import argparse
+import atexit
+import os
 import sys
 import warnings
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Any, Literal, NoReturn
 
 import lightning.pytorch.demos.boring_classes  # noqa: F401 - lets users name Lightning's demo models
 from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import ModelCheckpoint, ProgressBar
 from lightning.pytorch.cli import (
     ArgsType,
     LightningArgumentParser,
@@ -18,9 +21,14 @@ from lightning.pytorch.cli import (
     LRSchedulerTypeUnion,
     ReduceLROnPlateau,
 )
+from lightning.pytorch.strategies.launchers import _SubprocessScriptLauncher
 from lightning.pytorch.utilities.model_helpers import is_overridden
 from torch.optim import Optimizer
+from torch.utils.serialization import config as serialization
 
+from lightning_sgd._checkpoint_checks import check_checkpoint, reject
+from lightning_sgd._run_checks import about_folder, about_folders
+from lightning_sgd._validation import InputError
 from lightning_sgd.callbacks import RandomStates, average_of
 from lightning_sgd.cli.checks import (
     about_strategy,
@@ -31,10 +39,16 @@ from lightning_sgd.cli.checks import (
 from lightning_sgd.cli.console import MANY_WORKERS, quiet_console
 from lightning_sgd.cli.diagnosis import find_misspelling
 from lightning_sgd.cli.errors import UsageError
-from lightning_sgd.cli.log_folders import ContinueLog, SaveSettings, log_beside_training
+from lightning_sgd.cli.failures import diagnose, reject_unreadable
+from lightning_sgd.cli.log_folders import (
+    ContinueLog,
+    SaveSettings,
+    about_config_folder,
+    log_beside_training,
+)
 from lightning_sgd.cli.messages import one_line, passed_user_code, told_by_constructor
 from lightning_sgd.cli.param_groups import ParamGroupsMixin
-from lightning_sgd.cli.settings import check_configs, missing_file, peek_settings, read_settings
+from lightning_sgd.cli.settings import check_configs, peek_settings, read_settings, too_deep
 from lightning_sgd.cli.tables import PredictionFile, about_missing_checkpoint, link_model_to_table
 from lightning_sgd.data import TableDataModule
 
@@ -97,8 +111,9 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
         self._command = words[0] if words else None
         self._is_quiet = "--verbose" not in words
         command = next((word for word in words if word in self.subcommands()), "fit")
+        check_configs(words)
         self._settings = peek_settings(words, command)
-        with ExitStack() as self._console:
+        with ExitStack() as self._console, self._usage_errors():
             super().__init__(
                 parser_class=Parser,
                 parser_kwargs={"prog": "lightning-sgd", "allow_abbrev": False},
@@ -106,6 +121,19 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
                 save_config_kwargs={"overwrite": True},
                 args=args,
             )
+
+    @contextmanager
+    def _usage_errors(self) -> Iterator[None]:
+        """Report unusable files as usage errors, and end the ranks that this process has started."""
+        try:
+            yield
+        except (InputError, UsageError) as error:
+            launcher = self.trainer.strategy.launcher if hasattr(self, "trainer") else None
+            if isinstance(launcher, _SubprocessScriptLauncher):
+                # At exit: once Lightning notices a dead rank, it kills this process, too.
+                for process in launcher.procs:
+                    atexit.register(process.kill)
+            raise UsageError(str(error)) from error
 
     def subcommands(self) -> dict[str, set[str]]:  # type: ignore[override]  # without `self` in LightningCLI
         """Return the subcommands and their skipped arguments, limited to the invoked one if it comes first."""
@@ -166,14 +194,32 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
             callbacks.insert(0, RandomStates())
         return trainer
 
+    def _instantiate_trainer(self, config: dict[str, Any], callbacks: list[Callback]) -> Trainer:
+        """Let ``enable_progress_bar=false`` override a progress bar in the config, which Lightning would reject."""
+        if config.get("enable_progress_bar") is False and (listed := config.get("callbacks")):
+            listed = listed if isinstance(listed, list) else [listed]
+            config["callbacks"] = [each for each in listed if not isinstance(each, ProgressBar)]
+        return super()._instantiate_trainer(config, callbacks)
+
+    def _set_seed(self) -> None:
+        try:
+            super()._set_seed()
+        except ValueError as error:
+            seed, source = self._get(self.config, "seed_everything"), "seed_everything"
+            if seed is True:
+                seed, source = os.environ.get("PL_GLOBAL_SEED"), "PL_GLOBAL_SEED"
+            expected = f"expected an integer from 0 to {2**32 - 1}"
+            raise UsageError(f"invalid value '{seed}' for '{source}': {expected}") from error
+
     def parse_arguments(self, parser: LightningArgumentParser, args: ArgsType) -> None:
         """Parse the command line, and look for a misspelt name if that fails."""
         words = args if isinstance(args, list) else sys.argv[1:]
-        check_configs(words)
         try:
             super().parse_arguments(parser, args)
         except UsageError as error:
             raise UsageError(self._explain(str(error), words)) from error
+        except RecursionError:  # in a pipe or an included file, which only the parser reads
+            raise UsageError(too_deep("the config")) from None
         self._check_names(words)
         if self._is_quiet:
             self._console.enter_context(quiet_console())
@@ -184,9 +230,27 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
         typed = [s.path[-1] for s in self._settings if s.path[0] == "model" and s.source is None]
         keys = [f"{prefix}.init_args.{name}" for name in typed]
         kept = {key: self.config[key] for key in keys if key in self.config}
-        super()._parse_ckpt_path()
+        path = self.config[self.config.subcommand].get("ckpt_path")
+        if path and (is_missing_checkpoint(path) or os.path.isfile(path)):  # noqa: PTH113  # Path.is_file may raise
+            check_checkpoint(path)
+            try:
+                self._parse_hyperparameters()
+            except UsageError as error:
+                cause = one_line(str(error), [], self.config.subcommand)
+                remedy = "Use the model that it was trained with."
+                reject(path, f"whose hyperparameters do not match the model ({cause})", remedy)
+            except Exception as error:  # the type depends on the byte at which torch gives up
+                reject_unreadable(path, " ".join(str(error).split()))
         for key, value in kept.items():
             self.config[key] = value
+
+    def _parse_hyperparameters(self) -> None:
+        try:
+            # Lightning would read every tensor here, and again when it restores them.
+            with serialization.patch({"load.mmap": True}):  # type: ignore[attr-defined]  # added at import
+                super()._parse_ckpt_path()
+        except RuntimeError:  # the legacy format, or a file system without mmap
+            super()._parse_ckpt_path()
 
     def _explain(self, message: str, words: list[str]) -> str:
         command = next((word for word in words if word in self.subcommands()), "fit")
@@ -201,8 +265,6 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
         """Validate strings that the parser accepts but Lightning would reject with a traceback."""
         command = self.config.subcommand
         chosen = self.config[command]
-        if is_missing_checkpoint(chosen.get("ckpt_path")):
-            raise UsageError(missing_file("checkpoint", chosen.ckpt_path))
         if message := about_trainer(chosen.trainer) or about_missing_checkpoint(chosen, command):
             raise UsageError(message)
         if is_unknown_strategy(chosen.trainer.strategy):
@@ -223,9 +285,16 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
 
     def _run_subcommand(self, subcommand: str) -> None:
         """Run the subcommand, reporting validation errors before the first batch as usage errors."""
+        # Before other ranks start, and before the loggers create their folders.
+        problem = about_folders(self.trainer, is_fit=subcommand == "fit")
+        if problem := problem or about_config_folder(self.trainer, subcommand):
+            raise UsageError(problem)
         try:
             super()._run_subcommand(subcommand)
-        except ValueError as error:
+        except Exception as error:
+            diagnose(error, self)
+            if not isinstance(error, ValueError):
+                raise
             has_begun = self.trainer.fit_loop.epoch_loop.batch_progress.total.ready > 0
             if has_begun or passed_user_code(error) or not (message := told_by_constructor(error)):
                 raise
@@ -271,6 +340,8 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
         self._load_average()
         if isinstance(self.datamodule, TableDataModule):
             file = PredictionFile(self._get(self.config, "predictions"), self.datamodule)
+            if problem := about_folder("predictions", str(file.path.parent)):
+                raise UsageError(problem)
             self.trainer.callbacks.append(file)  # type: ignore[attr-defined]  # set by a connector
 
     def _load_average(self) -> None:
@@ -279,6 +350,7 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
         settings = self.config_init[self.subcommand]
         if settings.ckpt_path is None:
             raise UsageError("'--use average' needs a checkpoint: add '--ckpt_path FILE'")
+        check_checkpoint(settings.ckpt_path)
         weights = average_of(settings.ckpt_path)
         self.model.load_state_dict(weights, strict=self.model.strict_loading)
         settings.ckpt_path = None  # Lightning would load the other weights

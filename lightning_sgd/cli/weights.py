@@ -15,6 +15,7 @@ from rich.text import Text
 from torch import Tensor
 from torch.serialization import get_unsafe_globals_in_checkpoint, safe_globals
 
+from lightning_sgd._files import Archive
 from lightning_sgd._terminal import Name, console, printable, spell
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.pretrained import SAFETENSORS, SafeTensors, find_weight_files
@@ -173,8 +174,8 @@ def read_checkpoint(file: Path) -> object:
 
 def _refuse_compressed(file: Path) -> None:
     """Refuse what torch never writes: a small file that would fill the memory."""
-    with zipfile.ZipFile(file) as archive:
-        if any(part.compress_type != zipfile.ZIP_STORED for part in archive.infolist()):
+    with Archive(file) as archive:
+        if archive.is_compressed:
             raise ReportError(
                 f"'{file}' is compressed, which torch.save never does: unpack it first"
             )

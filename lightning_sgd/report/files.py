@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import codecs
 import os
-import secrets
 import stat
 from contextlib import suppress
 from typing import IO, TYPE_CHECKING
+
+from lightning_sgd._files import atomic_path
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -153,16 +154,10 @@ def write_file(file: Path, content: bytes) -> None:
     Raises:
         ReportError: If that is not possible.
     """
-    part = file.with_name(f".{file.name}.{secrets.token_hex(8)}")
     try:
-        # A random name, opened exclusively: nobody can have put a link there. Unlike `tempfile`, which makes the file
-        # private, it leaves to the umask of the user who may read the report.
-        with part.open("xb") as opened:
+        with atomic_path(file) as part, part.open("xb") as opened:
             opened.write(content)
-        part.replace(file)
     except OSError as error:
-        with suppress(OSError):
-            part.unlink()
         raise ReportError(
             f"'{file}' cannot be written: {error.strerror}; copy the run to a writable folder"
         ) from error

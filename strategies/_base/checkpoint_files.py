@@ -1,50 +1,43 @@
-"""Files of checkpoints: replaced as a whole or not at all, and checked before they are read."""
+"""Write checkpoint files atomically, and load them so that all ranks succeed or fail together."""
 
 from __future__ import annotations
 
-import zipfile
+import glob
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
+import torch
+from lightning.fabric.plugins import CheckpointIO, TorchCheckpointIO
 from lightning.fabric.utilities.cloud_io import get_filesystem
 from lightning.fabric.utilities.types import _PATH
+from lightning.pytorch.plugins import AsyncCheckpointIO
+from lightning.pytorch.trainer.states import TrainerFn
 
-from lightning_sgd._validation import Words, expect
+from lightning_sgd._checkpoint_checks import LoadedChecksums, check_checkpoint, is_download
+from lightning_sgd._distributed import gather_texts
+from lightning_sgd._files import atomic_path
+from lightning_sgd._run_log import is_remote
+from lightning_sgd._validation import InputError, MissingInputError
+
+if TYPE_CHECKING:
+    from lightning.pytorch import Trainer
+
+LOADED, NO_CHECKPOINT = "loaded", "none"
 
 
 @contextmanager
 def written_beside(path: _PATH) -> Iterator[_PATH]:
-    """Give a name beside a local file, which replaces it once it is complete: a full disk leaves the old file."""
-    if _is_remote(path):
+    """Yield the path to write to: a temporary one that replaces a local file once complete, or the URL itself."""
+    if is_remote(str(path)):
         yield path
         return
-    beside = Path(f"{path}.part")
-    try:
-        yield beside
-        beside.replace(path)
-    finally:
-        beside.unlink(missing_ok=True)
-
-
-def refuse_damaged(path: _PATH) -> None:
-    """Raise if a local file is cut off, or its checksums are wrong; torch reads it without a look at them."""
     file = Path(path)
-    if _is_remote(path) or not file.is_file():
-        return
-    with file.open("rb") as stream:
-        if stream.read(2) != b"PK":  # not in the present format of torch, which is that of zip
-            return
-    if damage := _find_damage(file):
-        others = [other for other in file.parent.glob("*.ckpt") if other != file]
-        before = [other for other in others if other.stat().st_mtime <= file.stat().st_mtime]
-        latest = max(before, key=lambda other: other.stat().st_mtime, default=None)
-        remedy = (
-            f"The previous checkpoint is {latest}."
-            if latest
-            else "There is no other checkpoint in its folder."
-        )
-        expect(False, "ckpt_path", "an undamaged file", Words(f"{path}, {damage}"), remedy)
+    for leftover in file.parent.glob(f".{glob.escape(file.name)}.*.part"):  # from a killed run
+        leftover.unlink(missing_ok=True)
+    with atomic_path(file) as part:
+        yield part
 
 
 def is_there(path: _PATH) -> bool:
@@ -52,27 +45,58 @@ def is_there(path: _PATH) -> bool:
     return bool(get_filesystem(path).exists(str(path)))
 
 
-def _is_remote(path: _PATH) -> bool:
-    return "://" in str(path)
-
-
-def _find_damage(file: Path) -> str:
+def load_verified(io: CheckpointIO, path: _PATH, weights_only: bool | None) -> dict[str, Any]:
+    """Load a file and verify its checksums, which ``torch.load`` ignores."""
+    torch.cuda.empty_cache()
+    if is_download(path):
+        # By default, Lightning would run the code in a downloaded checkpoint.
+        return io.load_checkpoint(path, weights_only=weights_only is not False)
+    checksums = LoadedChecksums()
+    if not _is_torch_format(io):
+        if Path(path).is_file():
+            checksums.verify(path)
+        return io.load_checkpoint(path, weights_only=weights_only)
     try:
-        with zipfile.ZipFile(file) as archive:
-            wrong = [name for name in archive.namelist() if not _is_intact(archive, name)]
-            # torch may be told to write no checksums: then none is right.
-            return (
-                f"where {wrong[0]} is damaged" if 0 < len(wrong) < len(archive.namelist()) else ""
-            )
-    except zipfile.BadZipFile:
-        return "which is truncated"
+        checkpoint = io.load_checkpoint(path, map_location=checksums, weights_only=weights_only)
+    except (RuntimeError, OSError):
+        checksums.verify(path)  # names the damaged record, if that is the cause
+        raise
+    checksums.verify(path)
+    return checkpoint
 
 
-def _is_intact(archive: zipfile.ZipFile, name: str) -> bool:
+def load_on_all_ranks(trainer: Trainer, path: _PATH, weights_only: bool | None) -> dict[str, Any]:
+    """Load the Trainer's checkpoint, and raise on every rank if any cannot. This is a collective."""
+    io = trainer.strategy.checkpoint_io
     try:
-        with archive.open(name) as record:
-            while record.read(2**20):
-                pass
-    except (zipfile.BadZipFile, OSError):
-        return False
-    return True
+        if _is_torch_format(io):
+            is_fit = trainer.state.fn == TrainerFn.FITTING
+            check_checkpoint(path, trainer.lightning_module if is_fit else None)
+        checkpoint = load_verified(io, path, weights_only)
+    except Exception as error:
+        agree_on_loading(trainer, f"{type(error).__name__}: {error}")
+        raise
+    agree_on_loading(trainer, LOADED)
+    return checkpoint
+
+
+def agree_on_loading(trainer: Trainer, outcome: str = NO_CHECKPOINT) -> None:
+    """Raise on every rank unless all have the same outcome. Each rank calls this once per run."""
+    outcomes = gather_texts(trainer, outcome[:10_000])
+    if len(set(outcomes)) == 1:
+        return
+    for rank, each in enumerate(outcomes):
+        if each not in (LOADED, NO_CHECKPOINT):
+            name, _, message = each.partition(": ")
+            kind = MissingInputError if name == MissingInputError.__name__ else InputError
+            raise kind(f"{message or name} (On rank {rank}; every rank must be able to read it.)")
+    # Each rank resolves "last" on its own file system.
+    raise InputError(
+        f"Expected `ckpt_path` to be found by every rank, got no checkpoint on rank {outcomes.index(NO_CHECKPOINT)}. "
+        "Use a shared file system, or copy the file to every node."
+    )
+
+
+def _is_torch_format(io: CheckpointIO) -> bool:
+    inner = io.checkpoint_io if type(io) is AsyncCheckpointIO else io
+    return type(inner) is TorchCheckpointIO

@@ -5,7 +5,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Any
-from urllib.parse import urlsplit
 
 from lightning.fabric.plugins import TorchCheckpointIO
 from lightning.fabric.utilities.types import _PATH
@@ -15,7 +14,12 @@ from lightning.pytorch.utilities import rank_zero_warn
 
 from lightning_sgd._random_states import PendingRandomStates, random_states
 from lightning_sgd.strategies._base import checkpoint_format as checkpoints
-from lightning_sgd.strategies._base.checkpoint_files import is_there, refuse_damaged, written_beside
+from lightning_sgd.strategies._base.checkpoint_files import (
+    is_there,
+    load_on_all_ranks,
+    load_verified,
+    written_beside,
+)
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.saved_weights import SavedWeights
 from lightning_sgd.strategies._comm.collectives import Collectives
@@ -37,6 +41,7 @@ class RankCheckpoints(DDPStrategy, ABC):
     keeps_random_states = True
     """Read by the examination before the first step."""
 
+    _awaits_checkpoint = False
     _is_resumed = False
     _has_warned_of_missing = False
     _random_states: PendingRandomStates | None = None
@@ -184,12 +189,13 @@ class RankCheckpoints(DDPStrategy, ABC):
         self, checkpoint_path: _PATH, weights_only: bool | None = None
     ) -> dict[str, Any]:
         """Read this rank's part to resume on the same number of ranks, else the common model."""
-        # Lightning runs the code in a checkpoint from the network unless it is told not to.
-        if weights_only is None and urlsplit(str(checkpoint_path)).scheme.startswith("http"):
-            weights_only = True
-        refuse_damaged(checkpoint_path)
-        checkpoint = super().load_checkpoint(checkpoint_path, weights_only)
         module = self.lightning_module
+        trainer = None if module is None else module._trainer
+        if trainer is not None and self._awaits_checkpoint and trainer.ckpt_path == checkpoint_path:
+            self._awaits_checkpoint = False
+            checkpoint = load_on_all_ranks(trainer, checkpoint_path, weights_only)
+        else:  # called by the user, possibly on one rank only
+            checkpoint = load_verified(self.checkpoint_io, checkpoint_path, weights_only)
         if module is None or module.trainer.state.fn != TrainerFn.FITTING:
             return checkpoint
         checkpoints.refuse_malformed(checkpoint)

@@ -53,6 +53,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from lightning_sgd._preflight import preflight
+from lightning_sgd._run_checks import check_data_loader, check_folders
 from lightning_sgd._run_log import announce, log_metrics, logger_names
 from lightning_sgd._validation import (
     Words,
@@ -68,6 +69,7 @@ from lightning_sgd.strategies._base.agreement import (
     verify_equal_layouts,
     verify_equal_weights,
 )
+from lightning_sgd.strategies._base.checkpoint_files import agree_on_loading
 from lightning_sgd.strategies._base.common_model import CommonModel
 from lightning_sgd.strategies._base.launcher import ProgressLauncher
 from lightning_sgd.strategies._base.preemption import SharedStop
@@ -232,8 +234,18 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
         else:
             broadcast_weights(self.exchange, self._module)
 
+    def setup_environment(self) -> None:
+        """Connect the ranks, and check the output folders before the loggers write to them."""
+        super().setup_environment()
+        check_folders(self._trainer)
+        self._awaits_checkpoint = True
+
     def setup(self, trainer: Trainer) -> None:
         """Create process groups and prepare the training."""
+        if self._awaits_checkpoint:  # this rank has loaded none, but others may have
+            self._awaits_checkpoint = False
+            agree_on_loading(trainer)
+        check_data_loader(trainer)
         if trainer.state.fn != TrainerFn.FITTING:
             super().setup(trainer)
             return

@@ -7,7 +7,6 @@ those that make tensors, numbers and plain containers. A general pickle may call
 from __future__ import annotations
 
 import io
-import zipfile
 from pathlib import PosixPath, PurePosixPath, PureWindowsPath, WindowsPath
 from pickle import UnpicklingError  # noqa: TID251  # what torch's restricted reader raises
 from pickletools import genops
@@ -17,6 +16,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
+
+from lightning_sgd._files import Archive
 
 MAX_BROADCAST_BYTES = 2**36
 """Largest container that is broadcast: weights and optimizer state of a model with billions of parameters."""
@@ -56,12 +57,12 @@ def from_bytes(content: Tensor, limit: int) -> Any:
     stream = io.BytesIO(content.numpy().tobytes())
     try:
         # The reader of torch unpacks compressed records, so that few bytes could fill the memory.
-        with zipfile.ZipFile(stream) as archive:
-            size = sum(record.file_size for record in archive.infolist())
+        with Archive(stream) as archive:
+            size = archive.unpacked_size
             if size > limit:
                 raise UnreadableError(f"it unpacks to {size} bytes, above the limit of {limit}")
             # The reader of torch compares no checksums.
-            if archive.testzip() is not None:
+            if archive.first_damaged() is not None:
                 raise UnreadableError("it is damaged (its checksum is wrong)")
             _refuse_large_allocations(archive)
         stream.seek(0)
@@ -79,7 +80,7 @@ def from_bytes(content: Tensor, limit: int) -> Any:
         raise UnreadableError(f"it is damaged ({type(error).__name__})") from None
 
 
-def _refuse_large_allocations(archive: zipfile.ZipFile) -> None:
+def _refuse_large_allocations(archive: Archive) -> None:
     """Refuse calls of ``bytearray``, which is on torch's list: a few bytes of text would fill the memory."""
     for name in archive.namelist():
         if name.endswith(".pkl"):

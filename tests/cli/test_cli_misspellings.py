@@ -107,7 +107,6 @@ ON_THE_COMMAND_LINE = {
     "--optimizer torch.nn.Linear": (
         "invalid value 'torch.nn.Linear' for option '--optimizer': not a subclass of Optimizer"
     ),
-    "--ckpt_path absent.ckpt": "checkpoint 'absent.ckpt' does not exist: check the path",
 }
 
 REFUSED_BY_A_CONSTRUCTOR = {

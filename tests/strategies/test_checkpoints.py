@@ -15,6 +15,7 @@ from lightning.pytorch.callbacks import (
     ModelCheckpoint,
     OnExceptionCheckpoint,
 )
+from lightning.pytorch.plugins import TorchCheckpointIO
 from support import checkpoint_training
 from support.callback_training import Classifier, digits
 from support.checkpoint_training import INTERRUPTED_AT, STEPS, SaveEvery, content
@@ -26,7 +27,7 @@ from support.watching import assert_equal
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_sgd._random_states import random_states, set_random_states
-from lightning_sgd.strategies._base.checkpoint_files import refuse_damaged, written_beside
+from lightning_sgd.strategies._base.checkpoint_files import load_verified, written_beside
 from lightning_sgd.strategies._base.checkpoint_format import (
     KEY,
     for_rank,
@@ -326,8 +327,8 @@ def test_damaged_files_are_named_with_the_one_before(root, tmp_path):
         with pytest.raises(
             ValueError, match=rf"2\.ckpt, .*{why}\. The previous checkpoint is .*1\.ckpt"
         ):
-            refuse_damaged(bad)
-    refuse_damaged(tmp_path / "1.ckpt")
+            load_verified(TorchCheckpointIO(), bad, True)
+    load_verified(TorchCheckpointIO(), tmp_path / "1.ckpt", True)
 
 
 def test_a_full_disk_leaves_the_old_file(tmp_path):

@@ -1,0 +1,171 @@
+"""Explain why a checkpoint cannot be loaded, without reading its tensors twice or running its code."""
+
+from __future__ import annotations
+
+import difflib
+import zipfile
+import zlib
+from collections import Counter, deque
+from contextlib import suppress
+from pathlib import Path
+from pickletools import genops
+from typing import IO, TYPE_CHECKING, NoReturn
+
+import torch
+from lightning.fabric.utilities.cloud_io import get_filesystem
+
+from lightning_sgd._files import Archive
+from lightning_sgd._validation import LIBRARIES, InputError, MissingInputError
+
+if TYPE_CHECKING:
+    from lightning.pytorch import LightningModule
+
+LEGACY_MAGIC = torch.serialization.MAGIC_NUMBER.to_bytes(10, "little")
+"""Marks the format that ``torch.save`` wrote before PyTorch 1.6."""
+USE_CHECKPOINT = "Pass a file written by `ModelCheckpoint` or `Trainer.save_checkpoint`."
+
+
+def check_checkpoint(path: str | Path, resumed: LightningModule | None = None) -> None:
+    """Raise an ``InputError`` unless a file is a Lightning checkpoint. Reads only its index and metadata.
+
+    Args:
+        path: A local path or fsspec URL. HTTP URLs, which ``torch.hub`` downloads and caches, are not checked.
+        resumed: The module, if training resumes and therefore needs the optimizer state.
+    """
+    if is_download(path):
+        return
+    # Keys appear verbatim in a pickle, so there is no need to unpickle it.
+    pickled = _read_metadata(str(path))
+    if b"pytorch-lightning_version" not in pickled:
+        remedy = "Load plain weights with `module.load_state_dict(torch.load(file))` instead."
+        reject(path, "which is a plain state dict or another object", remedy)
+    if resumed is not None and b"optimizer_states" not in pickled and not _may_add_state(resumed):
+        reject_weights_only(path)
+
+
+def reject_weights_only(path: str | Path) -> NoReturn:
+    """Raise the error for resuming from a checkpoint that holds only weights."""
+    remedy = "Save with `save_weights_only=False`, or start a new run with `load_from_checkpoint`."
+    reject(path, "which has no optimizer state to resume from", remedy)
+
+
+def reject(
+    path: str | Path, cause: str, remedy: str, kind: type[InputError] = InputError
+) -> NoReturn:
+    """Raise an error that names the file, the cause and a remedy."""
+    raise kind(f"Expected `ckpt_path` to be a Lightning checkpoint, got {path}, {cause}. {remedy}")
+
+
+def is_download(path: str | Path) -> bool:
+    """Return whether Lightning fetches this path over HTTP."""
+    return str(path).lower().startswith(("http://", "https://"))
+
+
+class LoadedChecksums:
+    """A ``map_location`` that computes the checksum of each storage in memory, as ``torch.load`` reads it."""
+
+    def __init__(self) -> None:
+        self._loaded: Counter[tuple[int, int]] = Counter()
+
+    def __call__(self, storage: torch.UntypedStorage, _location: str) -> torch.UntypedStorage:
+        """Record the size and checksum, and leave the storage on the CPU."""
+        content = torch.empty(0, dtype=torch.uint8, device="cpu").set_(storage).numpy()
+        self._loaded[len(content), zlib.crc32(content.data)] += 1
+        return storage
+
+    def verify(self, path: str | Path) -> None:
+        """Raise an ``InputError`` if the file is damaged. Reads only the records that no loaded storage matches."""
+        with get_filesystem(path).open(str(path), "rb") as stream:
+            if stream.read(2) != b"PK":
+                return
+            with _open_archive(str(path), stream) as archive:
+                records = archive.infolist()
+                unmatched = Counter((r.file_size, r.CRC) for r in records) - self._loaded
+                _verify(str(path), archive, [r for r in records if unmatched[r.file_size, r.CRC]])
+
+
+def _may_add_state(module: LightningModule) -> bool:
+    """Return whether a user's ``on_load_checkpoint`` could supply what the file lacks."""
+    return type(module).on_load_checkpoint.__module__.partition(".")[0] not in LIBRARIES
+
+
+def _read_metadata(path: str) -> bytes:
+    try:
+        files = get_filesystem(path)
+    except (ImportError, ValueError) as error:
+        remedy = "Check the URL, and install the fsspec package for its protocol."
+        reject(path, f"which cannot be opened ({error})", remedy)
+    try:
+        if files.isdir(path):
+            newest = _newest(Path(path))
+            reject(
+                path, "which is a folder", f"Did you mean {newest}?" if newest else USE_CHECKPOINT
+            )
+        with files.open(path, "rb") as stream:
+            return _read_pickle(path, stream)
+    except (FileNotFoundError, NotADirectoryError):
+        reject(path, "which does not exist", _suggest_name(Path(path)), MissingInputError)
+    except OSError as error:
+        reject(path, f"which cannot be read ({error.strerror or error})", "Check its permissions.")
+
+
+def _read_pickle(path: str, stream: IO[bytes]) -> bytes:
+    head = stream.read(32)
+    if not head:
+        reject(path, "which is empty", _suggest_previous(path))
+    if head.startswith(b"PK"):
+        with _open_archive(path, stream) as archive:
+            metadata = [r for r in archive.infolist() if "/data/" not in r.filename]
+            _verify(path, archive, metadata)
+            for record in metadata:
+                if record.filename.endswith("/data.pkl"):
+                    if not archive.has_checksums:
+                        del record.CRC  # makes zipfile skip the comparison
+                    return archive.read(record)
+    elif LEGACY_MAGIC in head:
+        return _read_legacy_pickle(path, stream)
+    reject(path, "which was not written by `torch.save`", USE_CHECKPOINT)
+
+
+def _read_legacy_pickle(path: str, stream: IO[bytes]) -> bytes:
+    stream.seek(0)
+    try:
+        for _ in ("magic number", "protocol", "system", "object"):
+            deque(genops(stream), maxlen=0)
+    except ValueError:
+        reject(path, "which is truncated", _suggest_previous(path))
+    size = stream.tell()
+    stream.seek(0)
+    return stream.read(size)
+
+
+def _open_archive(path: str, stream: IO[bytes]) -> Archive:
+    try:
+        return Archive(stream)
+    except (zipfile.BadZipFile, NotImplementedError, ValueError):
+        reject(path, "which is truncated", _suggest_previous(path))
+
+
+def _verify(path: str, archive: Archive, records: list[zipfile.ZipInfo]) -> None:
+    if archive.has_checksums and (name := archive.first_damaged(records)):
+        reject(path, f"where {name} is damaged", _suggest_previous(path))
+
+
+def _suggest_name(path: Path) -> str:
+    others = {other.stem: other for other in path.parent.glob("*.ckpt") if other != path}
+    near = difflib.get_close_matches(path.stem, others, n=1)
+    return f"Did you mean {others[near[0]]}?" if near else "Check the path."
+
+
+def _suggest_previous(path: str) -> str:
+    if previous := _newest(Path(path).parent, before=Path(path)):
+        return f"The previous checkpoint is {previous}."
+    return "Copy it again, or use an earlier checkpoint."
+
+
+def _newest(folder: Path, before: Path | None = None) -> Path | None:
+    with suppress(OSError):
+        times = {file: file.stat().st_mtime for file in folder.glob("*.ckpt") if file != before}
+        files = [file for file in times if before is None or times[file] <= before.stat().st_mtime]
+        return max(files, key=times.__getitem__, default=None)
+    return None

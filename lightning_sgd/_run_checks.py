@@ -1,0 +1,124 @@
+"""Check that a run has its data loader and can write its logs and checkpoints."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import tempfile
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from lightning.fabric.plugins import TorchCheckpointIO
+from lightning.fabric.utilities.cloud_io import get_filesystem
+from lightning.fabric.utilities.exceptions import MisconfigurationException
+from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
+from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
+from lightning.pytorch.plugins import AsyncCheckpointIO
+from lightning.pytorch.trainer.states import TrainerFn
+
+from lightning_sgd._distributed import gather_texts
+from lightning_sgd._run_log import is_remote
+from lightning_sgd._validation import InputError
+
+if TYPE_CHECKING:
+    from lightning.pytorch import Trainer
+
+FILE_LOGGERS = (CSVLogger, TensorBoardLogger)
+
+
+def check_data_loader(trainer: Trainer) -> None:
+    """Raise if the running entry point of the Trainer has no data loader."""
+    loop, limit = {
+        TrainerFn.FITTING: (trainer.fit_loop, trainer.limit_train_batches),
+        TrainerFn.VALIDATING: (trainer.validate_loop, trainer.limit_val_batches),
+        TrainerFn.TESTING: (trainer.test_loop, trainer.limit_test_batches),
+        TrainerFn.PREDICTING: (trainer.predict_loop, trainer.limit_predict_batches),
+    }[trainer.state.fn or TrainerFn.FITTING]
+    source = loop._data_source  # type: ignore[attr-defined]  # every loop has it, but their base class does not
+    if limit != 0 and not source.is_defined():
+        raise MisconfigurationException(about_missing_loader(source.name, source.instance))
+
+
+def about_missing_loader(hook: str, owner: object) -> str:
+    """Return the error message for a module or data module that does not implement ``hook``."""
+    return (
+        f"Expected `{hook}` to be implemented, got {type(owner).__name__} without it. "
+        "Add the method, or pass a data module that has it."
+    )
+
+
+def check_folders(trainer: Trainer) -> None:
+    """Raise on every rank if rank 0 cannot write logs or checkpoints. This is a collective."""
+    problem = about_folders(trainer, is_fit=trainer.state.fn == TrainerFn.FITTING)
+    if problem := gather_texts(trainer, problem)[0]:
+        raise InputError(problem)
+
+
+def about_folders(trainer: Trainer, *, is_fit: bool) -> str:
+    """Return an error message if this rank cannot write a folder that it needs, else an empty string."""
+    if not trainer.is_global_zero or getattr(trainer, "fast_dev_run", False):
+        return ""
+    try:
+        logs = [each.log_dir for each in trainer.loggers if isinstance(each, FILE_LOGGERS)]
+    except OSError as error:  # a logger lists its folder to choose a version
+        return _unwritable("save_dir", error.filename, error)
+    folders = dict.fromkeys(logs, "save_dir")
+    if is_fit:
+        folders |= dict.fromkeys(_checkpoint_folders(trainer), "dirpath")
+    return next(filter(None, map(about_folder, folders.values(), folders)), "")
+
+
+def default_folder(trainer: Trainer) -> str | None:
+    """Return ``trainer.log_dir`` without its broadcast."""
+    if trainer.logger is None:
+        return trainer.default_root_dir
+    is_versioned = isinstance(trainer.logger, FILE_LOGGERS)
+    return trainer.logger.log_dir if is_versioned else trainer.logger.save_dir
+
+
+def about_folder(argument: str, folder: str) -> str:
+    """Return an error message if no file can be written in a folder, else an empty string."""
+    try:
+        # Permissions alone miss read-only mounts, quotas and full disks.
+        (_probe_remote if is_remote(folder) else _probe_local)(folder)
+    except Exception as error:  # remote file systems raise errors of their own
+        return _unwritable(argument, folder, error)
+    return ""
+
+
+def _unwritable(argument: str, folder: str, error: Exception) -> str:
+    cause = getattr(error, "strerror", None) or " ".join(str(error).split())
+    return (
+        f"Expected `{argument}` to be writable, got the folder {folder} ({cause}). "
+        "Check its permissions and free space, or choose another folder."
+    )
+
+
+def _checkpoint_folders(trainer: Trainer) -> Iterator[str]:
+    # A custom plug-in may not write to the file system at all.
+    if type(trainer.strategy.checkpoint_io) not in (TorchCheckpointIO, AsyncCheckpointIO):
+        return
+    for callback in trainer.checkpoint_callbacks:
+        if isinstance(callback, OnExceptionCheckpoint):
+            yield str(callback.dirpath)
+        elif isinstance(callback, ModelCheckpoint) and (callback.save_top_k or callback.save_last):
+            root = default_folder(trainer) or trainer.default_root_dir
+            yield str(callback.dirpath or f"{root.rstrip('/')}/checkpoints")
+
+
+def _probe_local(folder: str) -> None:
+    # Create no folder: an empty `version_0` would make the next run `version_1`.
+    path = Path(folder).expanduser().absolute()
+    existing = next(each for each in (path, *path.parents) if os.path.lexists(each))
+    with tempfile.TemporaryFile(dir=existing) as file:
+        file.write(b"0")
+
+
+def _probe_remote(folder: str) -> None:
+    files, probe = get_filesystem(folder), f"{folder.rstrip('/')}/.{secrets.token_hex(8)}.part"
+    files.makedirs(folder, exist_ok=True)
+    files.pipe_file(probe, b"0")
+    with suppress(OSError):  # a bucket may allow writes but not deletions
+        files.rm_file(probe)

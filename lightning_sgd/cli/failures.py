@@ -1,0 +1,71 @@
+"""Diagnose a run that Lightning could not start.
+
+Diagnosing after the failure costs a valid run nothing, and cannot reject what Lightning accepts, such as ``last``, a
+registry name or the folder of a sharded checkpoint.
+"""
+
+from __future__ import annotations
+
+import re
+import traceback
+from typing import TYPE_CHECKING, NoReturn
+
+from lightning.pytorch.trainer.states import TrainerFn
+from torch.multiprocessing.spawn import ProcessRaisedException
+
+from lightning_sgd._checkpoint_checks import check_checkpoint, reject, reject_weights_only
+from lightning_sgd._run_checks import about_missing_loader
+from lightning_sgd._validation import InputError
+
+if TYPE_CHECKING:
+    from lightning.pytorch.cli import LightningCLI
+
+RAISED = re.compile(r"^(?:\w+\.)*(\w+)(?:: |$)(.*)", re.MULTILINE | re.DOTALL)
+NO_LOADER = re.compile(r"`(\w+_dataloader)` (?:must|to) be implemented")
+SELF_EXPLANATORY = re.compile(
+    r"Expected `ckpt_path`|`\.\w+\(ckpt_path=|No `\w+\(\)` method defined|An invalid dataloader"
+)
+READING = re.compile(r'torch_io\.py", line \d+, in load_checkpoint|in _pl_migrate_checkpoint')
+UNSAFE_CLASS = re.compile(r"GLOBAL (\S+)")
+
+
+def diagnose(error: Exception, cli: LightningCLI) -> None:
+    """Raise an ``InputError`` if the checkpoint, a folder or a missing hook caused ``error``."""
+    # The error of a forked or spawned rank arrives only as the text of its traceback.
+    is_text = isinstance(error, ProcessRaisedException)
+    trace = str(error) if is_text else "".join(traceback.format_exception(error, chain=False))
+    raised = RAISED.search(trace.rpartition("Traceback (most recent call last):")[2])
+    if raised is None:
+        return
+    kind, message = raised[1], " ".join(raised[2].split())
+    if kind in {"InputError", "MissingInputError"} or SELF_EXPLANATORY.match(message):
+        raise InputError(message) from error
+    if hook := NO_LOADER.search(message):
+        owner = cli.model if cli.datamodule is None else cli.datamodule
+        raise InputError(about_missing_loader(hook[1], owner)) from error
+    if READING.search(trace):
+        check_checkpoint(path := _resolved_path(cli))
+        reject_unreadable(path, f"{kind}: {message}")
+    if "checkpoint contains only the model" in message:
+        reject_weights_only(_resolved_path(cli))
+    if "in load_model_state_dict" in trace and message.startswith("Error(s) in loading"):
+        remedy = "Use the model and settings that it was trained with."
+        reject(_resolved_path(cli), f"which does not match the model ({message[:400]})", remedy)
+
+
+def reject_unreadable(path: str, cause: str) -> NoReturn:
+    """Raise an ``InputError`` for a checkpoint that has the right format but fails to load."""
+    if unsafe := UNSAFE_CLASS.search(cause):
+        remedy = "If you trust the file, allow that with `torch.serialization.add_safe_globals`."
+        reject(path, f"which holds {unsafe[1]} and cannot be loaded safely", remedy)
+    remedy = "Check the path, or use an earlier checkpoint."
+    reject(path, f"which cannot be loaded ({cause.partition('. ')[0][:200]})", remedy)
+
+
+def _resolved_path(cli: LightningCLI) -> str:
+    """Return the file behind a name such as ``last``, even if only a forked rank has resolved it."""
+    given, command = cli._get(cli.config, "ckpt_path"), TrainerFn(cli.subcommand)
+    resolve = cli.trainer._checkpoint_connector._parse_ckpt_path
+    return str(
+        cli.trainer.ckpt_path or resolve(command, given, model_provided=True, model_connected=True)
+    )

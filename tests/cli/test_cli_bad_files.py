@@ -1,0 +1,140 @@
+"""Unusable checkpoints, folders, seeds and configs end in exit code 2 and one line."""
+
+from __future__ import annotations
+
+from fractions import Fraction
+from itertools import cycle
+from pathlib import Path
+
+import pytest
+import torch
+from lightning.fabric.utilities.cloud_io import get_filesystem
+from support.bad_files import CAUSES, make_read_only, write_bad_checkpoints
+
+from lightning_sgd.cli import entry
+from lightning_sgd.cli.errors import UsageError
+from lightning_sgd.cli.settings import MAX_DEPTH, check_configs
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
+
+COMMANDS = ("fit", "validate", "test", "predict")
+RUN = (
+    *("--model=Descent", "--optimizer=SGD", "--seed_everything=0"),
+    "--trainer={accelerator: cpu, max_steps: 2, logger: false, enable_progress_bar: false}",
+    "--trainer.enable_model_summary=false",
+    "--data=Numbers",
+)
+WEIGHTS = {"pytorch-lightning_version": "2.6.0", "state_dict": {"w": torch.tensor(7.0)}}
+
+
+@pytest.mark.parametrize(("file", "name"), list(zip(CAUSES, cycle(COMMANDS))))
+def test_a_bad_checkpoint_is_named_with_its_cause(complaint, file, name):
+    write_bad_checkpoints()
+    assert f"got {file}, {CAUSES[file]}" in complaint(name, *RUN, "--ckpt_path", file)
+
+
+@pytest.mark.parametrize(
+    ("name", "change", "cause"),
+    [
+        ("fit", {}, "has no optimizer state"),
+        ("test", {"state_dict": {}}, "does not match the model"),
+        ("test", {"hyper_parameters": {"width": 3}}, "hyperparameters do not match"),
+        ("test", {"extra": Fraction(1, 2)}, "holds fractions.Fraction"),
+    ],
+)
+def test_a_checkpoint_that_does_not_suit_the_run(complaint, name, change, cause):
+    torch.save(WEIGHTS | change, "a.ckpt")
+    line = complaint(name, *RUN, "--ckpt_path=a.ckpt")
+    assert "got a.ckpt" in line
+    assert cause in line
+
+
+@pytest.mark.slow
+def test_last_and_remote_paths_are_accepted(command, capsys):
+    command("fit", *RUN, "--ckpt_path=last")  # the first run has none
+    with get_filesystem("memory://").open("cli/a.ckpt", "wb") as file:
+        torch.save(WEIGHTS, file)
+    command("test", *RUN, "--ckpt_path=memory://cli/a.ckpt")
+    assert "7.0" in capsys.readouterr().out
+
+
+def test_tensors_are_read_once(command, monkeypatch):
+    torch.save(WEIGHTS, "a.ckpt")
+    reader, read = torch._C.PyTorchFileReader, []
+    original = reader.get_storage_from_record
+    monkeypatch.setattr(
+        reader, "get_storage_from_record", lambda *args: read.append(args[1]) or original(*args)
+    )
+    command("test", *RUN, "--ckpt_path=a.ckpt")
+    assert read == ["data/0"]
+
+
+@pytest.mark.ranks
+@pytest.mark.slow
+def test_forked_ranks_give_one_message(complaint):
+    Path("checkpoints").mkdir()
+    Path("checkpoints/last.ckpt").touch()
+    ranks = ("--trainer.devices=2", "--trainer.strategy=ddp_fork")
+    assert "last.ckpt, which is empty" in complaint("fit", *RUN, *ranks, "--ckpt_path=last")
+
+
+def test_other_ranks_let_rank_zero_report_first(complaint, monkeypatch):
+    monkeypatch.setattr(entry.time, "sleep", (waits := []).append)
+    for rank in "01":
+        monkeypatch.setenv("LOCAL_RANK", rank)
+        complaint("fitt")
+        assert len(waits) == int(rank)
+
+
+@pytest.mark.parametrize(
+    ("name", "hook"), list(zip(COMMANDS, ("train", "val", "test", "predict"), strict=True))
+)
+def test_a_missing_data_loader(complaint, name, hook):
+    line = complaint(name, *RUN[:-1], "--trainer.num_sanity_val_steps=0")
+    assert line.startswith(f"Expected `{hook}_dataloader` to be implemented, got Descent")
+
+
+@pytest.mark.parametrize("seed", [-1, 2**32])
+def test_a_seed_out_of_range(complaint, seed):
+    assert complaint("fit", *RUN, f"--seed_everything={seed}") == (
+        f"invalid value '{seed}' for 'seed_everything': expected an integer from 0 to 4294967295"
+    )
+
+
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        ("fit", ["--trainer.callbacks+=ModelCheckpoint", "--trainer.callbacks.dirpath=locked"]),
+        ("test", ["--trainer.logger=CSVLogger", "--trainer.logger.save_dir=locked"]),
+        ("predict", ["--trainer.default_root_dir=locked"]),
+    ],
+)
+def test_an_unwritable_folder(complaint, tmp_path, monkeypatch, name, options):
+    make_read_only(tmp_path / "locked", monkeypatch)
+    line = complaint(name, *RUN, "--model.failing_step=0", *options)
+    assert "locked" in line
+    assert "(Permission denied)" in line
+
+
+def test_yaml_that_is_nested_too_deeply(complaint):
+    brackets = "[" * 200 + "]" * 200
+    aliases = "a0: &a0 []\n" + "".join(f"a{i + 1}: &a{i + 1} [*a{i}]\n" for i in range(200))
+    for text, option in ((f"a: {brackets}", "--config"), (aliases, "-c"), (aliases, "--model")):
+        Path("a.yaml").write_text(text)
+        line = complaint("fit", option, "a.yaml")
+        assert line.startswith("config file 'a.yaml', line ")
+        assert "more than 64 levels" in line
+    assert complaint("fit", "--model", brackets).startswith("option '--model', line 1, is nested")
+
+
+def test_the_nesting_limit_is_exact():
+    deepest = "[" * MAX_DEPTH + "]" * MAX_DEPTH
+    check_configs(["--model", deepest])
+    with pytest.raises(UsageError):
+        check_configs(["--model", f"[{deepest}]"])
+
+
+def test_a_listed_progress_bar_can_be_disabled(command, capsys):
+    command("fit", *RUN, "--trainer.callbacks+=RichProgressBar")
+    assert capsys.readouterr().out == ""
+    assert list(Path("checkpoints").iterdir())
