@@ -147,7 +147,9 @@ def test_param_groups_resolves_a_config():
 def test_the_checkpoint_of_a_configured_run_loads_safely(tmp_path):
     keys = {"WeightRescaling": "layers", "TailAveraging": "use_for", "RankMonitor": "tol"}
     run = trainer(tmp_path, max_steps=3, callbacks=[build(*c, hydra) for c in keys.items()])
-    module = NormalizedRegression(lambda p: lightning_sgd.NovoGrad(p, 0.01, betas=hydra([0.5, 0.75])))
+    module = NormalizedRegression(
+        lambda p: lightning_sgd.NovoGrad(p, 0.01, betas=hydra([0.5, 0.75]))
+    )
     run.fit(module, batches())
     run.save_checkpoint(tmp_path / "a.ckpt")
     saved = torch.load(tmp_path / "a.ckpt", weights_only=True)
@@ -165,7 +167,14 @@ def test_functions_and_graphs_accept_containers(wrap):
 def test_class_weights_may_be_a_config():
     x, y = np.eye(2).repeat(20, axis=0), np.arange(2).repeat(20)
     scores = [
-        GrowNetClassifier(num_learners=1, num_learner_epochs=1, random_state=0, class_weight=wrap({0: 9.0, 1: 1.0})).fit(x, y).predict_proba(x)
+        GrowNetClassifier(
+            num_learners=1,
+            num_learner_epochs=1,
+            random_state=0,
+            class_weight=wrap({0: 9.0, 1: 1.0}),
+        )
+        .fit(x, y)
+        .predict_proba(x)
         for wrap in (dict, hydra)
     ]
     np.testing.assert_array_equal(*scores)

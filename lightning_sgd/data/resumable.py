@@ -19,6 +19,7 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
+from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import expect, warn_at_user_line
 
 if TYPE_CHECKING:
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 T_co = TypeVar("T_co", covariant=True)
 
 
+@check_arguments
 class ResumableDataLoader(DataLoader[T_co]):
     """A DataLoader that resumes mid-epoch at the next batch.
 

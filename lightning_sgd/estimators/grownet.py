@@ -14,6 +14,7 @@ from sklearn.utils.class_weight import compute_class_weight
 from sklearn.utils.multiclass import check_classification_targets
 from sklearn.utils.validation import _check_sample_weight
 
+from lightning_sgd._arguments import plain_data
 from lightning_sgd._validation import Words, expect, warn_at_user_line
 from lightning_sgd.data.tables.coding import mean_and_deviation
 from lightning_sgd.data.tables.columns import Table
@@ -204,7 +205,7 @@ class GrowNetClassifier(ClassifierMixin, GrowNetEstimator):  # type: ignore[misc
         check_classification_targets(y)
         y = column_or_1d(y, warn=True)
         names, places = np.unique(y, return_inverse=True)
-        by_class = compute_class_weight(self.class_weight, classes=names, y=y)
+        by_class = compute_class_weight(plain_data(self.class_weight), classes=names, y=y)
         if self.class_weight is not None:
             sample_weight = by_class[places] * _check_sample_weight(sample_weight, y)
         table, y, weights = _weighted(table, y, sample_weight)

@@ -235,6 +235,6 @@ def test_a_test_leaves_the_metrics_of_the_training(fit, command):
     [((), "'--use average' needs a checkpoint"), (("--ckpt_path", "plain.ckpt"), "to be one with")],
 )
 def test_a_test_without_an_average_is_refused(complaint, words, message):
-    torch.save({"state_dict": {}}, "plain.ckpt")
+    torch.save({"pytorch-lightning_version": "2.6.0", "state_dict": {}}, "plain.ckpt")
     given = "--seed_everything 0 --model Descent --data Numbers --trainer.accelerator cpu"
     assert message in complaint("test", *given.split(), "--use", "average", *words)

@@ -301,7 +301,7 @@ def input_noise(rows: slice, settings: TitrationSettings, shape: Sequence[int]) 
     draws = [
         # NumPy mixes both numbers into the seed, and a generator costs microseconds; on the CPU, for the same noise on
         # every device.
-        np.random.default_rng((settings.seed, index)).standard_normal(
+        np.random.default_rng((settings.seed % 2**64, index)).standard_normal(
             (settings.repeats, *shape), dtype=np.float32
         )
         for index in range(rows.start, rows.stop)
