@@ -10,7 +10,12 @@ from torch import Tensor
 
 from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import expect, expect_one_of
-from lightning_sgd.functional.noise.dyadic_ladder import LadderSums, coordinate_sums, pack_nonzero, pooled_sums
+from lightning_sgd.functional.noise.dyadic_ladder import (
+    LadderSums,
+    coordinate_sums,
+    pack_nonzero,
+    pooled_sums,
+)
 from lightning_sgd.functional.noise.tail_index import TailIndexResult, tail_index_of
 from lightning_sgd.metrics._scalar_metric import ScalarMetric
 
