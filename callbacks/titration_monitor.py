@@ -85,7 +85,8 @@ class TitrationMonitor(Monitor):
         num_probes: Number of samples.
         probes: Whether the samples are from the validation data, or noise images in their shape, for inputs in
             [0, 1].
-        logits_fn: Function of module and inputs that returns logits of shape (n, K); by default the module itself.
+        logits_fn: Function of module and inputs that returns logits of shape (n, K), or a single logit; by default
+            the module itself.
         batch_size: Inputs per forward pass.
         seed: Random seed for the samples and the noise.
         every_n_steps: Interval in optimizer steps; give this or ``every_n_epochs``.

@@ -14,7 +14,7 @@ from typing import Any, Literal, TypeAlias
 import torch
 from lightning.pytorch import LightningModule
 from torch import Tensor
-from torch.nn.functional import kl_div, log_softmax
+from torch.nn.functional import cross_entropy, kl_div, log_softmax
 from torch.nn.parallel import DistributedDataParallel
 
 from lightning_sgd._batches import (
@@ -24,10 +24,12 @@ from lightning_sgd._batches import (
     value_at,
     with_value_at,
 )
-from lightning_sgd._validation import Words, expect
+from lightning_sgd._validation import Words, expect, warn_at_user_line
 from lightning_sgd.callbacks._training.patched_attributes import PatchedAttributes
+from lightning_sgd.functional.adversarial.criterion import Criterion, model_outputs
 from lightning_sgd.functional.adversarial.frozen import frozen
-from lightning_sgd.functional.adversarial.lp_attack import LpAttack, perturbation_set
+from lightning_sgd.functional.adversarial.lp_attack import LpAttack, criterion_of, perturbation_set
+from lightning_sgd.functional.classification import aligned_targets
 
 Objective: TypeAlias = Literal["madry", "trades", "free", "fast"]
 ForwardFunction: TypeAlias = Callable[[LightningModule, Tensor], Tensor]
@@ -48,6 +50,7 @@ class AttackedBatch:
         rows: The samples.
         seed: Random seed of the starting points.
         model: Maps inputs for the whole batch to logits.
+        all_targets: Targets of the whole batch, aligned with the logits.
     """
 
     content: Any
@@ -55,6 +58,7 @@ class AttackedBatch:
     rows: Tensor
     seed: int
     model: ModelCall
+    all_targets: Tensor
 
     @property
     def model_of_rows(self) -> ModelCall:
@@ -70,8 +74,7 @@ class AttackedBatch:
     @property
     def targets(self) -> Tensor:
         """Those of the samples."""
-        targets: Tensor = value_at(self.content, self.places.targets)
-        return targets[self.rows]
+        return self.all_targets[self.rows]
 
     @property
     def generator(self) -> torch.Generator:
@@ -81,7 +84,7 @@ class AttackedBatch:
     def at(self, points: Tensor) -> Any:
         """Return the batch with other inputs for the samples."""
         inputs = value_at(self.content, self.places.inputs)
-        changed = inputs.index_copy(0, self.rows, points)
+        changed = inputs.index_copy(0, self.rows, points.to(inputs.dtype))
         return with_value_at(self.content, self.places.inputs, changed)
 
 
@@ -132,6 +135,19 @@ class AdversarialStep:
             self.module, batch, places.inputs, places.targets, self.forward_fn
         )
 
+    def targets(self, batch: Any, places: BatchPlaces, attack: LpAttack) -> Tensor:
+        """Return the targets of a batch; users who define the outputs or the loss align them themselves."""
+        aligned = aligned_targets(self.module, batch, places)
+        if self.forward_fn is None and attack.loss_fn in (None, cross_entropy):
+            return aligned
+        targets: Tensor = value_at(batch, places.targets)
+        if aligned is not targets:
+            warn_at_user_line(
+                "AdversarialTraining does not shift the labels of a causal language model if `forward_fn` or "
+                "`loss_fn` is set. Make sure that the logits at each position predict the label at that position."
+            )
+        return targets
+
     def run(
         self, original: Callable[..., Any], args: tuple[Any, ...], eps: float, seed: int
     ) -> Any:
@@ -148,7 +164,7 @@ class AdversarialStep:
         if not self._is_checked and self.ratio * self.attack.eps:
             # Fail before the first step, also where the schedule starts with a radius of zero.
             places, _ = self.read(given[name])
-            perturbation_set(self.attack, value_at(given[name], places.inputs).float())
+            perturbation_set(self.attack, value_at(given[name], places.inputs))
             self._is_checked = True
         if not self.ratio * eps * self.attack.eps:
             return original(*args)
@@ -167,9 +183,10 @@ class AdversarialStep:
             "free": self._free,
             "trades": self._trades,
         }[self.objective]
-        return objective(
-            train_on, AttackedBatch(batch, places, rows, seed, model), self.attack.scaled(eps)
+        attacked = AttackedBatch(
+            batch, places, rows, seed, model, self.targets(batch, places, self.attack)
         )
+        return objective(train_on, attacked, self.attack.scaled(eps))
 
     def _chosen(self, num_samples: int, generator: torch.Generator) -> Tensor:
         """Draw the samples to perturb; a broken number is rounded up as often as makes the mean right."""
@@ -216,10 +233,12 @@ class AdversarialStep:
         model = batch.model_of_rows
         with frozen(self.module, attack.mode):
             with torch.no_grad():
-                expected = self._log_probabilities(model(batch.inputs))
+                clean = model_outputs(model(batch.inputs))
+            criterion = _classifier(attack, clean, batch.targets)
+            expected = _log_probabilities(criterion, clean)
 
             def changes(points: Tensor) -> Tensor:
-                found = self._log_probabilities(model(points))
+                found = _log_probabilities(criterion, model_outputs(model(points), for_attack=True))
                 divergences = kl_div(found, expected, reduction="none", log_target=True)
                 return divergences.flatten(1).sum(1)
 
@@ -234,13 +253,18 @@ class AdversarialStep:
             remedy = "Another callback dropped samples from the batch; remove that callback."
             is_whole = len(inputs) == len(perturbed)
             expect(is_whole, "batch", "complete for `trades`", len(inputs), remedy)
+            attacked, clean = (model_outputs(batch.model(each)) for each in (perturbed, inputs))
+            whole = _classifier(attack, clean, batch.all_targets)
             # By a function that PrioritySampling knows, so that it weights both terms of a sample.
             term = self.beta * kl_div(
-                self._log_probabilities(batch.model(perturbed)),
-                self._log_probabilities(batch.model(inputs)),
+                _log_probabilities(whole, attacked),
+                _log_probabilities(whole, clean),
                 reduction="batchmean",
                 log_target=True,
             )
+            if (mask := _position_mask(whole)) is not None:
+                # A mean over tokens or pixels, like the loss that `beta` weighs it against.
+                term = term * len(mask) / mask.sum().clamp(min=1)
             if isinstance(output, Mapping):
                 return {**output, "loss": output["loss"] + term}
             return None if output is None else output + term
@@ -253,12 +277,28 @@ class AdversarialStep:
         finally:
             patches.restore()
 
-    @staticmethod
-    def _log_probabilities(outputs: Tensor) -> Tensor:
-        got = Words(f"outputs of shape {tuple(outputs.shape)}")
-        fits = outputs.ndim > 1 and outputs.shape[1] > 1
-        expect(fits, "model", "a classifier for `trades`", got, "Use another objective.")
-        return log_softmax(outputs.to(torch.promote_types(outputs.dtype, torch.float32)), dim=1)
+
+def _classifier(attack: LpAttack, outputs: Tensor, targets: Tensor) -> Criterion:
+    """Read the layout of the logits. ``trades`` needs no labels, so it also accepts targets that are none."""
+    if attack.loss_fn is None and outputs.ndim == 2 and outputs.shape[1] > 1:
+        return Criterion(targets, None, None)
+    criterion = criterion_of(attack, outputs, targets)
+    fits = criterion.labels is not None or (outputs.ndim > 1 and outputs.shape[1] > 1)
+    got = Words(f"outputs of shape {tuple(outputs.shape)}")
+    expect(fits, "model", "a classifier for `trades`", got, "Use another objective.")
+    return criterion
+
+
+def _position_mask(criterion: Criterion) -> Tensor | None:
+    """Return which tokens or pixels have a label; ``None`` for one prediction per sample, which always counts."""
+    labels = criterion.labels
+    return None if labels is None or labels.classes.ndim == 1 else labels.mask
+
+
+def _log_probabilities(criterion: Criterion, outputs: Tensor) -> Tensor:
+    """Compute log probabilities that are constant at ignored positions, so that padding adds no divergence."""
+    logits, mask = criterion.logits(outputs), _position_mask(criterion)
+    return log_softmax(logits if mask is None else logits.where(mask.unsqueeze(1), 0), dim=1)
 
 
 def _share_buffers(wrapper: object) -> None:

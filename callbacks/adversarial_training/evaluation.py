@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 STEM = "robust_curve"
-NUM_SUMS, NUM_CURVE_SUMS = 3, 3 + 2 * len(SHARES)
+NUM_SUMS, NUM_CURVE_SUMS = 3, 4 + 2 * len(SHARES)
 
 
 class RobustEvaluation:
@@ -44,7 +44,10 @@ class RobustEvaluation:
     def add(self, batch: Any) -> None:
         """Attack a batch, and keep the first one for the curve."""
         places, model = self.step.read(batch)
-        inputs, targets = value_at(batch, places.inputs), value_at(batch, places.targets)
+        inputs, targets = (
+            value_at(batch, places.inputs),
+            self.step.targets(batch, places, self.attack),
+        )
         self.sums = self.sums + robust_sums(self.attack, model, inputs, targets)
         if self.first is None:
             self.first = model, inputs, targets

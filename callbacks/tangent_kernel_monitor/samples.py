@@ -8,14 +8,11 @@ from typing import Any
 import torch
 from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
-from torch.nn.functional import pad
 from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_sgd._batches import (
-    IGNORE_INDEX,
     ModelCall,
     find_places,
-    is_encoder_decoder,
     map_leaves,
     value_at,
 )
@@ -25,6 +22,7 @@ from lightning_sgd.callbacks._monitoring.extra_batches import (
     seed_transforms,
     to_device,
 )
+from lightning_sgd.functional.classification import Labels, aligned_targets, read_labels
 from lightning_sgd.functional.tangent_kernel.losses import LossName
 from lightning_sgd.functional.tangent_kernel.operator import ForwardFunction, TangentKernelOperator
 
@@ -64,14 +62,14 @@ class Problem:
         model: Maps inputs to outputs.
         inputs: Those of all loaded samples.
         targets: Those of the samples that are used, which are the first ones.
-        is_binary: Whether the single output is the logit of two classes.
+        binary: The labels, if each output is the logit of two classes.
         max_batch_size: Most samples whose activations fit in one pass.
     """
 
     model: ModelCall
     inputs: Tensor
     targets: Tensor
-    is_binary: bool = False
+    binary: Labels | None = None
     max_batch_size: int = 1
 
     @property
@@ -86,8 +84,7 @@ class Problem:
     def outputs(self, rows: Tensor) -> Tensor:
         """Return the network's outputs for some samples."""
         outputs = self.model.for_rows(rows, len(self.inputs))(self.inputs[rows])
-        # A softmax over (0, z) gives the probabilities of a sigmoid of z.
-        return pad(outputs.reshape(-1, 1), (1, 0)) if self.is_binary else outputs
+        return outputs if self.binary is None else self.binary.logits(outputs).movedim(1, -1)
 
     def kernel(
         self, batch_size: int, scales: dict[str, float] | None = None
@@ -115,26 +112,16 @@ def pose_problem(
         ValueError: If inputs or targets are not found, or the model cannot be called.
     """
     places = find_places(batch, *keys)
-    inputs, targets = value_at(batch, places.inputs), value_at(batch, places.targets)
-    may_be_causal = places.inputs[-1] == "input_ids" and not is_encoder_decoder(module)
-    if may_be_causal and _are_unshifted(targets, inputs):
-        targets = pad(targets[:, 1:], (0, 1), value=IGNORE_INDEX)
+    inputs, targets = value_at(batch, places.inputs), aligned_targets(module, batch, places)
     model = ModelCall.of(module, batch, places.inputs, places.targets, forward_fn)
     single = Problem(model, inputs, targets[:1]).kernel(1)
     num_outputs = single.outputs.numel()
     targets = targets[: MAX_OUTPUTS // num_outputs]
-    is_binary = num_outputs == 1 and loss != "mse" and bool(((targets == 0) | (targets == 1)).all())
     max_batch_size = max(1, MAX_PASS_BYTES // max(1, single.activation_bytes))
-    return Problem(
-        model, inputs, targets.flatten().long() if is_binary else targets, is_binary, max_batch_size
-    )
-
-
-def _are_unshifted(labels: Tensor, tokens: Tensor) -> bool:
-    """Return whether labels repeat the tokens, which a Hugging Face causal language model shifts in its loss."""
-    return labels.shape == tokens.shape and bool(
-        ((labels == tokens) | (labels == IGNORE_INDEX)).all()
-    )
+    labels = read_labels((len(targets), *single.outputs.shape[1:]), targets, class_dim=-1)
+    if loss != "mse" and labels is not None and labels.class_dim is None:
+        return Problem(model, inputs, labels.classes, labels, max_batch_size)
+    return Problem(model, inputs, targets, None, max_batch_size)
 
 
 def _at_least_float32(leaf: Any) -> Any:

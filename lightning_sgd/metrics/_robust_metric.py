@@ -42,7 +42,7 @@ class RobustMetric(ScalarMetric):
         Args:
             model: Maps inputs to outputs; in a ``LightningModule`` that is ``self``.
             inputs: Inputs of shape (n, ...).
-            targets: The n targets.
+            targets: Targets for each sample, token or pixel, shape (n, ...).
         """
         remedy = "In a LightningModule, pass `self`."
         got = Words(f"a {type(model).__name__}")

@@ -7,13 +7,14 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from torch import Tensor
-from torchmetrics import Metric
+
+from lightning_sgd.metrics._base import FullPrecisionMetric
 
 if TYPE_CHECKING:
     from torchmetrics.utilities.plot import _AX_TYPE, _PLOT_OUT_TYPE
 
 
-class ScalarMetric(Metric, ABC):
+class ScalarMetric(FullPrecisionMetric, ABC):
     """A metric whose result is one number."""
 
     def plot(

@@ -8,7 +8,10 @@ from lightning_sgd.metrics._robust_metric import RobustMetric
 
 
 class RobustAccuracy(RobustMetric):
-    """Fraction of samples that are classified correctly under an adversarial attack.
+    """Fraction of labels that are predicted correctly under an adversarial attack.
+
+    Every sample, token or pixel whose label is not ignored counts once. At ε = 0 this is torchmetrics' micro-averaged
+    accuracy.
 
     Works in any ``LightningModule`` hook, even if gradients are disabled. The model is attacked in evaluation mode. An
     attack can miss adversarial examples, so run a stronger one on ``attack.exported(model)`` before publishing results.

@@ -8,7 +8,7 @@ from lightning_sgd.metrics._robust_metric import RobustMetric
 
 
 class RobustLoss(RobustMetric):
-    """Mean loss under an adversarial attack.
+    """Mean loss under an adversarial attack, over all targets that are not ignored.
 
     Use it to select the best epoch of adversarial training, which is often not the last. It adds no cost in a
     ``MetricCollection`` with :class:`~lightning_sgd.RobustAccuracy`.

@@ -8,7 +8,14 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect, expect_one_of
+from lightning_sgd._batches import IGNORE_INDEX
+from lightning_sgd._validation import expect_one_of
+from lightning_sgd.functional.classification import (
+    expect_labels,
+    expect_layout,
+    read_labels,
+    warn_if_probabilities,
+)
 from lightning_sgd.functional.noise.titration import expect_confidence
 from lightning_sgd.metrics._scalar_metric import ScalarMetric
 
@@ -26,6 +33,9 @@ class TitrationScore(ScalarMetric):
             if none does). ``"confident"`` is the fraction of confident predictions, regardless of the reference.
         gamma: Probability above which a prediction counts as confident [γ].
         temperature: Softmax temperature [τ].
+        ignore_index: A label to ignore in addition to -100, such as 255 in segmentation masks.
+        class_dim: Class dimension of the outputs, 1 or -1. Only needed if both fit the targets, as when a sequence has
+            as many tokens as there are classes.
         **kwargs: Additional keyword arguments for ``torchmetrics.Metric``.
 
     Raises:
@@ -59,11 +69,15 @@ class TitrationScore(ScalarMetric):
         score: ScoreName = "joint",
         gamma: float = 0.9,
         temperature: float = 1.0,
+        ignore_index: int = IGNORE_INDEX,
+        class_dim: int | None = None,
         **kwargs: Any,
     ) -> None:
         super().__init__(**kwargs)
         expect_one_of(score, ScoreName, "score")
         expect_confidence(gamma, temperature)
+        expect_layout(class_dim, ignore_index)
+        self.ignore_index, self.class_dim = ignore_index, class_dim
         self.score, self.gamma, self.temperature = score, gamma, temperature
         for name in ("joint", "changed", "confident", "all", "lost"):
             self.add_state(f"num_{name}", torch.tensor(0), dist_reduce_fx="sum")
@@ -73,20 +87,22 @@ class TitrationScore(ScalarMetric):
         """Add predictions under noise.
 
         Args:
-            logits: Logits for the noisy inputs, shape (n, K).
-            reference: The classes that count as unchanged, shape (n,): predictions without noise, or labels.
+            logits: Logits for the noisy inputs: a single one or one per class, for each sample, token or pixel.
+            reference: The classes that count as unchanged, shape (n, ...): predictions without noise, or labels.
         """
-        fits = logits.ndim == 2 and logits.shape[1] > 1
-        remedy = "Pass logits for at least two classes."
-        expect(fits, "logits", "of shape (n, K)", tuple(logits.shape), remedy)
-        fits, got = reference.shape == logits.shape[:1], tuple(reference.shape)
-        expect(fits, "reference", f"of shape ({len(logits)},)", got, "Pass one class per row.")
-        confidences, classes = (logits.detach() / self.temperature).softmax(dim=-1).max(dim=-1)
-        is_confident, has_changed = confidences > self.gamma, classes != reference
+        indices = reference if reference.numel() == logits.numel() else reference.long()
+        labels = read_labels(logits.shape, indices, self.class_dim, self.ignore_index)
+        remedy = "Pass one class per prediction, and set `ignore_index` for unlabeled ones."
+        labels = expect_labels(labels, "reference", logits.shape, reference, remedy)
+        if labels.class_dim is None:
+            warn_if_probabilities(logits, "pass the logits instead")
+        probabilities = (labels.logits(logits.detach()) / self.temperature).softmax(dim=1)
+        confidences, classes = (each[labels.mask] for each in probabilities.max(dim=1))
+        is_confident, has_changed = confidences > self.gamma, classes != labels.classes[labels.mask]
         self.num_joint += (is_confident & has_changed).sum()
         self.num_changed += has_changed.sum()
         self.num_confident += is_confident.sum()
-        self.num_all += len(logits)
+        self.num_all += len(classes)
         self.num_lost += confidences.isnan().sum()
 
     def compute(self) -> Tensor:

@@ -7,19 +7,20 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import torch
 from torch import Tensor, nn
-from torchmetrics import Metric
 
 from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import Words, expect
+from lightning_sgd.functional.precision import accumulation_dtype
 from lightning_sgd.functional.spectra.spectral_stats import Measure, SpectralMeasures, StatsMethod
 from lightning_sgd.functional.spectra.weight_matrices import find_weight_matrices, without_frozen
+from lightning_sgd.metrics._base import FullPrecisionMetric
 
 if TYPE_CHECKING:
     from torchmetrics.utilities.plot import _AX_TYPE, _PLOT_OUT_TYPE
 
 
 @check_arguments
-class WeightRank(Metric):
+class WeightRank(FullPrecisionMetric):
     """Measures of the rank of weight matrices, per matrix and on average.
 
     Each update adds the measures of the weights as they are; the result is the average over updates and, where ranks
@@ -99,9 +100,10 @@ class WeightRank(Metric):
         }
         self.include_frozen = include_frozen
         self.names: tuple[str, ...] = ()
+        zero = torch.zeros((), dtype=accumulation_dtype(torch.get_default_dtype()))
         # The scalar takes the shape of the first update by broadcasting, also when ranks are summed.
-        self.add_state("total", torch.zeros(()), dist_reduce_fx="sum")
-        self.add_state("num_updates", torch.zeros(()), dist_reduce_fx="sum")
+        self.add_state("total", zero.clone(), dist_reduce_fx="sum")
+        self.add_state("num_updates", zero.clone(), dist_reduce_fx="sum")
 
     @check_arguments
     def update(self, weights: nn.Module | Tensor | Mapping[str, Tensor]) -> None:

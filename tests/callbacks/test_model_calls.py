@@ -164,3 +164,20 @@ def test_scan_runs_the_hooks_and_reads_model_outputs(tmp_path, capsys):
     (tmp_path / "config.yaml").write_text(f"model:\n  class_path: {__name__}.Hooked\n")
     scan(str(tmp_path / "config.yaml"), str(tmp_path / "weights.pt"))
     assert "100% of its predictions for noise images are class 2" in capsys.readouterr().out
+
+
+def test_robust_loss_of_a_causal_model_is_that_of_the_next_token(tmp_path):
+    class Validated(CausalLM):
+        validation_step = CausalLM.training_step
+
+    module, batch = Validated().eval(), dict(collate_tokens(token_sequences()))
+    batch["inputs_embeds"] = module.model.get_input_embeddings()(batch.pop("input_ids")).detach()
+    running = trainer(tmp_path, callbacks=[AdversarialTraining(LpAttack("linf", 0.0))])
+    loader = torch.utils.data.DataLoader([batch], batch_size=None)
+    (values,) = running.validate(module, loader, verbose=False)
+    assert values["robust/val_loss"] == pytest.approx(module(**batch).loss.item(), rel=1e-5)
+    callback = AdversarialTraining(
+        LpAttack("linf", 0.0), forward_fn=lambda m, x: m(inputs_embeds=x)
+    )
+    with pytest.warns(UserWarning, match="does not shift the labels"):
+        trainer(tmp_path, callbacks=[callback]).validate(module, loader, verbose=False)

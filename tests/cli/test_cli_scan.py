@@ -101,3 +101,18 @@ def test_mistakes_are_one_line(folder, complaint):
     assert "cannot be fetched: FileNotFoundError" in scan(file=f"file://{folder}/gone.ckpt")
     torch.save(DigitsClassifier(hidden_sizes=[5]).state_dict(), "other.pt")
     assert "do not fit the DigitsClassifier of the config" in scan(file="other.pt")
+
+
+class OneLogit(DigitsClassifier):
+    def forward(self, images):
+        return -super().forward(images)[:, 7]
+
+
+@pytest.mark.slow
+def test_a_single_logit_is_two_classes(folder, command, capsys):
+    config = CONFIG.replace("lightning_sgd.DigitsClassifier", f"{__name__}.OneLogit")
+    (folder / "model.yaml").write_text(config)
+    command("scan", "--config", "model.yaml", "--ckpt_path", "run/checkpoints/best.ckpt")
+    said = " ".join(capsys.readouterr().out.split())
+    assert "│ 0 │ 100.0% │" in said
+    assert "│ 1 │ 0.0% │" in said

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import inspect
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from functools import lru_cache, partial
-from typing import TypeAlias
 
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import cross_entropy
 
 from lightning_sgd._arguments import check_arguments
+from lightning_sgd._batches import IGNORE_INDEX
 from lightning_sgd._validation import (
     Words,
     expect,
@@ -24,11 +21,12 @@ from lightning_sgd._validation import (
     is_finite_at_least,
     warn_no_effect,
 )
+from lightning_sgd.functional.adversarial.criterion import Criterion, LossFunction, model_outputs
 from lightning_sgd.functional.adversarial.frozen import Mode, frozen, module_of
 from lightning_sgd.functional.adversarial.perturbation_sets import SETS, Norm, PerturbationSet
 from lightning_sgd.functional.adversarial.pgd import SampleLosses, pgd
-
-LossFunction: TypeAlias = Callable[[Tensor, Tensor], Tensor]
+from lightning_sgd.functional.classification import expect_layout
+from lightning_sgd.functional.precision import accumulation_dtype
 
 OVERSHOOT = 2.5
 """All steps together are as long as so many radii, so that the boundary can be reached from any start."""
@@ -45,7 +43,8 @@ class LpAttack:
         u(g) = \mathrm{sign}(g) \text{ or } g/\|g\|_2
 
     with K = ``steps`` and α = ``step_size``; :math:`\Pi` projects onto the ball and the bounds. One step without a
-    random start is the fast gradient sign method (FGSM). Inputs may have any shape (n, ...).
+    random start is the fast gradient sign method (FGSM). Inputs may have any shape (n, ...). Outputs may be
+    a single logit or one per class, for each sample, token or pixel.
 
     Parameters, their gradients, buffers, train/eval modes and torch's RNG states are left unchanged. The attack runs in
     float32 even under autocast, and works under ``torch.inference_mode``, for example during validation.
@@ -69,6 +68,9 @@ class LpAttack:
         mode: ``eval`` attacks the model in evaluation mode. ``train`` keeps the current mode of dropout and batch
             normalization; recurrent layers on a GPU require it.
         seed: Random seed for the starting points.
+        ignore_index: A label to ignore in addition to -100, such as 255 in segmentation masks.
+        class_dim: Class dimension of the outputs, 1 or -1. Only needed if both fit the targets, as when a sequence has
+            as many tokens as there are classes.
 
     Raises:
         ValueError: If an argument is out of range, or inputs are outside of ``bounds``.
@@ -99,6 +101,8 @@ class LpAttack:
     std: Sequence[float] | None = None
     mode: Mode = "eval"
     seed: int = 0
+    ignore_index: int = IGNORE_INDEX
+    class_dim: int | None = None
 
     def __post_init__(self) -> None:
         expect_one_of(self.norm, Norm, "norm")
@@ -120,6 +124,7 @@ class LpAttack:
         remedy = "Pass a callable such as torch.nn.functional.mse_loss, not its name."
         expect(fits, "loss_fn", "a function", self.loss_fn, remedy)
         self._check_normalisation()
+        expect_layout(self.class_dim, self.ignore_index)
         if self.restarts > 1 and not self.random_start:
             warn_no_effect(
                 "`restarts` has no effect without `random_start`: every restart would be identical."
@@ -158,9 +163,14 @@ class LpAttack:
         """
         # A clone of a tensor of inference mode can be saved for a backward pass.
         targets = targets.clone()
-        if self.loss_fn is None:
-            _expect_classes(targets)
-        losses = partial(self.losses, model, targets=targets)
+        criterion = None
+
+        def losses(points: Tensor) -> Tensor:
+            nonlocal criterion
+            outputs = model_outputs(model(points), for_attack=True)
+            criterion = criterion or criterion_of(self, outputs, targets)
+            return criterion.losses(outputs)
+
         with frozen(module_of(model), self.mode):
             return self.search(losses, inputs, generator=generator, keep_best=keep_best)
 
@@ -192,11 +202,9 @@ class LpAttack:
         if generator is None:
             generator = torch.Generator(inputs.device).manual_seed(self.seed)
         with _full_gradients(inputs.device.type):
-            # Steps of 1/255 near 1 are lost in half precision: only what the model gets is rounded.
-            wide = inputs.clone().detach().to(torch.promote_types(inputs.dtype, torch.float32))
             found = pgd(
                 lambda points: self._sign * losses(points.to(inputs.dtype)),
-                perturbation_set(self, wide),
+                perturbation_set(self, inputs.clone().detach()),
                 steps=self.steps,
                 step_size=self.step_length,
                 restarts=self.restarts if self.random_start else 1,
@@ -206,14 +214,15 @@ class LpAttack:
         return found.to(inputs.dtype)
 
     def losses(self, model: Callable[[Tensor], Tensor], inputs: Tensor, targets: Tensor) -> Tensor:
-        """Compute one loss for each sample.
+        """Compute each sample's mean loss over the targets that are not ignored.
 
         Args:
             model: Maps inputs to outputs.
             inputs: Batch of shape (n, ...).
             targets: Targets passed to ``loss_fn``.
         """
-        return losses_of_outputs(model(inputs), targets, self.loss_fn or cross_entropy)
+        outputs = model_outputs(model(inputs))
+        return criterion_of(self, outputs, targets).losses(outputs)
 
     def scaled(self, factor: float) -> LpAttack:
         """Return the same attack with ε and step size multiplied by a factor."""
@@ -245,8 +254,13 @@ class LpAttack:
         return f"{self.norm} changes up to {self.eps:g}"
 
 
+def criterion_of(attack: LpAttack, outputs: Tensor, targets: Tensor) -> Criterion:
+    """Bind an attack's loss to the targets of a batch."""
+    return Criterion.of(outputs, targets, attack.loss_fn, attack.class_dim, attack.ignore_index)
+
+
 def perturbation_set(attack: LpAttack, inputs: Tensor) -> PerturbationSet:
-    """Make the set of inputs that an adversary may choose from.
+    """Make the set of inputs that an adversary may choose from, in at least float32.
 
     Args:
         attack: The adversary.
@@ -255,6 +269,8 @@ def perturbation_set(attack: LpAttack, inputs: Tensor) -> PerturbationSet:
     Raises:
         ValueError: If the inputs are outside of the bounds.
     """
+    # Steps of 1/255 near 1 are lost in half precision: only what the model gets is rounded.
+    dtype, inputs = inputs.dtype, inputs.to(accumulation_dtype(inputs.dtype))
     if attack.mean is None or attack.std is None:
         shift, unit = inputs.new_zeros(()), inputs.new_ones(())
     else:
@@ -262,38 +278,24 @@ def perturbation_set(attack: LpAttack, inputs: Tensor) -> PerturbationSet:
     make = SETS[attack.norm]
     if attack.bounds is None:
         return make(inputs, attack.eps, None, unit)
-    _expect_within(attack.bounds, inputs / unit + shift)
+    _expect_within(attack.bounds, inputs / unit + shift, dtype)
     lower, upper = ((inputs.new_tensor(bound) - shift) * unit for bound in attack.bounds)
     return make(inputs, attack.eps, (lower, upper), unit)
 
 
-def _expect_within(bounds: tuple[float, float], values: Tensor) -> None:
+def _expect_within(bounds: tuple[float, float], values: Tensor, dtype: torch.dtype) -> None:
     if not values.numel():  # of a small batch no sample may be chosen
         return
     low, high = bounds
     least, largest = (float(value) for value in values.aminmax())
     # Normalisation rounds, most of all in half precision.
-    slack = (high - low) * max(1e-4, 4 * torch.finfo(values.dtype).eps)
+    slack = (high - low) * max(1e-4, 4 * torch.finfo(dtype).eps)
     expect(
         low - slack <= least and largest <= high + slack,
         "inputs",
         f"within `bounds`, [{low:g}, {high:g}]",
         Words(f"values from {least:g} to {largest:g}"),
         "Set `mean` and `std` for normalized inputs, or change or unset `bounds`.",
-    )
-
-
-def _expect_classes(targets: Tensor) -> None:
-    """Reject targets that are invalid for cross-entropy: that of a single column, for example, is always 0."""
-    if not targets.is_floating_point():
-        return
-    sums = targets.sum(1) if targets.ndim > 1 else targets
-    expect(
-        targets.ndim > 1 and bool(((sums - 1).abs() < 0.01).all()),
-        "loss_fn",
-        "set when targets are neither class indices nor probabilities",
-        None,
-        "Pass your training loss, such as torch.nn.functional.mse_loss.",
     )
 
 
@@ -332,35 +334,8 @@ def losses_of_outputs(outputs: Tensor, targets: Tensor, loss_fn: LossFunction) -
     Raises:
         ValueError: If there is not one loss for each sample.
     """
-    expect(
-        isinstance(outputs, Tensor),
-        "model",
-        "a function that returns a tensor",
-        Words(f"a {type(outputs).__name__}"),
-        "Pass a function that returns the logits.",
-    )
-    # Half precision is too coarse for the differences between the losses of good and better points.
-    outputs = outputs.to(torch.promote_types(outputs.dtype, torch.float32))
-    losses = _without_reduction(loss_fn)(outputs, targets)
-    expect(
-        losses.ndim > 0 and len(losses) == len(outputs),
-        "loss_fn",
-        f"one loss for each of the {len(outputs)} samples",
-        Words(f"a tensor of shape {tuple(losses.shape)}"),
-        "Use `reduction='none'`.",
-    )
-    return losses.flatten(1).mean(1) if losses.ndim > 1 else losses
-
-
-@lru_cache(maxsize=16)  # looking at a signature takes as long as some steps
-def _without_reduction(loss_fn: Callable[..., Tensor]) -> Callable[..., Tensor]:
-    if isinstance(loss_fn, partial) and "reduction" in loss_fn.keywords:
-        return loss_fn
-    try:
-        reduces = "reduction" in inspect.signature(loss_fn).parameters
-    except (TypeError, ValueError):  # of compiled functions
-        reduces = False
-    return partial(loss_fn, reduction="none") if reduces else loss_fn
+    outputs = model_outputs(outputs)
+    return Criterion.of(outputs, targets, loss_fn).losses(outputs)
 
 
 @contextmanager

@@ -10,8 +10,11 @@ from itertools import pairwise
 import torch
 from torch import Tensor
 
+from lightning_sgd._validation import warn_at_user_line
+from lightning_sgd.functional.adversarial.criterion import Criterion, model_outputs
 from lightning_sgd.functional.adversarial.frozen import frozen, module_of
-from lightning_sgd.functional.adversarial.lp_attack import LpAttack
+from lightning_sgd.functional.adversarial.lp_attack import LpAttack, criterion_of
+from lightning_sgd.functional.classification import warn_if_probabilities
 
 SHARES = (0.0, 0.25, 0.5, 0.75, 1.0, 1.5, 2.0)
 """Radii of a robust curve, in units of the ε of the attack."""
@@ -28,7 +31,9 @@ MAX_VANISHED = 0.1
 def robust_sums(
     attack: LpAttack, model: Callable[[Tensor], Tensor], inputs: Tensor, targets: Tensor
 ) -> Tensor:
-    """Attack a batch, and return the number of samples, the sum of their losses, and how many are classified correctly.
+    """Attack a batch, and return the number of targets, the sum of their losses, and how many are predicted correctly.
+
+    Each token or pixel with a label is one target, as in torchmetrics.
 
     Args:
         attack: The adversary.
@@ -39,23 +44,36 @@ def robust_sums(
     Returns:
         Three numbers.
     """
-    perturbed = attack(model, inputs, targets)
-    with frozen(module_of(model)), torch.no_grad():
-        outputs = model(perturbed)
-        losses = attack.losses(lambda _: outputs, perturbed, targets)
-    # In float32, which MPS has too: counts are exact up to 16 million samples.
-    num = losses.new_tensor(len(inputs)).float()
-    return torch.stack([num, losses.sum().float(), _num_right(outputs, targets)])
+    return _evaluate(attack, model, attack(model, inputs, targets), targets)[0]
 
 
-def _num_right(outputs: Tensor, targets: Tensor) -> Tensor:
-    """Count the samples of which every position has its class."""
-    is_class = not targets.is_floating_point() and outputs.ndim == targets.ndim + 1
-    if not is_class:
-        return torch.full((), math.nan, device=outputs.device)
-    # The largest of numbers that are none is the first.
-    is_right = (outputs.argmax(1) == targets) & ~outputs.isnan().any(1)
-    return is_right.reshape(len(targets), -1).all(1).float().sum()
+@torch.no_grad()
+def _evaluate(
+    attack: LpAttack, model: Callable[[Tensor], Tensor], inputs: Tensor, targets: Tensor
+) -> tuple[Tensor, Tensor]:
+    """Return the three sums for these inputs, and which samples have a target."""
+    with frozen(module_of(model)):
+        outputs = model_outputs(model(inputs))
+    criterion = criterion_of(attack, outputs, targets)
+    counts = criterion.counts(outputs)
+    loss = (criterion.losses(outputs) * counts).where(counts > 0, 0).sum()
+    sums = counts.sum(), loss, _num_correct(criterion, outputs)
+    # In float32, because MPS has no float64.
+    return torch.stack([each.float() for each in sums]), counts > 0
+
+
+def _num_correct(criterion: Criterion, outputs: Tensor) -> Tensor:
+    labels, targets = criterion.labels, criterion.targets
+    if labels is None:
+        if not targets.is_floating_point() and outputs.ndim == targets.ndim + 1:
+            warn_at_user_line(
+                "Robust accuracy is undefined: the integer targets are not class indices of the outputs. Set "
+                "`ignore_index` on the attack if some positions are unlabeled."
+            )
+        return outputs.new_tensor(math.nan)
+    if labels.class_dim is None and criterion.loss_fn is None:
+        warn_if_probabilities(outputs, "set `loss_fn` to torch.nn.functional.binary_cross_entropy")
+    return labels.num_correct(criterion.logits(outputs))
 
 
 @dataclass(frozen=True)
@@ -65,7 +83,7 @@ class RobustCurve:
     Attributes:
         eps: The radii.
         loss: Mean loss at each.
-        accuracy: Fraction of samples that are classified correctly at each; NaN without classes.
+        accuracy: Fraction of labels that are predicted correctly at each; NaN without classes.
         one_step_loss: Mean loss after a single step from the inputs, at the radius of the attack.
         vanished: Fraction of the samples whose loss has no gradient at all.
         num_samples: Samples that were attacked.
@@ -81,15 +99,15 @@ class RobustCurve:
     @classmethod
     def from_sums(cls, attack: LpAttack, sums: Tensor) -> RobustCurve:
         """Make a curve of :func:`curve_sums`, added up over batches and ranks."""
-        num, one_step, vanished, *others = sums.tolist()
+        num, one_step, vanished, *others, num_samples = sums.tolist()
         half = len(SHARES)
         return cls(
             tuple(attack.eps * share for share in SHARES),
             tuple(loss / num for loss in others[:half]),
             tuple(count / num for count in others[half:]),
             one_step / num,
-            vanished / num,
-            round(num),
+            vanished / num_samples,
+            round(num_samples),
         )
 
     def signs_of_masking(self) -> list[str]:
@@ -136,7 +154,7 @@ def curve_sums(
     )
     one_step = replace(attack, steps=1, step_size=None, restarts=1, random_start=False)
     perturbed = one_step(model, inputs, targets, keep_best=False)
-    with frozen(module_of(model)), torch.no_grad():
-        loss = attack.losses(model, perturbed, targets).sum().float()
-    is_still = (perturbed == inputs).flatten(1).all(1).float().sum()
-    return torch.cat([sums[0, :1], torch.stack([loss, is_still]), sums[:, 1], sums[:, 2]])
+    after_one_step, has_target = _evaluate(attack, model, perturbed, targets)
+    is_still = (perturbed == inputs).flatten(1).all(1) & has_target
+    vanished, num_samples = is_still.sum()[None], has_target.sum()[None]
+    return torch.cat([after_one_step[:2], vanished, sums[:, 1], sums[:, 2], num_samples])

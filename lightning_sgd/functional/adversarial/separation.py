@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._arguments import check_arguments
+from lightning_sgd._batches import IGNORE_INDEX
 from lightning_sgd._validation import expect, expect_one_of
 from lightning_sgd.functional.adversarial.perturbation_sets import Norm
 
@@ -26,7 +27,7 @@ def separation_margin(inputs: Tensor, labels: Tensor | None = None, norm: Norm =
 
     Args:
         inputs: Samples of shape (n, ...).
-        labels: Class labels of shape (n,); if omitted, all pairs are compared.
+        labels: Class labels of shape (n,), where -100 is ignored; if omitted, all pairs are compared.
         norm: ``l2`` or ``linf``, as in :class:`~lightning_sgd.LpAttack`.
 
     Returns:
@@ -48,6 +49,9 @@ def separation_margin(inputs: Tensor, labels: Tensor | None = None, norm: Norm =
     fits = labels is None or labels.shape == (len(inputs),)
     shape = None if labels is None else tuple(labels.shape)
     expect(fits, "labels", f"of shape ({len(inputs)},)", shape, remedy)
+    if labels is not None:
+        is_labeled = labels.long() != IGNORE_INDEX
+        inputs, labels = inputs[is_labeled], labels[is_labeled]
     rows = inputs.flatten(1) if inputs.ndim > 1 else inputs[:, None]
     remedy = "Check the data for NaN and Inf."
     expect(bool(rows.isfinite().all()), "inputs", "finite", inputs, remedy)

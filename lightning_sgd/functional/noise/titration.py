@@ -29,6 +29,12 @@ from torch import Tensor
 from lightning_sgd._arguments import check_arguments
 from lightning_sgd._batches import ModelCall, logits_of
 from lightning_sgd._validation import expect, expect_whole, is_finite_at_least
+from lightning_sgd.functional.classification import (
+    class_logits,
+    expect_labels,
+    read_labels,
+    warn_if_probabilities,
+)
 from lightning_sgd.functional.evaluation_mode import evaluating
 
 Model: TypeAlias = Callable[[Tensor], Tensor]
@@ -155,13 +161,14 @@ def titration_curve(
     probe, without gradients.
 
     Args:
-        model: Returns logits of shape (n, K) for inputs of shape (n, …).
+        model: Returns logits of shape (n, K), or a single logit, for inputs of shape (n, …).
         probes: Model inputs after normalization, shape (n, …); a few hundred are enough.
         sigmas: Noise levels, in units of ``scale`` [σ].
         gamma: Probability threshold above which a prediction counts as confident [γ].
         temperature: Softmax temperature [τ].
         repeats: Number of noise samples per probe [R].
         reference: The classes that count as unchanged, shape (n,); by default the predictions without noise.
+            Probes labeled -100 are ignored.
         scale: Noise standard deviation at level 1; by default that of the probes, per channel for images.
         batch_size: Inputs per forward pass; those of one probe stay together.
         seed: Random seed for the noise.
@@ -184,10 +191,11 @@ def titration_curve(
         scale = input_scale(probes) if scale is None else scale
         found = noisy_predictions(model, probes, scale, settings)
     if reference is not None:
-        fits = reference.shape == (len(probes),)
-        got = tuple(reference.shape)
-        expect(fits, "reference", f"of shape ({len(probes)},)", got, "Pass one class per probe.")
-        found.classes[:, 0] = reference
+        shape, remedy = (len(probes), found.num_classes), "Pass one class per probe."
+        labels = read_labels(shape, reference.to(found.classes))
+        labels = expect_labels(labels, "reference", shape, reference, remedy)
+        found.classes[:, 0], kept = labels.classes, labels.mask
+        found = NoisyPredictions(found.classes[kept], found.confidences[kept], found.num_classes)
     return found.curve(settings)
 
 
@@ -275,9 +283,12 @@ def noisy_predictions(
     numbers = torch.arange(len(probes))
     passes = numbers.split(settings.batch_size)
     clean = torch.cat([_logits(model, probes[each], each, len(probes)) for each in passes])
+    if clean.shape[1] == 1:
+        warn_if_probabilities(clean, "return the logit instead")
+    clean = class_logits(clean, 1)
     num_noisy = len(settings.sigmas) * settings.repeats
     classes = torch.zeros(len(probes), 1 + num_noisy, dtype=torch.int64, device=clean.device)
-    confidences = torch.zeros(len(probes), num_noisy, device=clean.device)
+    confidences = torch.zeros(len(probes), num_noisy, dtype=torch.float32, device=clean.device)
     # Small noise would vanish in the rounding of half precision.
     wide = probes.to(torch.promote_types(probes.dtype, torch.float32))
     sigmas = torch.tensor(settings.sigmas, dtype=wide.dtype, device=wide.device)
@@ -289,7 +300,8 @@ def noisy_predictions(
         noisy = wide[rows, None, None] + sigmas * noise[:, None]
         origins = numbers[rows].repeat_interleave(num_noisy)
         logits = _logits(model, noisy.flatten(0, 2).to(probes.dtype), origins, len(probes))
-        confidence, predicted = (logits.float() / settings.temperature).softmax(dim=-1).max(dim=-1)
+        logits = class_logits(logits, 1).float() / settings.temperature
+        confidence, predicted = logits.softmax(dim=-1).max(dim=-1)
         classes[rows, 0] = clean[rows].argmax(dim=-1)
         classes[rows, 1:] = predicted.reshape(-1, num_noisy)
         confidences[rows] = confidence.reshape(-1, num_noisy)
@@ -376,11 +388,11 @@ def _logits(model: Model, inputs: Tensor, origins: Tensor, num_probes: int) -> T
         model = model.for_rows(origins, num_probes)
     logits = logits_of(model(inputs))
     got = tuple(logits.shape) if isinstance(logits, Tensor) else type(logits).__name__
-    fits = isinstance(logits, Tensor) and logits.ndim == 2 and logits.shape[1] > 1
-    remedy = "Wrap it in a function that returns the logits of two classes or more."
+    fits = isinstance(logits, Tensor) and logits.ndim <= 2
+    remedy = "Titration needs one prediction per input: pool over tokens or pixels, or select one."
     expect(fits, "model", "a function that returns logits of shape (n, K)", got, remedy)
     assert isinstance(logits, Tensor)
-    return logits
+    return logits.reshape(len(inputs), -1)
 
 
 def _by_level(numbers: Tensor) -> tuple[float, ...]:

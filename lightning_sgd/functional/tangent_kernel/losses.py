@@ -29,15 +29,16 @@ from typing import Literal, TypeAlias
 
 import torch
 from torch import Tensor
-from torch.nn.functional import one_hot
 
+from lightning_sgd._batches import IGNORE_INDEX
 from lightning_sgd._validation import expect, expect_one_of
+from lightning_sgd.functional.classification import expect_labels, read_labels
 from lightning_sgd.functional.tangent_kernel.lanczos import wide_dtype
 from lightning_sgd.functional.tangent_kernel.operator import TangentKernelOperator
 
 LossName: TypeAlias = Literal["cross_entropy", "mse"]
 
-NO_CLASS = -100
+NO_CLASS = IGNORE_INDEX
 """Stands for a missing label, as in torch."""
 
 
@@ -107,30 +108,15 @@ def residual_of(
         expect(fits, "targets", f"of shape {shape}, like the outputs", got, "Or pass `forward_fn`.")
         scale = outputs.numel() ** -0.5
         return LossKernel(kernel), (targets.to(outputs).reshape(shape) - outputs).flatten() * scale
-    remedy = (
-        "Pass `forward_fn`, a function of module and inputs that returns logits of shape (N, C)."
-    )
-    is_logits = outputs.ndim > 1 and outputs.numel() > len(outputs)
-    expect(is_logits, "module", "one that returns logits of shape (N, C)", shape, remedy)
-    dim, is_label = 1, torch.ones_like(outputs[:, :1], dtype=torch.bool)
-    if not targets.is_floating_point():
-        dim = len(shape) - 1 if got == shape[:-1] else 1
-        num_classes, is_label = shape[dim], targets != NO_CLASS
-        known = targets[is_label]
-        fits = got == shape[:dim] + shape[dim + 1 :] and len(known) > 0
-        fits = fits and 0 <= int(known.min()) <= int(known.max()) < num_classes
-        expected = f"one class below {num_classes} for each input"
-        expect(fits, "targets", expected, got, f"{NO_CLASS} is ignored, as in torch.")
-        is_label = is_label.unsqueeze(dim)
-        targets = one_hot(targets.long().clamp(min=0), num_classes).movedim(-1, dim)
-    fits = targets.shape == outputs.shape
-    expect(
-        fits,
-        "targets",
-        f"of shape {shape}, like the logits",
-        tuple(targets.shape),
-        "Or pass class indices.",
-    )
+    remedy = f"Mark unlabeled positions with {NO_CLASS}, or set `loss` to `mse`."
+    labels = expect_labels(read_labels(shape, targets, -1), "targets", shape, targets, remedy)
+    dim = labels.class_dim
+    remedy = "Pass a `forward_fn` that returns the logits (0, z) for a single logit z."
+    expect(dim is not None, "module", "one that returns logits of shape (N, C)", shape, remedy)
+    assert dim is not None
+    is_label = labels.mask.unsqueeze(dim)
+    expect(bool(is_label.any()), "targets", "not all ignored", got, "Use more samples.")
+    targets = labels.distribution(shape[dim]).movedim(1, dim)
     logs = outputs.log_softmax(dim)
     # By logarithms: the probability of a class may be too small for a number.
     residual = is_label * (targets * (-logs / 2).exp() - (logs / 2).exp())

@@ -251,7 +251,7 @@ def test_losses_of_torch_need_no_reduction():
         (network(), torch.full((2, 6), math.nan), "got values from nan to nan"),
         (network(), torch.ones(2, 6, dtype=torch.long), "Attack embeddings instead of tokens"),
         (lambda x: x.detach(), torch.ones(2, 6), "`model` to be differentiable"),
-        (lambda x: {"logits": x}, torch.ones(2, 6), "returns a tensor, got a dict"),
+        (lambda x: {"scores": x}, torch.ones(2, 6), "returns a tensor, got a dict"),
     ],
     ids=["outside", "nan", "tokens", "detached", "dict"],
 )
@@ -282,7 +282,8 @@ def test_numbers_as_targets_need_a_loss(targets):
     # Cross-entropy of a single column is 0 everywhere: nothing would be attacked, and nobody would know.
     model = torch.nn.Linear(6, torch.tensor(targets).shape[-1])
     with pytest.raises(
-        ValueError, match="`loss_fn` to be set when targets are neither class indices"
+        ValueError,
+        match=r"`targets` to be class indices or probabilities.*`loss_fn` for another task",
     ):
         LpAttack("linf", 0.1)(model, torch.ones(2, 6), torch.tensor(targets))
 

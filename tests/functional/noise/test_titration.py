@@ -207,14 +207,14 @@ def test_noise_images_fill_the_range():
     [
         ({"probes": torch.ones(4, 3, dtype=torch.uint8)}, "`probes` to be floating-point"),
         ({"probes": torch.ones(4, 3)}, "`probes` to be inputs that differ"),
-        ({"model": lambda x: x[:, :1]}, "`model` to be a function that returns logits"),
+        ({"model": lambda x: torch.stack([x, x], 1)}, "pool over tokens or pixels"),
         ({"model": lambda x: [x]}, "`model` to be a function that returns logits"),
         ({"sigmas": []}, "`sigmas` to be numbers"),
         ({"sigmas": [-1.0]}, "`sigmas` to be numbers"),
         ({"gamma": 1.0}, r"`gamma` to be in \[0, 1\)"),
         ({"temperature": 0.0}, "`temperature` to be a positive number"),
         ({"repeats": 0}, "`repeats` to be at least 1"),
-        ({"reference": torch.zeros(3)}, r"`reference` to be of shape \(30,\)"),
+        ({"reference": torch.zeros(3)}, r"`reference` to be class indices .* of shape \(3,\)"),
     ],
 )
 def test_refusals(settings, message):

@@ -116,13 +116,13 @@ def test_a_class_with_hardly_any_probability_has_a_finite_residual():
 @pytest.mark.parametrize(
     ("targets", "loss", "message"),
     [
-        (LABELS + 1, None, "`targets` to be one class below 4 for each input"),
-        (LABELS[:3], None, "`targets` to be one class below 4 for each input"),
+        (LABELS + 1, None, r"from 1 to 4 of shape \(12,\) for outputs of shape \(12, 4\)"),
+        (LABELS[:3], None, r"`targets` to be class indices .* of shape \(3,\)"),
         (torch.zeros(12, 3), None, r"`targets` to be of shape \(12, 4\), like the outputs"),
         (
             torch.zeros(12, 3),
             "cross_entropy",
-            r"`targets` to be of shape \(12, 4\), like the logits",
+            r"`targets` to be class indices or probabilities .* of shape \(12, 3\)",
         ),
         (LABELS, "hinge", "`loss` to be one of cross_entropy, mse"),
     ],
