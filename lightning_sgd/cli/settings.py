@@ -240,7 +240,13 @@ def _read_yaml(file: str) -> dict[str, object]:
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark
         where = f" in line {mark.line + 1}, column {mark.column + 1}" if mark else ""
-        raise UsageError(f"config file '{file}' is not YAML{where}: {error.problem}") from error
+        problem = error.problem
+        if space := re.search(
+            r"(?m)(^ *|:)\xa0", text
+        ):  # invisible, and reported far from its line
+            line = text.count("\n", 0, space.start()) + 1
+            where, problem = f" in line {line}", "replace the non-breaking space with a space"
+        raise UsageError(f"config file '{file}' is not YAML{where}: {problem}") from error
     except (OSError, ValueError, yaml.YAMLError) as error:
         raise UsageError(f"config file '{file}' cannot be read: {error}") from error
     if not isinstance(tree, dict):

@@ -127,6 +127,11 @@ def test_yaml_that_is_nested_too_deeply(complaint):
     assert complaint("fit", "--model", brackets).startswith("option '--model', line 1, is nested")
 
 
+def test_a_non_breaking_space_is_named(complaint):
+    Path("a.yaml").write_text("a: 1\nb:\xa02\nc: 3\n", encoding="utf-8")
+    assert "line 2: replace the non-breaking space" in complaint("fit", "--config", "a.yaml")
+
+
 def test_the_nesting_limit_is_exact():
     deepest = "[" * MAX_DEPTH + "]" * MAX_DEPTH
     check_configs(["--model", deepest])
