@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -14,9 +15,12 @@ from lightning.pytorch.cli import LightningArgumentParser
 from lightning.pytorch.utilities import rank_zero_info
 from torch import Tensor
 
+from lightning_sgd._validation import warn_at_user_line
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.settings import Setting
 from lightning_sgd.data import TableDataModule
+from lightning_sgd.data.tables.frames import as_text
+from lightning_sgd.data.tables.notation import is_number
 
 if TYPE_CHECKING:
     from jsonargparse import Namespace
@@ -27,6 +31,9 @@ FOUND: Mapping[str, Callable[[TableDataModule], Any]] = {
     "loss": lambda data: data.loss,
 }
 """The model arguments that can be inferred from a table."""
+
+FORMULA = re.compile(r"\s*[=+@＝＋－＠-].", re.DOTALL)
+"""Matches the start of a cell that a spreadsheet would evaluate, quoted or not."""
 
 
 def link_model_to_table(parser: LightningArgumentParser, settings: Sequence[Setting]) -> None:
@@ -52,6 +59,8 @@ def _find(name: str, checkpoint: object, data: TableDataModule) -> Any:
         saved = torch.load(str(checkpoint), map_location="cpu", weights_only=True, mmap=True)
         if name in (settings := saved.get("hyper_parameters", {})):
             return settings[name]
+        if (state := saved.get(type(data).__qualname__)) is not None:
+            data.load_state_dict(state)
     return FOUND[name](data)
 
 
@@ -108,16 +117,31 @@ class PredictionFile(Callback):
     def on_predict_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Write the file."""
         columns = self.data.predictions(self.outputs)
+        keys = set(self.data.ignore) - {self.data.target}
+        texts = [[name, *_cells(column, is_key=name in keys)] for name, column in columns.items()]
+        if num_escaped := sum(map(_escape_formulas, texts)):
+            warn_at_user_line(
+                f"{num_escaped} cells of {self.path} got a leading apostrophe, because a spreadsheet would run "
+                "them as formulas. Remove it before joining on these cells."
+            )
         beside = self.path.with_name(f"{self.path.name}.part")
         with beside.open("w", newline="", encoding="utf-8") as file:
-            writer = csv.writer(file)
-            writer.writerow(columns)
-            writer.writerows(zip(*map(_cells, columns.values()), strict=True))
+            csv.writer(file).writerows(zip(*texts, strict=True))
         beside.replace(self.path)
         num_rows = len(next(iter(columns.values())))
         rank_zero_info(f"{num_rows} predictions of `{self.data.target}` written to {self.path}")
 
 
-def _cells(column: Any) -> list[Any]:
-    """Write numbers with the digits that a float32 has."""
-    return column.tolist() if column.dtype == object else [f"{value:.7g}" for value in column]
+def _cells(column: Any, *, is_key: bool) -> list[str]:
+    """Format keys and labels exactly, and predictions with the precision of float32."""
+    if is_key or column.dtype == object:
+        return [as_text(value) for value in column]
+    return [f"{value:.7g}" for value in column]
+
+
+def _escape_formulas(cells: list[str]) -> int:
+    """Prefix each formula with an apostrophe in place, and return their number."""
+    rows = [row for row, cell in enumerate(cells) if FORMULA.match(cell) and not is_number(cell)]
+    for row in rows:
+        cells[row] = f"'{cells[row]}"
+    return len(rows)

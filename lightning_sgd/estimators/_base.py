@@ -20,7 +20,8 @@ from torch import Tensor
 from lightning_sgd._validation import Words, expect, expect_whole, warn_no_effect
 from lightning_sgd.data.tables.coding import FeatureCoding
 from lightning_sgd.data.tables.columns import Table
-from lightning_sgd.data.tables.reading import is_categorical, read_table
+from lightning_sgd.data.tables.frames import is_categorical
+from lightning_sgd.data.tables.reading import VERSION, read_table
 from lightning_sgd.data.tables.splitting import split_rows
 from lightning_sgd.estimators._training import train
 from lightning_sgd.functional.boosting import BoostingLoss
@@ -55,6 +56,8 @@ class LabelledTable(NamedTuple):
 
 class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has no types
     """Settings and training of all estimators of GrowNet."""
+
+    _table_version = 1  # for pickles that predate the attribute
 
     def __init__(
         self,
@@ -116,10 +119,10 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
     def _read(self, X: Any, *, reset: bool) -> Table:
         """Validate inputs: a numeric array, or a DataFrame that may have categorical columns."""
         if reset:
-            self._has_names = _has_names(X)
+            self._has_names, self._table_version = _has_names(X), VERSION
         if self._has_names and hasattr(X, "columns"):
             validate_data(self, X, reset=reset, skip_check_array=True)
-            return read_table(X)
+            return read_table(X, self._table_version)
         values = validate_data(
             self, X, reset=reset, dtype=np.float64, ensure_all_finite="allow-nan"
         )

@@ -6,9 +6,11 @@ import csv
 
 import numpy as np
 import pytest
+import torch
 from sklearn.datasets import load_iris
 
-from lightning_sgd import GrowNet
+from lightning_sgd import GrowNet, TableDataModule
+from lightning_sgd.cli.tables import PredictionFile
 
 pytestmark = pytest.mark.slow
 
@@ -92,3 +94,17 @@ def test_an_option_goes_before_the_setting_of_a_checkpoint(command, houses, tmp_
     (saved,) = tmp_path.glob("checkpoints/*.ckpt")
     command("fit", "--config", "grownet.yaml", "--ckpt_path", saved, "--model.num_learners", "3")
     assert GrowNet.load_from_checkpoint(max(tmp_path.glob("checkpoints/*.ckpt"))).num_fitted == 3
+
+
+def test_text_is_never_written_as_a_formula(tmp_path):
+    formulas, harmless = ["=1+1", "+A1", "-2+3", "@SUM(A1)", "\t=1"], ["-5", "a=b", "-"]
+    columns = {"=id": formulas + harmless, "key": np.arange(8) / 7, "x": range(8)}
+    data = TableDataModule({**columns, "target": ["=a", "b"] * 4}, ignore=["=id", "key"])
+    writer = PredictionFile(str(tmp_path / "out.csv"), data)
+    writer.outputs = [-torch.ones(8)]
+    with pytest.warns(UserWarning, match="14 cells .* formulas"):
+        writer.on_predict_end(None, None)
+    rows = read(tmp_path / "out.csv")
+    assert [row["'=id"] for row in rows] == [f"'{cell}" for cell in formulas] + harmless
+    assert {row["target"] for row in rows} == {"'=a"}
+    assert [float(row["key"]) for row in rows] == columns["key"].tolist()

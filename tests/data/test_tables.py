@@ -326,11 +326,16 @@ def test_columns_that_tell_nothing_are_left_out():
             "a3,,",
             "a3,",
             {},
-            r"with 6 cells in every row, as its header has, got 5 in row 4 of t\.csv",
+            r"with 6 cells in every row, as its header has, got 5 in line 4 of t\.csv",
         ),
-        ("\na3", "\n\na3", {}, r"got 0 in row 4 of t\.csv"),
-        ("NA", "", {}, r"`price` to be present in every row, got an empty cell in row 6 of t\.csv"),
-        ("NA", "inf", {}, r"Expected `price` to be finite, got inf in row 6 of t\.csv"),
+        (
+            "NA",
+            "",
+            {},
+            r"`price` to be present in every row, got an empty cell in line 6 of t\.csv",
+        ),
+        ("NA", "1e999", {}, r"Expected `price` to be finite, got '1e999' in line 6 of t\.csv"),
+        ("NA", "inf", {}, r"Expected `price` to be a number, got 'inf' in line 6 of t\.csv"),
         ("size", "town", {}, r"unique column names, got \['town'\]"),
         (
             "x",
@@ -357,7 +362,7 @@ def test_a_mistake_among_numbers_is_no_name(tmp_path):
     rows[41] = "4O,1"
     path = write(tmp_path / "t.csv", "\n".join(["x,target", *rows]))
     with pytest.raises(
-        ValueError, match=r"Expected `x` to be a number, got '4O' in row 43 of t\.csv"
+        ValueError, match=r"Expected `x` to be a number, got '4O' in line 43 of t\.csv"
     ):
         ready(path)
     assert ready(path, categorical=["x"]).num_features == 32
@@ -416,7 +421,7 @@ def test_further_training_keeps_the_coding_of_a_checkpoint():
 
 def test_numbers_with_many_dashes_are_no_classes():
     target = [str(n) if n % 5 else "-" for n in range(1, 61)]
-    with pytest.raises(ValueError, match="`target` to be a number, got '-' in row 4"):
+    with pytest.raises(ValueError, match=r"empty cell in row 4 .* '-' is read as missing"):
         ready({"x": np.arange(60), "target": target})
 
 

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections import Counter
+import reprlib
 from collections.abc import Iterable, Sequence
 from decimal import Decimal, InvalidOperation
-from functools import cache
-from typing import Any, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 import torch
@@ -14,10 +13,14 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from lightning_sgd._validation import Words, expect, warn_at_user_line
-from lightning_sgd.data.tables.columns import Table, sorted_texts
+from lightning_sgd.data.tables.columns import Labels, Table
+from lightning_sgd.data.tables.inference import Task, is_category
+from lightning_sgd.data.tables.notation import sorted_texts
+
+if TYPE_CHECKING:
+    from collections import Counter
 
 Rows: TypeAlias = NDArray[np.int64]
-Task: TypeAlias = Literal["regression", "classification", "ranking"]
 
 MISSING_NAME = ""
 """The category that represents a missing value."""
@@ -47,13 +50,15 @@ class FeatureCoding:
         columns: list[dict[str, Any]] = []
         for name in names:
             if name in categorical or table.is_text(name):
-                texts = table.texts(name)[rows]
-                if name in (*categorical, *table.categorical) or _is_category(name, texts):
-                    values = _most_frequent(texts, max_categories)
+                counts = table.labels(name).counts(rows)
+                labels = [label for label in counts if label is not None]
+                is_declared = name in (*categorical, *table.categorical)
+                if is_declared or is_category(table, name, labels, len(rows)):
+                    values = _most_frequent(counts, max_categories)
                     columns.append({"name": name, "kind": "category", "values": values})
             else:
                 columns.append(_fit_numbers(name, table.numbers(name)[rows], weights))
-        # What is the same in every row tells nothing.
+        # Constant columns carry no information.
         return cls([column for column in columns if column.get("std") != 0.0])
 
     @property
@@ -74,7 +79,10 @@ class FeatureCoding:
         place = 0
         for column in self.columns:
             if column["kind"] == "category":
-                found = _find_names(column["values"], table, column["name"])
+                labels = table.labels(column["name"])
+                indices = _find_names(column["values"], labels)
+                _warn_if_all_unseen(column, labels, indices, table.origin)
+                found = indices[labels.codes]
                 known = np.flatnonzero(found >= 0)
                 features[known, place + found[known]] = 1.0
                 place += len(column["values"])
@@ -91,18 +99,27 @@ class FeatureCoding:
         return torch.from_numpy(features)
 
 
-def _find_names(names: Sequence[str], table: Table, column: str) -> Rows:
-    """Return each cell's category index, or -1. Exact matches take precedence over equivalent spellings."""
+def _find_names(names: Sequence[str], labels: Labels) -> Rows:
+    """Return each distinct cell's category index, or -1. Exact matches take precedence over equivalent spellings."""
     places = {name: place for place, name in enumerate(names)}
     similar = {_meaning(name): place for name, place in places.items()}
 
     # Both spellings, because other rows decide whether a cell is read as a number: 2.10 becomes 2.1 then.
-    @cache
     def find(written: str | None, text: str | None) -> int:
         name = written if written in places else text or MISSING_NAME
         return places.get(name, similar.get(_meaning(name), -1))
 
-    return np.fromiter(map(find, table.as_written(column), table.texts(column)), np.int64)
+    return np.fromiter(map(find, labels.written, labels.texts), np.int64)
+
+
+def _warn_if_all_unseen(column: dict[str, Any], labels: Labels, indices: Rows, origin: str) -> None:
+    present = [index for index, text in enumerate(labels.texts) if text is not None]
+    if present and (indices[present] < 0).all():
+        warn_at_user_line(
+            f"`{column['name']}` has only unseen categories in {origin}, such as "
+            f"{reprlib.repr(labels.texts[present[0]])}, and is encoded as all zeros. The model knows "
+            f"{reprlib.repr(column['values'])}: check the spelling and the column names."
+        )
 
 
 def _meaning(name: str) -> Decimal | str:
@@ -117,7 +134,7 @@ def _meaning(name: str) -> Decimal | str:
 def _fit_numbers(
     name: str, values: NDArray[np.float64], weights: NDArray[np.float64] | None
 ) -> dict[str, Any]:
-    """Find mean and deviation; a deviation of 0 stands for a column that is the same in every row."""
+    """Compute the mean and standard deviation, which is 0 for a constant column."""
     known = values[~np.isnan(values)]
     has_missing = 0 < len(known) < len(values)
     # Compared, because rounding gives equal numbers a small deviation.
@@ -145,21 +162,8 @@ def mean_and_deviation(
     return float(mean), float(np.average((values - mean) ** 2, weights=weights) ** 0.5)
 
 
-def _is_category(name: str, texts: NDArray[np.object_]) -> bool:
-    """Return whether a column's cardinality is low enough for one-hot encoding, and warn if it is not."""
-    num_names = len({text for text in texts if text is not None})
-    is_category = num_names <= max(20, len(texts) // 10)
-    if not is_category:
-        warn_at_user_line(
-            f"`{name}` is dropped because it has {num_names} distinct values in {len(texts)} rows, such as "
-            f"{texts[0]!r}. With a TableDataModule, list it in `ignore` to confirm this, or in `categorical` to "
-            "keep the most frequent values."
-        )
-    return is_category
-
-
-def _most_frequent(texts: NDArray[np.object_], most: int) -> list[str]:
-    counts = Counter(text or MISSING_NAME for text in texts)
+def _most_frequent(labels: Counter[str | None], most: int) -> list[str]:
+    counts = {label or MISSING_NAME: count for label, count in labels.items()}
     # By name where equally frequent, so that the order of the rows does not matter.
     ranked = sorted(counts, key=lambda text: (-counts[text], text))
     return sorted_texts(ranked[:most])
@@ -193,10 +197,10 @@ class TargetCoding:
     ) -> TargetCoding:
         """Find the classes of the whole table, or mean and deviation of some rows."""
         if task == "classification":
-            texts = table.texts(name)
-            table.expect_complete(name, texts)
-            # Not of the training rows alone: a name tells nothing about the other rows, and all of them need one.
-            classes = sorted_texts(set(texts))
+            labels = table.labels(name)
+            table.expect_complete(name, labels)
+            # From all rows: held-out rows need a class index too, and the names leak nothing.
+            classes = sorted_texts(set(filter(None, labels.texts)))
             remedy = "With one class there is nothing to learn."
             expect(len(classes) > 1, name, "a column with two classes or more", classes, remedy)
             return cls(name, task, classes)
@@ -227,13 +231,14 @@ class TargetCoding:
             values = table.numbers(self.name)
             table.expect_complete(self.name, values)
             return torch.from_numpy((values - self.mean) / self.std).float()
-        table.expect_complete(self.name, table.texts(self.name))
-        found = _find_names(self.classes, table, self.name)
+        labels = table.labels(self.name)
+        found = _find_names(self.classes, labels)[labels.codes]
         unknown = np.flatnonzero(found < 0)
         if len(unknown):
+            table.expect_complete(self.name, labels)
             known = ", ".join(self.classes[:20])
             remedy = "The model was not trained on this class."
-            table.refuse_cell(self.name, f"one of {known}", int(unknown[0]), remedy)
+            table.reject_cell(self.name, f"one of {known}", int(unknown[0]), remedy)
         return torch.from_numpy(found)
 
     def decode(self, outputs: Tensor) -> dict[str, NDArray[Any]]:

@@ -1,273 +1,320 @@
-"""Numeric and text columns of a table, with errors that name the offending row and column."""
+"""The columns of a table as numbers or labels, with errors that name the offending line and column."""
 
 from __future__ import annotations
 
-import contextlib
 import difflib
 import hashlib
 import re
-from collections.abc import Iterable, Mapping, Sequence
+import reprlib
+import unicodedata
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeAlias
+from functools import cached_property
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
 from lightning_sgd._validation import Words, expect
+from lightning_sgd.data.tables.cells import Cells
+from lightning_sgd.data.tables.notation import (
+    MISSING,
+    Codes,
+    DecimalMark,
+    Numbers,
+    Parsed,
+    is_number,
+    number_text,
+)
 
-Numbers: TypeAlias = NDArray[np.float64]
 Texts: TypeAlias = NDArray[np.object_]
 
-MISSING = frozenset({"", "na", "n/a", "#n/a", "<na>", "nan", "nat", "null", "none", "?"})
-"""Lowercase spellings of a missing value."""
+FEW_VALUES = 20
+"""Up to this many distinct values may be categories or classes, however short the table."""
+MAX_INVALID_FRACTION = 0.05
+MAX_INVALID_SPELLINGS = 5
+"""Text among numbers is an error, not a category, if it is this rare or has this few spellings."""
+FAILED_NUMBER = re.compile(r"[+-]?inf(inity)?|#[A-Z/0]+[!?]|##+", re.IGNORECASE)
+"""Matches what a failed calculation leaves among numbers, such as #DIV/0!."""
+PANDAS_INDEX = re.compile(r"Unnamed: 0(\.\d+)*|__index_level_\d+__")
 
-CODE = re.compile(r"^0\d", re.MULTILINE)
-"""Matches a leading zero, which marks an identifier such as a postal code."""
 
-DECIMAL_COMMA = re.compile(r"\s*[+-]?(\d*|\d{1,3}(\.\d{3})+),\d+\s*")
-"""Matches numbers such as 0,5 and 1.234,5."""
-THOUSANDS = re.compile(r"\s*[+-]?\d{1,3}(\.\d{3})+\s*")
-"""Matches numbers such as 1.234, where they stand beside those."""
+class Labels(NamedTuple):
+    """A column as categories.
 
-NOTHING = np.zeros(0, dtype=np.int64)
+    Attributes:
+        written: The distinct cells as the source spells them.
+        texts: The normalized label of each, or ``None`` if it is missing.
+        codes: Each row's index into both.
+    """
 
-MAX_SHARE_OF_MISTAKES = 0.05
-"""A column with a smaller fraction of non-numeric cells is treated as numeric with errors, not as categorical."""
+    written: Sequence[str | None]
+    texts: Sequence[str | None]
+    codes: Codes
+
+    def counts(self, rows: Codes | slice = slice(None)) -> Counter[str | None]:
+        """Count how often each label occurs in the given rows."""
+        found: Counter[str | None] = Counter()
+        counts = np.bincount(self.codes[rows], minlength=len(self.texts)).tolist()
+        for text, count in zip(self.texts, counts, strict=True):
+            if count:
+                found[text] = found.get(text, 0) + count
+        return found
 
 
 @dataclass(frozen=True)
 class Table:
-    """Columns of equal length: float64 with NaN, or text with ``None``, where a value is missing.
+    """Columns of equal length. Text is converted on first use, so ignored columns cannot cause errors.
 
     Attributes:
         origin: Name for messages.
-        columns: By name, in order.
-        first_row: What users call the first row: 2 in a file, below its header.
-        written: By name, what the source holds, where reading may change it: an array, or cells joined by NUL.
+        columns: Numeric arrays or text cells by name.
+        originals: The columns of a typed source, unconverted.
         categorical: Columns that the source declares as categorical.
-        decimal_commas: Columns with a decimal comma; ``None`` for a source that cannot have any.
+        strings: Columns that the source declares as text.
+        index: Columns that the source declares as row labels.
+        group: The column that the source declares as the query ID.
+        is_sparse: Whether the source omits columns that are all zero.
+        delimiter: The delimiter of a CSV file.
+        decimal: The decimal mark, if the user has set it.
+        fitted_decimals: The decimal marks of the training table by column.
+        locate: Names a row for messages.
     """
 
     origin: str
-    columns: Mapping[str, Numbers | Texts]
-    first_row: int = 0
-    written: Mapping[str, NDArray[Any] | str] = field(default_factory=dict)
+    columns: Mapping[str, NDArray[Any] | Cells]
+    originals: Mapping[str, NDArray[Any]] = field(default_factory=dict)
     categorical: Sequence[str] = ()
-    decimal_commas: Sequence[str] | None = None
+    strings: Sequence[str] = ()
+    index: Sequence[str] = ()
+    group: str | None = None
+    is_sparse: bool = False
+    delimiter: str | None = None
+    decimal: DecimalMark | None = None
+    fitted_decimals: Mapping[str, DecimalMark] = field(default_factory=dict)
+    locate: Callable[[int], str] = "row {}".format
 
     def __len__(self) -> int:
         return len(next(iter(self.columns.values())))
 
     def numbers(self, name: str) -> Numbers:
         """Return a column as finite numbers, with NaN where a value is missing."""
-        column = self._column(name)
-        values, wrong = parse(column) if column.dtype == object else (column, NOTHING)
-        remedy = "Correct the cell, leave it empty if the value is missing, or list the column in `categorical`."
-        if len(wrong):
-            self._refuse(name, "a number", column[wrong[0]], int(wrong[0]), remedy)
-        infinite = np.flatnonzero(np.isinf(values))
-        if len(infinite):
-            row = int(infinite[0])
-            self._refuse(
-                name, "finite", float(values[row]), row, "Correct it, or leave the cell empty."
-            )
+        parsed = self._parse(name)
+        if parsed.invalid:
+            row = int(parsed.invalid_rows()[0])
+            remedy = "Correct the cell, leave it empty if the value is missing, or list the column in `categorical`."
+            if is_number(self._cell(name, row)):
+                remedy = "Use one decimal mark and one currency per column, and check `decimal` if it is set."
+            self.reject_cell(name, "a number", row, remedy)
+        if parsed.is_ambiguous:
+            cells = enumerate(self.keys(name))
+            row = next(n for n, cell in cells if str(parsed.decimal) in cell and is_number(cell))
+            remedy = f"{parsed.decimal!r} may separate decimals or thousands: set `decimal` to '.' or ','."
+            self.reject_cell(name, "an unambiguous number", row, remedy)
+        values = parsed.by_row()
+        if (is_infinite := np.isinf(values)).any():
+            remedy = "Correct it, or leave the cell empty."
+            self.reject_cell(name, "finite", int(is_infinite.argmax()), remedy)
         return values
 
-    def texts(self, name: str) -> Texts:
-        """Return a column as text, with ``None`` for missing values. Integers have no decimal point."""
+    def labels(self, name: str) -> Labels:
+        """Return a column as categories. Integers have no decimal point."""
         column = self._column(name)
-        if column.dtype == object:
-            return column  # type: ignore[no-any-return]  # mypy knows no `dtype`
-        if (
-            name in self.written and (np.abs(column) >= 2**53).any()
-        ):  # float64 has rounded such keys
-            cells = self.as_written(name)
-            cells[np.isnan(column)] = None
-            return cells
-        values, places = np.unique(column, return_inverse=True)
-        return np.array([number_text(value) for value in values.tolist()], dtype=object)[places]
+        if isinstance(column, Cells):
+            written, codes = column.factorized
+            return Labels(written, self._normalize(name, column), codes)
+        values, codes = np.unique(column, return_inverse=True)
+        texts = [number_text(value) for value in values.tolist()]
+        return Labels(texts, texts, codes)
 
-    def as_written(self, name: str) -> Texts:
-        """Return the cells of a column as the source spells them, such as ``1.10`` and ``NA``."""
-        source = self.written.get(name)
-        if source is None:
-            return self.texts(name)
-        cells = source.split("\0") if isinstance(source, str) else source.tolist()
-        return np.array([None if cell is None else str(cell) for cell in cells], dtype=object)
+    def texts(self, name: str) -> Texts:
+        """Return the label of every row, or ``None`` where it is missing."""
+        labels = self.labels(name)
+        return np.array(labels.texts, dtype=object)[labels.codes]
+
+    def keys(self, name: str) -> NDArray[Any]:
+        """Return a copy of a column as the source has it: with its type, or spelled as in the file."""
+        column = self.originals.get(name, self._column(name))
+        if isinstance(column, Cells):
+            return np.array(column.slice(0, len(column)), dtype=object)
+        return column.copy()
 
     def take(self, rows: NDArray[np.bool_]) -> Table:
-        """Return a table of some rows."""
-        columns = {name: column[rows] for name, column in self.columns.items()}
-        written = {name: self.as_written(name)[rows] for name in self.written}
-        return replace(self, columns=columns, written=written)
-
-    def with_decimal_commas(self, names: Iterable[str]) -> Table:
-        """Read 1.200 as 1200 in these columns, also where no cell of this table has a comma that shows it."""
-        if self.decimal_commas is None:
-            return self
-        again = {
-            name: column_of_texts(with_decimal_points(self.as_written(name)))
-            for name in names
-            if name in self.columns and name not in self.decimal_commas
+        """Return a table of the rows that a mask selects."""
+        columns = {
+            name: column.take(rows) if isinstance(column, Cells) else column[rows]
+            for name, column in self.columns.items()
         }
-        return replace(self, columns={**self.columns, **again})
+        originals = {name: column[rows] for name, column in self.originals.items()}
+        return replace(self, columns=columns, originals=originals)
+
+    def is_index(self, name: str) -> bool:
+        """Return whether a column holds row labels, which give away the target of a sorted table."""
+        return name in self.index or PANDAS_INDEX.fullmatch(name) is not None
+
+    def is_numeric(self, name: str) -> bool:
+        """Return whether every cell is an unambiguous number or missing."""
+        column = self._column(name)
+        if not isinstance(column, Cells):
+            return True
+        if self._is_declared(name) or column.sample_has_words:
+            return False
+        parsed = self._parse(name)
+        return not parsed.invalid and not parsed.is_ambiguous
 
     def is_text(self, name: str) -> bool:
-        """Return whether a column is text. Raise for a numeric column with a few invalid cells."""
+        """Return whether a column is text. Raise for a numeric column with invalid cells."""
         column = self._column(name)
-        if name in self.categorical or column.dtype != object:
-            return name in self.categorical
-        cells = set(column) - {None}
-        if all(map(str.isdigit, cells)) and len(set(map(len, cells))) == 1:
-            return True  # codes of one length, of which only a few may begin with a zero
-        values, wrong = parse(column)
-        num_numbers = np.isfinite(values).sum()
-        if 0 < len(wrong) <= MAX_SHARE_OF_MISTAKES * num_numbers:
-            self.numbers(name)  # names the first mistake
+        if self._is_declared(name) or not isinstance(column, Cells):
+            return self._is_declared(name)
+        if len(column.sample) > FEW_VALUES and not any(map(is_number, column.sample)):
+            return True  # saves parsing a million names
+        parsed = self._parse(name)
+        if not parsed.invalid:
+            return False
+        distinct = [cell.strip() for cell in column.factorized[0]]
+        words = [distinct[index] for index in parsed.invalid]
+        numbers = [distinct[index] for index in np.flatnonzero(~np.isnan(parsed.values))]
+        if "".join(words + numbers).isdigit() and len(set(map(len, words + numbers))) == 1:
+            return True  # fixed-width codes, of which only a few may begin with a zero
+        if (
+            len(parsed.invalid_rows()) <= MAX_INVALID_FRACTION * np.isfinite(parsed.by_row()).sum()
+            or (len(numbers) > FEW_VALUES and len(words) <= MAX_INVALID_SPELLINGS)
+            or all(map(is_number, words))
+            or (numbers and all(map(FAILED_NUMBER.fullmatch, words)))
+        ):
+            self.numbers(name)  # raises for the first invalid cell
         return True
 
-    def expect_complete(self, name: str, values: NDArray[Any]) -> None:
+    def decimal_of(self, name: str) -> DecimalMark | None:
+        """Return a numeric column's decimal mark from the strongest evidence, or ``None`` without any."""
+        column = self._column(name)
+        if self.decimal is not None or not isinstance(column, Cells):
+            return self.decimal
+        parsed = column.parsed
+        if parsed.decimal is not None and not parsed.is_ambiguous:
+            return parsed.decimal
+        if self.delimiter is None:
+            return self.fitted_decimals.get(name, ".")
+        shown, fitted = self._shown_decimals, self.fitted_decimals
+        if name in fitted and all(fitted.get(other, mark) == mark for other, mark in shown.items()):
+            return fitted[name]
+        if len(marks := set(shown.values())) == 1:
+            return marks.pop()
+        if self.delimiter == ",":
+            return "."
+        if self.delimiter == ";":
+            return "," if parsed.decimal == "," else None
+        # Between tabs, 1.200 beside 950 is ambiguous, but a fixed format of three decimals is not.
+        is_fixed = all("." in cell for cell in column.sample if is_number(cell))
+        return "." if parsed.decimal == "." and is_fixed else None
+
+    def expect_complete(self, name: str, values: Numbers | Labels) -> None:
         """Raise if a column has a missing value."""
-        missing = np.flatnonzero(values != values if values.dtype != object else values == None)  # noqa: E711
-        if len(missing):
-            got, remedy = Words("an empty cell"), "Remove the rows without a value."
-            if cell := self.as_written(name)[missing[0]]:
+        if isinstance(values, Labels):
+            is_missing = np.array([text is None for text in values.texts])[values.codes]
+        else:
+            is_missing = np.isnan(values)
+        if is_missing.any():
+            row, remedy = int(is_missing.argmax()), "Remove the rows without a value."
+            if cell := self._cell(name, row).strip():
                 remedy += f" {cell!r} is read as missing: rename it if it is a category."
-            self._refuse(name, "present in every row", got, missing[0], remedy)
+            got = Words(f"an empty cell in {self.place(row)}")
+            expect(False, name, "present in every row", got, remedy)
 
-    def refuse_cell(self, name: str, expected: str, row: int, remedy: str) -> None:
+    def reject_cell(self, name: str, expected: str, row: int, remedy: str) -> None:
         """Raise an error about one cell."""
-        self._refuse(name, expected, self.texts(name)[row], row, remedy)
+        got = Words(f"{reprlib.repr(self._cell(name, row))} in {self.place(row)}")
+        expect(False, name, expected, got, remedy)
 
-    def fingerprint(self) -> str:
-        """Return a hash of the table's contents."""
+    def place(self, row: int) -> str:
+        """Name a row and its table for a message."""
+        return f"{self.locate(row)} of {self.origin}"
+
+    def fingerprint(self, names: Iterable[str] | None = None) -> str:
+        """Hash the values in the given columns, by default all, regardless of their notation."""
         digest = hashlib.sha256()
-        for name, column in self.columns.items():
+        for name in self.columns if names is None else names:
             digest.update(name.encode("utf-8", "surrogatepass") + b"\0")
-            if column.dtype == object:
-                digest.update("\0".join(map(str, column)).encode("utf-8", "surrogatepass"))
+            if self.is_numeric(name):
+                digest.update(np.ascontiguousarray(self._parse(name).by_row()).data)
             else:
-                digest.update(np.ascontiguousarray(column).tobytes())
+                _, texts, codes = self.labels(name)
+                cells = np.array([*map(str, texts)], dtype=object)[codes].tolist()
+                digest.update("\0".join(cells).encode("utf-8", "surrogatepass"))
         return digest.hexdigest()
 
     def expect_column(self, name: str, argument: str = "path") -> None:
         """Raise for an unknown column name, suggesting the closest match."""
-        near = difflib.get_close_matches(name, self.columns, n=1)
+        if name in self.columns:
+            return
+        folded = {column.casefold(): column for column in self.columns}
+        near = difflib.get_close_matches(name.casefold(), folded, n=1)
         known = ", ".join(list(self.columns)[:20]) + (", …" if len(self.columns) > 20 else "")
-        remedy = f"Did you mean {near[0]!r}?" if near else f"Available columns: {known}."
+        remedy = f"Did you mean {folded[near[0]]!r}?" if near else f"Available columns: {known}."
         expected, got = f"a column of {self.origin}", name
         if argument == "path":
             expected, got = f"a table with the column {name!r}", Words(f"{self.origin} without it")
-        expect(name in self.columns, argument, expected, got, remedy)
+        expect(False, argument, expected, got, remedy)
 
-    def _column(self, name: str) -> Any:
+    @cached_property
+    def _shown_decimals(self) -> dict[str, DecimalMark]:
+        """The decimal marks of the numeric columns that leave no doubt about theirs."""
+        readings = {
+            name: column.parsed
+            for name, column in self.columns.items()
+            if isinstance(column, Cells) and not column.sample_has_words
+        }
+        return {
+            name: parsed.decimal
+            for name, parsed in readings.items()
+            if parsed.decimal is not None and not parsed.is_ambiguous and not parsed.invalid
+        }
+
+    def _column(self, name: str) -> NDArray[Any] | Cells:
+        if self.is_sparse and name not in self.columns and re.fullmatch(r"x\d+", name):
+            return np.zeros(len(self))
         self.expect_column(name)
         return self.columns[name]
 
-    def _refuse(self, name: str, expected: str, got: object, row: int, remedy: str) -> None:
-        place = Words(f"{got!r} in row {self.first_row + row} of {self.origin}")
-        expect(False, name, expected, place, remedy)
+    def _is_declared(self, name: str) -> bool:
+        return name in self.categorical or name in self.strings
+
+    def _cell(self, name: str, row: int) -> str:
+        column = self._column(name)
+        if isinstance(column, Cells):
+            return column.slice(row, row + 1)[0]
+        return number_text(column[row].item()) or ""
+
+    def _parse(self, name: str) -> Parsed:
+        column = self._column(name)
+        if not isinstance(column, Cells):
+            return Parsed(column.astype(np.float64, copy=False))
+        parsed = column.parsed
+        if parsed.decimal is None or (decimal := self.decimal_of(name)) is None:
+            return parsed
+        return column.parsed_with(decimal)
+
+    def _normalize(self, name: str, column: Cells) -> list[str | None]:
+        """Return the label of each distinct cell."""
+        written, codes = column.factorized
+        texts = [unicodedata.normalize("NFC", cell.strip()) for cell in written]
+        if not self.is_numeric(name):
+            missing = {""} if self._is_declared(name) else MISSING
+            return [None if text.lower() in missing else text for text in texts]
+        values = np.empty(len(written))
+        values[codes] = self._parse(name).by_row()
+        numbers = dict(zip(texts, values.tolist(), strict=True))
+        # 2 and 2.0 are one label, but versions 1.1 and 1.10 are two, as are IDs that float64 rounds.
+        fractions = [value for value in numbers.values() if value % 1 > 0]
+        if len(set(fractions)) < len(fractions) or (np.abs(values) >= 2**53).any():
+            return [None if np.isnan(numbers[text]) else text for text in texts]
+        return [number_text(numbers[text]) for text in texts]
 
 
-def parse(cells: Sequence[str | None] | Texts) -> tuple[Numbers, NDArray[np.int64]]:
-    """Read cells as numbers; also return the places of those that are neither a number nor missing.
-
-    Values with leading zeros, such as postal codes, are not treated as numbers.
-
-    Example:
-        >>> parse(["1", " 2.5e1", "n/a", "x", "0123"])
-        (array([ 1., 25., nan, nan, nan]), array([3, 4]))
-    """
-    values = np.full(len(cells), np.nan)
-    wrong = []
-    for place, cell in enumerate(cells):
-        if cell is None:
-            continue
-        if CODE.match(cell):
-            wrong.append(place)
-            continue
-        try:
-            values[place] = float(cell)
-        except ValueError:
-            if cell.strip().lower() not in MISSING:
-                wrong.append(place)
-    return values, np.array(wrong, dtype=np.int64)
-
-
-def column_of(values: Any) -> Numbers | Texts:
-    """Turn any sequence of values into a column: of numbers if all are, else of text.
-
-    Example:
-        >>> column_of(["3", "", "4"]), column_of([True, None])
-        (array([ 3., nan,  4.]), array(['True', None], dtype=object))
-    """
-    array = np.asarray(values)
-    if array.dtype.kind in "iuf":
-        return array.astype(np.float64)
-    return column_of_texts([str(value) for value in array.tolist()])
-
-
-def column_of_texts(cells: Sequence[str]) -> Numbers | Texts:
-    """Turn the cells of a file into a column: of numbers if all are, else of text."""
-    # Most columns have plain numbers alone, which takes a fifth of the time.
-    if not CODE.search("\n".join(cells)):
-        with contextlib.suppress(ValueError):
-            return np.array([float(cell) if cell else np.nan for cell in cells])
-    numbers, wrong = parse(cells)
-    if not len(wrong):
-        return numbers
-    # One object for equal texts: a column of categories then needs 8 bytes for each row.
-    known: dict[str, str | None] = {}
-    texts = np.empty(len(cells), dtype=object)
-    for place, cell in enumerate(cells):
-        if cell not in known:
-            text = cell.strip()
-            known[cell] = None if text.lower() in MISSING else text
-        texts[place] = known[cell]
-    return texts
-
-
-def has_decimal_comma(cells: Iterable[str]) -> bool:
-    """Tell whether a cell is a number such as 0,5."""
-    return any("," in cell and DECIMAL_COMMA.fullmatch(cell) for cell in cells)
-
-
-def with_decimal_points(cells: Iterable[str]) -> Sequence[str]:
-    """Write the numbers of a column with decimal commas as Python does.
-
-    Example:
-        >>> with_decimal_points(["0,5", "1.234", "1.234,5", "7", ""])
-        ['0.5', '1234', '1234.5', '7', '']
-    """
-    return [
-        cell.replace(".", "").replace(",", ".")
-        if DECIMAL_COMMA.fullmatch(cell) or THOUSANDS.fullmatch(cell)
-        else cell
-        for cell in cells
-    ]
-
-
-def number_text(value: float) -> str | None:
-    """Format a number, without a decimal point if it is an integer.
-
-    Example:
-        >>> number_text(3.0), number_text(0.5), number_text(float("nan"))
-        ('3', '0.5', None)
-    """
-    if value != value:
-        return None
-    return str(int(value)) if value % 1 == 0 and abs(value) < 2**53 else repr(value)
-
-
-def sorted_texts(texts: Iterable[str]) -> list[str]:
-    """Sort numerically if all values are numbers, and alphabetically otherwise.
-
-    Example:
-        >>> sorted_texts({"10", "9"}), sorted_texts({"b", "a", "10"})
-        (['9', '10'], ['10', 'a', 'b'])
-    """
-    found = list(texts)
-    numbers, wrong = parse(found)
-    if len(wrong) or np.isnan(numbers).any():
-        return sorted(found)
-    return [found[place] for place in np.lexsort((np.array(found), numbers))]
+def expect_unique(names: Iterable[str]) -> None:
+    """Raise if a column name occurs twice."""
+    twice = [name for name, count in Counter(names).items() if count > 1]
+    remedy = "Give each column a unique name. A CSV file needs a header."
+    expect(not twice, "path", "a table with unique column names", twice, remedy)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any, TypedDict
 
 import numpy as np
@@ -11,12 +11,18 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._validation import Words, expect
-from lightning_sgd.data.tables.coding import FeatureCoding, TargetCoding, Task
-from lightning_sgd.data.tables.columns import Table, parse
+from lightning_sgd.data.tables.coding import FeatureCoding, TargetCoding
+from lightning_sgd.data.tables.columns import Table
+from lightning_sgd.data.tables.inference import (
+    Task,
+    infer_task,
+    warn_of_row_numbers,
+    warn_of_similar_labels,
+    warn_of_total,
+)
+from lightning_sgd.data.tables.notation import DecimalMark
+from lightning_sgd.data.tables.reading import VERSION
 from lightning_sgd.data.tables.splitting import Split, split_rows
-
-FEW_VALUES = 20
-"""A numeric target with at most this many distinct values may represent classes."""
 
 
 class Parts(TypedDict):
@@ -38,7 +44,9 @@ class TableCoding:
         weight: Name of the column with weights.
         group: Name of the column with groups.
         fingerprint: Hash that identifies the training table.
-        decimal_commas: Columns that had a decimal comma.
+        delimiter: Delimiter of the training file.
+        decimals: Decimal mark of each numeric column in the training file.
+        version: Version of the typing rules that the table was read with.
     """
 
     features: FeatureCoding
@@ -46,8 +54,10 @@ class TableCoding:
     parts: Parts
     weight: str | None
     group: str | None
-    fingerprint: str
-    decimal_commas: Sequence[str] = ()
+    fingerprint: str = ""
+    delimiter: str | None = None
+    decimals: dict[str, DecimalMark] = field(default_factory=dict)
+    version: int = VERSION
 
     @classmethod
     def fit(
@@ -66,7 +76,7 @@ class TableCoding:
     ) -> TableCoding:
         """Find the types of all columns, split the rows, and fit on those for training."""
         if task is None:
-            task = "ranking" if group is not None else _task_of(table, target)
+            task = "ranking" if group is not None else infer_task(table, target)
         # Classes do not depend on the split, and the split depends on them.
         everything = np.arange(len(table))
         coding = cls(
@@ -75,13 +85,18 @@ class TableCoding:
             parts,
             weight,
             group,
-            table.fingerprint(),
-            list(table.decimal_commas or ()),
+            delimiter=table.delimiter,
         )
         train = coding.split(table).train
         coding.target = TargetCoding.fit(table, target, task, train, standardize_target)
-        others = {target, weight, group, *ignore}
+        if task == "classification":
+            warn_of_similar_labels(target, coding.target.classes)
+        else:
+            warn_of_total(table, target)
+        index = set(filter(table.is_index, table.columns)).difference(categorical)
+        others = {target, weight, group, table.group, *index, *ignore}
         names = [name for name in table.columns if name not in others]
+        warn_of_row_numbers(table, names)
         coding.features = FeatureCoding.fit(table, names, train, categorical, max_categories)
         remedy = "All other columns are constant or ignored."
         expect(
@@ -91,11 +106,27 @@ class TableCoding:
             Words("none"),
             remedy,
         )
+        numeric = filter(table.is_numeric, coding._used_columns())
+        coding.decimals = {name: mark for name in numeric if (mark := table.decimal_of(name))}
+        coding.fingerprint = coding.identify(table)
         return coding
+
+    def identify(self, table: Table) -> str:
+        """Return a table's fingerprint, which does not depend on its unused columns."""
+        if self.version == 1:
+            return table.fingerprint()
+        return self.with_decimals(table).fingerprint(self._used_columns())
+
+    def with_decimals(self, table: Table) -> Table:
+        """Let a table with the training file's delimiter read ambiguous numbers as that file did."""
+        is_alike = table.delimiter == self.delimiter
+        return replace(table, fitted_decimals=self.decimals) if is_alike else table
 
     def split(self, table: Table) -> Split:
         """Split the rows of a table."""
         classes = groups = None
+        if self.version > 1:
+            table = self.with_decimals(table)
         if self.group is not None:
             groups = self._groups(table)
         elif self.target.task == "classification":
@@ -104,11 +135,11 @@ class TableCoding:
 
     def encode_features(self, table: Table) -> Tensor:
         """Return the features of all rows; the table needs no target."""
-        return self.features.encode(table.with_decimal_commas(self.decimal_commas))
+        return self.features.encode(self.with_decimals(table))
 
     def encode(self, table: Table) -> dict[str, Tensor]:
         """Return features, target, and what there is of weight and group, for all rows."""
-        table = table.with_decimal_commas(self.decimal_commas)
+        table = self.with_decimals(table)
         tensors = {"features": self.features.encode(table), "target": self.target.encode(table)}
         if self.weight is not None:
             weights = table.numbers(self.weight)
@@ -116,7 +147,7 @@ class TableCoding:
             negative = np.flatnonzero(weights < 0)
             if len(negative):
                 remedy = "Sample weights cannot be negative."
-                table.refuse_cell(self.weight, "at least 0", int(negative[0]), remedy)
+                table.reject_cell(self.weight, "at least 0", int(negative[0]), remedy)
             remedy = "Rows with zero weight do not contribute to the loss."
             expect(bool(weights.any()), self.weight, "above 0 in some row", 0, remedy)
             tensors["weight"] = torch.from_numpy(weights).float()
@@ -132,26 +163,23 @@ class TableCoding:
     @classmethod
     def from_state(cls, state: dict[str, Any]) -> TableCoding:
         """Build what :meth:`state_dict` has saved."""
-        features, target = FeatureCoding(state["features"]), TargetCoding(**state["target"])
+        state = dict(state)
+        version = state.setdefault("version", 1)
+        expected = f"a checkpoint with a table encoding of version {VERSION} or lower"
+        expect(version <= VERSION, "ckpt_path", expected, version, "Upgrade lightning-sgd.")
+        if "decimal_commas" in state:
+            state.update(delimiter=";", decimals=dict.fromkeys(state.pop("decimal_commas"), ","))
+        features = FeatureCoding(state["features"])
+        target = TargetCoding(**state["target"])
         return cls(**{**state, "features": features, "target": target})
 
     def _groups(self, table: Table) -> Any:
         assert self.group is not None
-        texts = table.texts(self.group)
-        table.expect_complete(self.group, texts)
-        return np.unique(texts.astype(str), return_inverse=True)[1]
+        labels = table.labels(self.group)
+        table.expect_complete(self.group, labels)
+        return np.unique(np.array(labels.texts, dtype=str), return_inverse=True)[1][labels.codes]
 
-
-def _task_of(table: Table, target: str) -> Task:
-    """Infer the task: classification for a text or binary target, and regression otherwise."""
-    if table.is_text(target):
-        texts = table.texts(target)
-        numbers, wrong = parse(texts)
-        words = [int(row) for row in wrong if not texts[row].isdigit()]
-        if words and len(np.unique(numbers)) > max(FEW_VALUES, len(set(texts[words]))):
-            remedy = "Most values are numbers. If they are classes, set `task: classification`."
-            table.refuse_cell(target, "a number", words[0], remedy)
-        return "classification"
-    values = table.numbers(target)
-    table.expect_complete(target, values)
-    return "classification" if len(np.unique(values)) == 2 else "regression"
+    def _used_columns(self) -> list[str]:
+        features = [column["name"] for column in self.features.columns]
+        names = [*features, self.target.name, self.weight, self.group]
+        return [name for name in names if name is not None]

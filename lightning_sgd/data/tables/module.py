@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal, TypeAlias
 
@@ -19,12 +20,13 @@ from lightning_sgd._validation import Words, expect, expect_one_of, expect_whole
 from lightning_sgd.data._resumable_module import ResumableDataModule
 from lightning_sgd.data.resumable import ResumableDataLoader
 from lightning_sgd.data.tables.batches import Batch, TableGroups, TableRows, as_it_is
-from lightning_sgd.data.tables.columns import Table
-from lightning_sgd.data.tables.fitted import FEW_VALUES, TableCoding
-from lightning_sgd.data.tables.reading import read_table
+from lightning_sgd.data.tables.columns import FEW_VALUES, Table
+from lightning_sgd.data.tables.fitted import TableCoding
+from lightning_sgd.data.tables.reading import VERSION, may_have_queries, read_table
 from lightning_sgd.data.tables.splitting import Split
 
 TaskOrAuto: TypeAlias = Literal["auto", "regression", "classification", "ranking"]
+DecimalOrAuto: TypeAlias = Literal["auto", ".", ","]
 
 
 @check_arguments
@@ -36,23 +38,24 @@ class TableDataModule(ResumableDataModule):
     groups and is a dictionary with the keys ``features``, ``target``, ``group`` and optionally ``weight``. Prediction
     batches contain only ``x`` and cover all rows in order.
 
-    **Columns.** Types are inferred. Numeric columns are standardized and mean-imputed, with an indicator feature for
-    missing values. Categorical columns are one-hot encoded using their most frequent values. High-cardinality columns,
-    such as free text and dates, are dropped with a warning.
+    **Columns.** Types are inferred unless Parquet or a data frame declares them. Numeric columns are standardized and
+    mean-imputed, with an indicator feature for missing values. Categorical columns are one-hot encoded using their most
+    frequent values. High-cardinality columns, such as free text and dates, are dropped with a warning. An index written
+    by pandas is not a feature.
 
     **Encodings** are fitted on the training split only and saved in the checkpoint, so with ``ckpt_path`` a new table
     is encoded the same way. ``test`` and ``validate`` use the held-out split of the training table, or all rows of any
     other table. A resumed run continues with the next batch.
 
     Args:
-        path: A ``.csv`` or ``.tsv`` file (optionally ``.gz``), a ``.parquet``, ``.npy`` or ``.npz`` file, or
+        path: A CSV, TSV or svmlight/LETOR file (optionally ``.gz``), a ``.parquet``, ``.npy`` or ``.npz`` file, or
             ``sklearn:`` followed by breast_cancer, diabetes, digits, iris or wine. From Python, also a DataFrame, a
             dictionary of columns, an array or ``(X, y)``.
         target: Name of the column to predict.
         task: ``regression``, ``classification`` or ``ranking``. ``auto`` selects ranking if ``group`` is set,
             classification for a text or binary target, and regression otherwise.
         weight: Name of the column with sample weights.
-        group: Name of the column with group IDs, such as the query in ranking.
+        group: Name of the column with group IDs, such as the query in ranking. Defaults to a LETOR file's ``qid``.
         ignore: Columns to exclude from the features, such as IDs. They are copied to the predictions.
         categorical: Columns to treat as categorical even if they are numeric, such as postal codes.
         max_categories: Maximum number of one-hot features per column.
@@ -62,9 +65,10 @@ class TableDataModule(ResumableDataModule):
         standardize_target: Whether to scale a regression target to mean 0 and standard deviation 1. Losses are then
             in standardized units, while :meth:`predictions` returns the original units.
         seed: Random seed for splitting and shuffling.
+        decimal: The decimal mark of a CSV file. ``auto`` detects it, and raises if ``1.200`` could be read either way.
 
     Raises:
-        ValueError: If an argument is out of range or a cell is invalid. The message names the row and column.
+        ValueError: If an argument is out of range or a cell is invalid. The message names the line and column.
         ImportError: If the file format needs a library that is not installed.
 
     Example:
@@ -93,6 +97,7 @@ class TableDataModule(ResumableDataModule):
         batch_size: int = 256,
         standardize_target: bool = True,
         seed: int = 0,
+        decimal: DecimalOrAuto = "auto",
     ) -> None:
         super().__init__()
         if isinstance(path, os.PathLike):
@@ -112,9 +117,13 @@ class TableDataModule(ResumableDataModule):
         self.batch_size = batch_size
         self.standardize_target = standardize_target
         self.seed = seed
+        self.decimal = decimal
         self._validate()
         self._table: Table | None = None
+        self._source: object = None
         self._version: object = None
+        self._is_announced = False
+        self._rows: Split | None = None
         self._coding: TableCoding | None = None
         self._is_loaded = False
         self._stage = "fit"
@@ -146,19 +155,23 @@ class TableDataModule(ResumableDataModule):
         return self._fitted().target.classes
 
     def setup(self, stage: str) -> None:
-        """Read the table. For ``fit``, also infer the column types and split the rows."""
+        """Read the table and, for ``fit``, infer the column types. Under a Trainer, both happen on first use."""
         super().setup(stage)
-        self._stage = stage
-        self._read()
-        if stage != "fit":
-            return
-        # A model that is trained further needs the coding that it has learned with.
-        coding = self._fitted() if self._is_loaded else self._fit()
-        if self.trainer is not None:
-            announce(self.trainer, type(self).__name__, "start", self._describe(coding))
+        self._stage, self._rows, self._is_announced = stage, None, False
+        # A model that is trained further needs the encoding that it has learned with.
+        if stage == "fit" and not self._is_loaded:
+            self._coding = None
+        # The Trainer restores a checkpoint after this hook, and the checkpoint decides how the table is read.
+        if self.trainer is None or self.trainer.state.status != "running":
+            self._read()
+            if stage == "fit":
+                self._fitted()
 
     def train_dataloader(self) -> ResumableDataLoader[Batch]:
         """Return the training dataloader, shuffled deterministically per epoch."""
+        if self.trainer is not None and not self._is_announced:
+            announce(self.trainer, type(self).__name__, "start", self._describe(self._fitted()))
+            self._is_announced = True
         dataset, (num_ranks, rank) = self._dataset(self._split().train), self._ranks()
         # Lightning leaves a DistributedSampler alone and tells it the number of the epoch.
         sampler: DistributedSampler[int] = DistributedSampler(
@@ -166,7 +179,7 @@ class TableDataModule(ResumableDataModule):
         )
         settings = self._loader_settings(dataset)
         # Batch normalisation cannot train on a single row.
-        is_single = self.group is None and len(sampler) % settings["batch_size"] == 1
+        is_single = isinstance(dataset, TableRows) and len(sampler) % settings["batch_size"] == 1
         drop_last = is_single and len(sampler) > 1
         return self._resumed(
             ResumableDataLoader(dataset, sampler=sampler, drop_last=drop_last, **settings)
@@ -192,8 +205,8 @@ class TableDataModule(ResumableDataModule):
             outputs: The result of ``Trainer.predict``: logits or standardized regression values.
 
         Returns:
-            Columns by name, ready for ``pandas.DataFrame``: those in ``ignore``, the target, and for classes the
-            probability of each, as ``target=class``.
+            Columns by name, ready for ``pandas.DataFrame``: those in ``ignore`` unchanged, the target, and for classes
+            the probability of each, as ``target=class``.
 
         Raises:
             ValueError: If the outputs do not have the right shape.
@@ -202,7 +215,7 @@ class TableDataModule(ResumableDataModule):
         table = self._read()
         remedy = "Predict all rows of this table, on one device."
         expect(len(scores) == len(table), "outputs", f"{len(table)} rows", len(scores), remedy)
-        keys = {name: table.as_written(name) for name in self.ignore if name in table.columns}
+        keys = {name: table.keys(name) for name in self.ignore if name in table.columns}
         return {**keys, **self.decode(scores)}
 
     def decode(self, outputs: Tensor) -> dict[str, NDArray[Any]]:
@@ -223,20 +236,22 @@ class TableDataModule(ResumableDataModule):
         self._coding = TableCoding.from_state(state_dict["coding"])
         self._is_loaded = True
         self.target = self._coding.target.name
-        self._tensors = {}
+        self._tensors, self._rows = {}, None
 
     def _read(self) -> Table:
         """Read the table, unless it is cached and unchanged."""
-        version: object = self.path
+        rules = VERSION if self._coding is None else self._coding.version
+        version: tuple[object, ...] = (rules, self.decimal)
         if isinstance(self.path, str) and Path(self.path).is_file():
             status = Path(self.path).stat()
-            version = (self.path, status.st_mtime_ns, status.st_size)
-        # Tables in memory are compared by identity alone: `==` would compare their cells.
-        is_same = version is self._version or (
-            isinstance(version, tuple) and version == self._version
-        )
-        if self._table is None or not is_same:
-            self._table, self._version, self._tensors = read_table(self.path), version, {}
+            version += (status.st_mtime_ns, status.st_size)
+        # Sources are compared by identity: `==` would compare their cells.
+        if self._table is None or self.path is not self._source or version != self._version:
+            table = read_table(self.path, rules)
+            if self.decimal != "auto" and table.delimiter is not None:
+                table = replace(table, decimal=self.decimal)
+            self._table, self._source, self._version = table, self.path, version
+            self._tensors, self._rows = {}, None
         return self._table
 
     def _fit(self) -> TableCoding:
@@ -249,7 +264,11 @@ class TableDataModule(ResumableDataModule):
         for argument, names in chosen.items():
             for name in names:
                 table.expect_column(name, argument)
-        self._tensors = {}
+        group = self.group
+        if group is None and self.task in ("auto", "ranking"):
+            group = table.group
+        self._expect_group(group)
+        self._tensors, self._rows = {}, None
         self._coding = TableCoding.fit(
             table,
             self.target,
@@ -260,7 +279,7 @@ class TableDataModule(ResumableDataModule):
                 "seed": self.seed,
             },
             weight=self.weight,
-            group=self.group,
+            group=group,
             ignore=self.ignore,
             categorical=self.categorical,
             max_categories=self.max_categories,
@@ -289,12 +308,13 @@ class TableDataModule(ResumableDataModule):
     def _split(self) -> Split:
         """Split the table; one that was not trained on is all for evaluation."""
         coding, table = self._fitted(), self._read()
-        if self._stage == "fit":
-            coding.fingerprint = table.fingerprint()  # after a resumption it may be another table
-        elif coding.fingerprint != table.fingerprint():
-            everything = np.arange(len(table))
-            return Split(everything, everything, everything)
-        return coding.split(table)
+        if self._rows is None:
+            fingerprint, everything = coding.identify(table), np.arange(len(table))
+            if self._stage == "fit":
+                coding.fingerprint = fingerprint  # a resumed run may have another table
+            is_known = coding.fingerprint == fingerprint
+            self._rows = coding.split(table) if is_known else Split(*[everything] * 3)
+        return self._rows
 
     def _dataset(self, rows: NDArray[np.int64]) -> TableRows | TableGroups:
         tensors = {key: tensor[rows] for key, tensor in self._encoded().items()}
@@ -319,8 +339,8 @@ class TableDataModule(ResumableDataModule):
         }
 
     def _describe(self, coding: TableCoding) -> str:
-        """Tell what was found out about the table."""
-        table, target, parts = self._read(), coding.target, coding.split(self._read())
+        """Summarize the split and the inferred types."""
+        table, target, parts = coding.with_decimals(self._read()), coding.target, self._split()
         rows = ", ".join(
             f"{len(part)} {name}"
             for name, part in zip(
@@ -339,6 +359,12 @@ class TableDataModule(ResumableDataModule):
             values = np.unique(table.numbers(target.name))
             if len(values) <= FEW_VALUES and not (values % 1).any():
                 hint = f" If its {len(values)} values are classes, set `task: classification`."
+        used = {target.name, coding.weight, coding.group, *self.ignore}
+        used |= {column["name"] for column in coding.features.columns}
+        if index := [name for name in table.columns if table.is_index(name) and name not in used]:
+            hint += (
+                f" The index ({', '.join(name or 'unnamed' for name in index)}) is not a feature."
+            )
         return (
             f"{table.origin} has {len(table)} rows: {rows}. {len(coding.features.columns)} columns become "
             f"{self.num_features} features; `{target.name}` has {goal}.{hint}"
@@ -346,6 +372,7 @@ class TableDataModule(ResumableDataModule):
 
     def _validate(self) -> None:
         expect_one_of(self.task, TaskOrAuto, "task")
+        expect_one_of(self.decimal, DecimalOrAuto, "decimal")
         expect_whole(self.batch_size, 1, "batch_size", "The default is 256.")
         expect_whole(self.max_categories, 1, "max_categories", "The default is 32.")
         for argument in ("val_fraction", "test_fraction"):
@@ -354,6 +381,9 @@ class TableDataModule(ResumableDataModule):
         held_out = self.val_fraction + self.test_fraction
         remedy = "Leave some rows for training."
         expect(held_out < 1, "val_fraction + test_fraction", "less than 1", held_out, remedy)
-        needs_group = self.task == "ranking"
+        if not may_have_queries(self.path):
+            self._expect_group(self.group)
+
+    def _expect_group(self, group: str | None) -> None:
         remedy = "Ranking compares rows within a group: set it to the query column."
-        expect(self.group is not None or not needs_group, "group", "given", self.group, remedy)
+        expect(group is not None or self.task != "ranking", "group", "given", group, remedy)

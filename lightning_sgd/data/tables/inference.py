@@ -1,0 +1,106 @@
+"""Infer what a column means, and report the columns whose inferred type is probably not the intended one."""
+
+from __future__ import annotations
+
+import re
+import reprlib
+import unicodedata
+from collections.abc import Sequence
+from typing import Literal, TypeAlias
+
+import numpy as np
+
+from lightning_sgd._validation import Words, expect, warn_at_user_line
+from lightning_sgd.data.tables.columns import FEW_VALUES, Table
+from lightning_sgd.data.tables.notation import is_number
+
+Task: TypeAlias = Literal["regression", "classification", "ranking"]
+
+QUANTITY = re.compile(r"(\W{1,2}|[A-Z]{3} |[A-Z]{1,2}\$ ?)?\d[\d.,]*(\D{1,12}[23]?)?")
+"""Matches a number with any unit or qualifier, such as 12 kg, <0.5 and USD 7."""
+NUM_INSPECTED = 1000
+
+
+def infer_task(table: Table, target: str) -> Task:
+    """Select classification for a text or binary target, and regression otherwise."""
+    if not table.is_text(target):
+        values = table.numbers(target)
+        table.expect_complete(target, values)
+        low, high = values.min(), values.max()
+        is_binary = low < high and ((values == low) | (values == high)).all()
+        return "classification" if is_binary else "regression"
+    labels = [label for label in table.labels(target).counts() if label is not None]
+    is_unique = len(labels) > max(FEW_VALUES, len(table) // 2)
+    is_class_ids = "".join(labels).isdigit()
+    if is_unique or (len(labels) > FEW_VALUES and not is_class_ids and _are_quantities(labels)):
+        got = Words(f"{len(labels)} distinct texts in {len(table)} rows")
+        remedy = f"{_why_text(table, target, labels)} Convert it to numbers, or set `task: classification`."
+        expect(False, target, "numbers or a few classes", got, remedy)
+    return "classification"
+
+
+def is_category(table: Table, name: str, labels: Sequence[str], num_rows: int) -> bool:
+    """Return whether a text column has few enough labels for one-hot encoding, and warn if it does not."""
+    if len(labels) > max(FEW_VALUES, num_rows // 10):
+        warn_at_user_line(
+            f"`{name}` is dropped because it has {len(labels)} distinct values in {num_rows} rows. "
+            f"{_why_text(table, name, labels)} With a TableDataModule, list it in `ignore` to confirm this, or in "
+            "`categorical` to keep the most frequent values."
+        )
+        return False
+    is_code = "".join(labels).isdigit() and len(set(map(len, labels))) == 1
+    if len(labels) > FEW_VALUES // 2 and not is_code and _are_quantities(labels):
+        warn_at_user_line(
+            f"`{name}` looks numeric but is one-hot encoded. {_why_text(table, name, labels)} Convert it to "
+            "numbers or, with a TableDataModule, list it in `categorical` to confirm this."
+        )
+    warn_of_similar_labels(name, labels)
+    return True
+
+
+def warn_of_similar_labels(name: str, labels: Sequence[str]) -> None:
+    """Warn if two labels differ only in case, character width or a final period."""
+    seen: dict[str, str] = {}
+    for label in labels:
+        other = seen.setdefault(unicodedata.normalize("NFKC", label).casefold().rstrip("."), label)
+        if other != label and len(label) > 1:  # single letters are often case-sensitive codes
+            warn_at_user_line(
+                f"`{name}` has both {other!r} and {label!r}, which are treated as different values. "
+                "If they mean the same, use one spelling."
+            )
+            return
+
+
+def warn_of_total(table: Table, target: str) -> None:
+    """Warn if one row's target is the sum of all others, as in a total row without a known label."""
+    values = table.numbers(target)
+    row = int(values.argmax())
+    is_sum = np.isclose(2 * values[row], values.sum(), rtol=1e-6, atol=0)
+    if is_sum and values.min() >= 0 and np.count_nonzero(values) > FEW_VALUES // 2:
+        warn_at_user_line(
+            f"`{target}` in {table.place(row)} is the sum of all other rows. Remove the row if it is a total."
+        )
+
+
+def warn_of_row_numbers(table: Table, names: Sequence[str]) -> None:
+    """Warn about a feature with the name and the values that pandas' ``reset_index`` gives it."""
+    for name in ("index", "level_0"):
+        if name in names and table.is_numeric(name):
+            values = table.numbers(name)
+            if len(np.unique(values)) == len(values) and not (values % 1).any():
+                warn_at_user_line(
+                    f"`{name}` looks like row numbers, which give away the target of a sorted table. "
+                    "List it in `ignore`, or rename it if it is a feature."
+                )
+
+
+def _are_quantities(labels: Sequence[str]) -> bool:
+    some = labels[:NUM_INSPECTED]
+    return sum(is_number(each) or bool(QUANTITY.fullmatch(each)) for each in some) > len(some) / 2
+
+
+def _why_text(table: Table, name: str, labels: Sequence[str]) -> str:
+    word = next((label for label in labels if not is_number(label)), None)
+    if word is None and name in table.strings:
+        return "Its declared type is text."
+    return f"{reprlib.repr(word or labels[0])} is not read as a number."

@@ -1,0 +1,283 @@
+"""CSV files as people save them, read with and without pyarrow."""
+
+from __future__ import annotations
+
+import csv
+import gzip
+import io
+import pickle
+import sys
+import warnings
+from contextlib import nullcontext
+from random import Random
+
+import numpy as np
+import pyarrow as pa
+import pytest
+import torch
+
+from lightning_sgd import TableDataModule
+from lightning_sgd.data.tables import cells, csv_arrow, csv_table
+from lightning_sgd.data.tables.notation import parse, read_number
+from lightning_sgd.data.tables.reading import read_table
+
+
+@pytest.fixture(autouse=True)
+def small_parts(monkeypatch):
+    """Make small files span several blocks, and extend beyond the inspected sample."""
+    monkeypatch.setattr(csv_arrow, "BLOCK_BYTES", 256)
+    monkeypatch.setattr(csv_table, "ROWS_PER_PART", 7)
+    monkeypatch.setattr(cells, "NUM_SAMPLED", 4)
+
+
+@pytest.fixture(params=["pyarrow", "csv"])
+def save(request, tmp_path, monkeypatch):
+    if request.param == "csv":
+        monkeypatch.setitem(sys.modules, "pyarrow", None)
+
+    def save(text, name="t.csv", encoding="utf-8"):
+        content = text.encode(encoding)
+        (tmp_path / name).write_bytes(gzip.compress(content) if name.endswith(".gz") else content)
+        return str(tmp_path / name)
+
+    return save
+
+
+def lines(header, row, num_rows=40):
+    return "\n".join([header, *map(row, range(num_rows)), ""])
+
+
+def fitted(path, **settings):
+    data = TableDataModule(path, **settings)
+    data.setup("fit")
+    return data
+
+
+def features(data):
+    return torch.cat(list(data.predict_dataloader()))
+
+
+WORDS = ["Bonn", "Köln", "東京", "a, b", "a;b", "a|b", "a\tb", '27"', '"so" big', "two\nlines", "-"]
+FORMATS = ["{:.2f}", "{:.2f}", "{:,.2f}", "{:.10E}", "${:,.2f}", "{:.2f} €", "{:+.2f}", " {:.2f} "]
+
+
+def random_table(random):
+    num_rows, words = random.randint(5, 40), random.sample(WORDS, 3)
+    columns = {
+        "town, part": ["Ulm", *random.choices([*words, None], k=num_rows - 1)],
+        "count": [random.randint(1, 900_000) for _ in range(num_rows)],
+        "target": [random.randint(-(10**7), 10**8) / 100 for _ in range(num_rows)],
+        "größe": [random.choice([n / 4, n * 999.0, np.nan]) for n in range(num_rows)],
+    }
+    return dict(random.sample(list(columns.items()), 4))
+
+
+def in_random_dialect(columns, random, has_total):
+    marks = str.maketrans(".,", random.choice([".,", ",.", ",\u00a0", ".'"]))
+    formats = {name: random.choice(FORMATS) for name in ("target", "größe")}
+    formats["count"] = random.choice(["{}", "{:,}"])
+
+    def cell(name, value):
+        if name not in formats:
+            return value or random.choice(["", "NA"])
+        if value != value:
+            return random.choice(["", "NA", "-", "#N/A", "nUll"])
+        return formats[name].format(value).translate(marks)
+
+    rows = list(zip(*columns.values(), strict=True))
+    if has_total:
+        sums = {name: np.nansum(columns[name]) for name in formats}
+        rows.append([sums.get(name, "Total") for name in columns])
+    rows = [list(columns), *([*map(cell, columns, row)] for row in rows)]
+    if random.random() < 0.3:
+        rows = [[n - 1 if n else "", *row] for n, row in enumerate(rows)]
+    if random.random() < 0.3:
+        rows = [[*row, ""] for row in rows]
+    empty = [""] * len(rows[0])
+    for _ in range(random.randrange(3)):
+        rows.insert(random.randrange(len(rows)), random.choice([[], ["  "]]))
+    title = random.choice([[], [["Sales, 2024"], []], [["Report", *empty[1:]], empty]])
+    text = io.StringIO()
+    quoting = random.choice([csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
+    writer = csv.writer(text, delimiter=random.choice(",;\t|"), quoting=quoting)
+    writer.writerows([*title, *rows, *[empty] * random.randrange(2)])
+    content = text.getvalue().removesuffix(random.choice(["", "\r\n"]))
+    return content.replace("\r\n", random.choice(["\n", "\r\n", "\r"]))
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_random_tables_in_random_dialects_give_the_model_of_the_clean_table(save, seed):
+    random = Random(seed)
+    for _ in range(25):
+        columns, has_total = random_table(random), random.random() < 0.3
+        text = in_random_dialect(columns, random, has_total)
+        encoding = random.choice(["utf-8", "utf-8-sig", "utf-16"])
+        path = save(text, random.choice(["t.csv", "t.TSV", "t.csv.gz"]), encoding)
+        with pytest.warns(UserWarning, match="is a total") if has_total else nullcontext():
+            data = fitted(path)
+        table, clean = data._read(), fitted(columns)
+        for name, values in columns.items():
+            found = table.texts(name) if table.is_text(name) else table.numbers(name)
+            np.testing.assert_array_equal(found, values, err_msg=text)
+        assert data.feature_names == clean.feature_names
+        assert torch.equal(features(data), features(clean))
+        assert data._fitted().fingerprint == clean._fitted().fingerprint
+
+
+def outcome(path):
+    """Return the cells and warnings, or the error."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", UserWarning)
+        try:
+            table = read_table(str(path))
+        except ValueError as error:
+            return str(error)
+    return [table.keys(name).tolist() for name in table.columns], table.fingerprint(), len(caught)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_both_parsers_agree_on_damaged_files(tmp_path, monkeypatch, seed):
+    random, path, num_errors = Random(seed), tmp_path / "t.csv", 0
+    for _ in range(60):
+        text = list(in_random_dialect(random_table(random), random, has_total=False))
+        for _ in range(random.randint(1, 2)):
+            text.insert(random.randint(0, len(text)), random.choice('""",;\n\r 0.e-'))
+        path.write_bytes("".join(text).encode())
+        with monkeypatch.context() as patch:
+            patch.setitem(sys.modules, "pyarrow", None)
+            expected = outcome(path)
+        assert outcome(path) == expected
+        if isinstance(expected, str):
+            assert expected.startswith("Expected `path`")
+            num_errors += 1
+    assert 5 < num_errors < 55
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_bulk_conversion_agrees_with_the_grammar(seed):
+    random, pieces = Random(seed), [*"0011..,,+-eE_ x", "200", "inf", "nan", "NA"]
+    for _ in range(500):
+        column = [random.choice(["1000", "0.25", "0,25", "1.200", "1,200"])] * 4
+        column += ["".join(random.choices(pieces, k=random.randrange(5))), "7"]
+        expected = parse(column, np.arange(6))
+        for kind in (
+            cells.PackedCells.of(column),
+            csv_arrow.ArrowCells(pa.chunked_array([column])),
+        ):
+            found = kind.parsed
+            if not expected.invalid:
+                assert np.array_equal(found.by_row(), expected.values, equal_nan=True), column
+                assert found[1:3] == expected[1:3], column
+            assert bool(found.invalid) == bool(expected.invalid), column
+
+
+def test_pyarrow_converts_ordinary_files_in_bulk(tmp_path):
+    (tmp_path / "t.csv").write_text(lines("Title\na;b", lambda n: f'"{n},25";{n * 999 or "NA"}\n '))
+    for column in read_table(str(tmp_path / "t.csv")).columns.values():
+        assert isinstance(column, csv_arrow.ArrowCells)
+        assert column.parsed.codes is None
+
+
+def test_only_spreadsheet_numbers_are_numbers():
+    numbers = {"-$1,200.5": -1200.5, "($3)": -3, "−2": -2, "1.5-": -1.5, "0.7%": 0.007}
+    numbers |= {"12,34,567": 1234567, "1 200": 1200, ".5": 0.5, "1e3": 1000}
+    assert {cell: read_number(cell, ".") for cell in numbers} == numbers
+    for cell in (
+        "1_000",
+        "inf",
+        "Infinity",
+        "0x1F",
+        "١٢",
+        "1,20",
+        "0,200",
+        "1.2.3",
+        "2-",
+        "$",
+        "$$",
+    ):
+        assert read_number(cell, ".") is None, cell
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("a;b\n950;0,5\n1.200;1", [950, 1200]),
+        ("a;b\n950;0.5\n1.200;1", [950, 1.2]),
+        ("a,b\n950,1\n1.200,1", [950, 1.2]),
+        ('a,b\n950,1\n"1,200",1', [950, 1200]),
+        ("a;b\n950;1\n1,200;1", [950, 1.2]),
+        ("a\tb\n9.500\t1\n1.200\t1", [9.5, 1.2]),
+        ("a\tb\n3,5E-05\t1\n-\t1", [3.5e-5, np.nan]),
+        ("a,b\n1,x;y;z\n2,u;v;w", [1, 2]),
+        ("sep=;\na;b\n1;2", [1]),
+        ('b, a\n"x, y", "1"\nz, 2', [1, 2]),
+        ('a\n1\n\n""\n2', [1, np.nan, 2]),
+        ("Exported,2024,\n,Group,\na,b,c\n1,2,3", [1]),
+        ("Title\na,2023,2024\n1,2,3", [1]),
+        ("a,,c\n1,2,3\n4,5,6", [1, 4]),
+        ("brand,a\nTotal,1\nShell,2\nTotal,3", [1, 2, 3]),
+        ('a,b\n1,27" screen\n2,"so" big', [1, 2]),
+        ('a,b\n1,"Main Street\nBonn, DE"\n2,x', [1, 2]),
+    ],
+)
+def test_values(save, text, expected):
+    np.testing.assert_array_equal(read_table(save(text)).numbers("a"), expected)
+
+
+def with_notes(notes):
+    return lines("a,target,note", lambda n: f"{n},{n},{notes.get(n, 'ok')}")
+
+
+ERRORS = {
+    "stray quote in line 7": with_notes({5: '"big'}),
+    "stray quote in line 8": with_notes({6: '"big', 9: '"small'}),
+    "stray quote in line 9": with_notes({7: '"big', 8: '27"'}),
+    "stray quote in line 41": with_notes({39: '"big'}).rstrip(),
+    "got 1 in line 42 .* a note": with_notes({}) + "Source: sales",
+    "'Total' with other values in line 42": with_notes({}) + "5,5,Total",
+    "`a` .* '#DIV/0!' in line 7": 'Title\n\na,target,b\n1,1,"x\ny"\n\n#DIV/0!,2,z\n3,3,z',
+    "`a` .* '1.200' in line 3 .* set `decimal`": "a;target\n950;1\n1.200;2\n7;3",
+    "`a` .* '1,200' in line 2 .* set `decimal`": "a\ttarget\n1,200\t1\n9\t2\n7\t3",
+    "`a` .* '1.5' in line 4 .* one decimal mark": "a;target\n0,5;1\n2,5;2\n1.5;3",
+    "`a` .* '£3' in line 4 .* one currency": "a,target\n$1,1\n$2,2\n£3,3",
+    "`a` .* 'tbd' in line 2": lines("a,target", lambda n: f"{n if n % 4 else 'tbd'},{n}"),
+    "`target` .* '0 kg' is not read": lines("a,target", lambda n: f"{n},{n % 25} kg", 99),
+    "`target` .* 40 distinct texts": lines("a,target", lambda n: f"{n},name{n}"),
+}
+WARNINGS = {
+    "`a` looks numeric .* '0 kg'": lines("a,target", lambda n: f"{n % 15} kg,{n}"),
+    "`note` has both 'ok' and 'OK'": with_notes(dict.fromkeys(range(1, 20), "OK")),
+    "line 42 of t.csv is the sum": with_notes({}) + ",780,",
+    "every cell is empty": with_notes({3: "ok\n,,"}),
+}
+
+
+@pytest.mark.parametrize("message", ERRORS)
+def test_an_ambiguous_file_is_rejected_with_its_cause(save, message):
+    with pytest.raises(ValueError, match=message):
+        fitted(save(ERRORS[message]), val_fraction=0, test_fraction=0)
+
+
+@pytest.mark.parametrize("message", WARNINGS)
+def test_a_doubtful_reading_warns(save, message):
+    with pytest.warns(UserWarning, match=message):
+        fitted(save(WARNINGS[message]))
+
+
+def test_the_decimal_mark_is_stored_for_files_of_the_same_dialect(save):
+    trained = fitted(save(lines("a;b;target", lambda n: f"1.{n:03};{n};{n}")), decimal=",")
+    for text in ("a;b\n1.001;1", 'a,b\n"1,001",1', "a;b\n1,001;1.0"):
+        new = TableDataModule(save(text, "new.csv"))
+        new.load_state_dict(trained.state_dict())
+        assert torch.equal(features(new)[0], features(trained)[1])
+
+
+def test_an_oversized_cell_is_read_and_the_global_limit_restored(save):
+    limit, note = csv.field_size_limit(), "x" * 200_000
+    assert read_table(save(with_notes({3: note}))).keys("note")[3] == note
+    assert csv.field_size_limit() == limit
+
+
+def test_a_table_can_be_sent_to_a_spawned_rank(save):
+    data = fitted(save(with_notes({})))
+    assert torch.equal(features(pickle.loads(pickle.dumps(data))), features(data))
