@@ -37,10 +37,12 @@ class Board:
         batches: The batch that each rank begins.
         decision: Written by rank 0: number of the decisions that were begun and that were made, the batch before which
             all react, and to which signals.
+        nonfinite_steps: For the rank that first applied a non-finite gradient, that step; otherwise 0.
     """
 
     def __init__(self, table: torch.Tensor) -> None:
         self.counts, self.notes, self.batches, self.decision = _split(table.numpy())
+        self.nonfinite_steps = table.numpy()[:, -1]
 
     @staticmethod
     def make_table(num_ranks: int) -> torch.Tensor:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, ClassVar
 
@@ -14,14 +16,17 @@ from lightning_sgd._validation import (
     expect,
     expect_switch,
     expect_whole,
+    warn_at_user_line,
     warn_no_effect,
     warn_outside_intended_use,
 )
+from lightning_sgd.functional.distributed.flat_buffers import real
 from lightning_sgd.functional.distributed.hogwild import (
     DelayRecord,
     check_update_filter,
     filter_gradients,
 )
+from lightning_sgd.functional.robust.stacked_rows import all_finite
 from lightning_sgd.lr_schedulers.diminishing import DiminishingLR
 from lightning_sgd.strategies._base import checkpoint_format as checkpoints
 from lightning_sgd.strategies._base.agreement import broadcast_weights
@@ -31,7 +36,7 @@ from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.unwrapped import StartMethod
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import weights_fingerprint
-from lightning_sgd.strategies.hogwild.board import BoardStop
+from lightning_sgd.strategies.hogwild.board import Board, BoardStop
 from lightning_sgd.strategies.hogwild.shared_model import SharedModel
 
 LOOK_SECONDS = 0.5
@@ -52,7 +57,8 @@ class HogwildStrategy(EqualReplicasStrategy):
     embeddings and linear models, whose gradients are expensive to exchange.
 
     All processes run on one host and synchronize only for validation, checkpoints and the end of training. Results are
-    nondeterministic unless ``lockstep`` is set.
+    nondeterministic unless ``lockstep`` is set. The first process to apply a non-finite gradient warns, naming its
+    rank, the step and the parameter.
 
     Cost: nothing is sent between processes. In memory one model for all processes, gradients for each, and one more
     copy of the trainable parameters each during validation.
@@ -154,6 +160,7 @@ class HogwildStrategy(EqualReplicasStrategy):
         )
         self._replicas: list[Replica] = []
         self._next_look, self._threads_before = 0.0, 0
+        self._nonfinite_steps: list[int] = []
 
     def describe(self) -> str:
         """Describe how the parameters are updated."""
@@ -264,7 +271,6 @@ class HogwildStrategy(EqualReplicasStrategy):
         """Filter the gradients; in lockstep, wait for this rank's turn to write."""
         if self.shared is not None:
             self.shared.refuse_newcomers()
-            self.shared.initial_states.adopt()
         if self.update_filter is not None:
             self._filter(replica, self.update_filter)
         if self.lockstep and self.exchange is not None:
@@ -272,6 +278,10 @@ class HogwildStrategy(EqualReplicasStrategy):
                 self.exchange.rank + 1
             ):  # all have read, then each rank before this one has written
                 self.exchange.meet(Purpose.GRADIENTS, replica.num_steps)
+        if (
+            self.shared is not None
+        ):  # after waiting, to see state that earlier ranks have initialized
+            self.shared.initial_states.adopt()
 
     def _filter(self, replica: Replica, update_filter: int | float) -> None:
         params = [param for param in replica.tensors if param.grad is not None]
@@ -284,11 +294,30 @@ class HogwildStrategy(EqualReplicasStrategy):
     def after_step(self, replica: Replica) -> None:
         """Count the update; in lockstep, wait until all ranks have written."""
         super().after_step(replica)
+        if self.shared is not None:
+            self.shared.initial_states.adopt()
+            self._report_nonfinite(replica, self.shared.board)
         if self.delays is not None:
             self.delays.write()
         if self.lockstep and self.exchange is not None:
             for _ in range(self.exchange.num_ranks - self.exchange.rank):
                 self.exchange.meet(Purpose.GRADIENTS, replica.num_steps - 1)
+
+    def _report_nonfinite(self, replica: Replica, board: Board) -> None:
+        """Name the origin of a NaN, which every other rank will see in its next batch."""
+        # After the step, because hooks may still repair a gradient before it. A GradScaler skips such steps.
+        if self.has_scaler:
+            return
+        broken = next((p for p in replica.tensors if not _is_finite(p.grad)), None)
+        if broken is None or board.nonfinite_steps.any():
+            return
+        board.nonfinite_steps[self.global_rank] = replica.num_steps
+        name = next((name for name, p in self._module.named_parameters() if p is broken), "?")
+        warn_at_user_line(
+            f"Rank {self.global_rank} applied a non-finite gradient of `{name}` in its step {replica.num_steps}, "
+            "which corrupts the model that all processes share. Check that batch or lower the learning rate, and "
+            "resume from an earlier checkpoint."
+        )
 
     def own_metrics(self) -> dict[str, float]:
         """Return the delays of all ranks."""
@@ -305,7 +334,22 @@ class HogwildStrategy(EqualReplicasStrategy):
             if self.shared is not None:
                 self.shared.refuse_replaced()
             self.exchange.meet(Purpose.WEIGHTS, self._num_steps)
+            if self.shared is not None:
+                self.shared.initial_states.adopt()  # state that only other ranks have used is saved too
             self._verify_trainable([x for replica in self.replicas for x in replica.tensors])
+
+    @contextmanager
+    def private_weights(self) -> Iterator[None]:
+        """Give this rank its own weights for a block, and discard changes to them afterwards."""
+        shared = self.shared
+        if shared is None or not shared.weights.is_attached:
+            yield
+            return
+        shared.detach()
+        try:
+            yield
+        finally:
+            shared.attach()
 
     def on_validation_start(self) -> None:
         """Validate a copy, which the training of faster ranks does not change."""
@@ -350,6 +394,7 @@ class HogwildStrategy(EqualReplicasStrategy):
 
     def _close_memory(self) -> None:
         if self.shared is not None:
+            self._nonfinite_steps = self.shared.board.nonfinite_steps.tolist()
             self.shared.close()
             self._trainer.fit_loop.__dict__.pop("on_run_end", None)
         self.shared = None
@@ -378,6 +423,9 @@ class HogwildStrategy(EqualReplicasStrategy):
         end = super()._conclusion()
         if self.delays is None:
             return end
+        for rank, step in enumerate(self._nonfinite_steps):
+            if step:
+                end += f" Rank {rank} corrupted the model with a non-finite gradient in its step {step}."
         mean, largest = self.delays.mean, self.delays.largest
         return f"{end} Gradient staleness was {mean:.3g} updates on average, {largest} at most."
 
@@ -391,6 +439,12 @@ class HogwildStrategy(EqualReplicasStrategy):
         if self._threads_before:
             torch.set_num_threads(self._threads_before)
         super().teardown()
+
+
+def _is_finite(gradient: torch.Tensor | None) -> bool:
+    if gradient is None:
+        return True
+    return all_finite(real(gradient._values() if gradient.is_sparse else gradient))
 
 
 class SmallReplica(Replica):

@@ -22,8 +22,11 @@ class InitialStates:
     It starts as zeros, so each rank can adopt it without waiting for the others, and that of a frozen parameter takes
     no memory. ``step`` is shared too: Adam's bias correction must count the gradients of all processes.
 
+    Zeros are wrong for SGD with dampening, which does not dampen the first gradient. There the first rank to step a
+    parameter lets the optimizer create the buffer, and then shares it.
+
     Raises:
-        ValueError: If an optimizer is not SGD, Adam, AdamW or Adagrad.
+        ValueError: If an optimizer is not SGD, Adam, AdamW or Adagrad, or is fused SGD with dampening.
     """
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
@@ -37,6 +40,8 @@ class InitialStates:
             for key, like in _first_state(optimizer, group, param)
             if param.numel() and optimizer.state.get(param, {}).get(key) is None
         ]
+        groups = (group for optimizer in optimizers for group in optimizer.param_groups)
+        self._dampened = {p for group in groups if group.get("dampening") for p in group["params"]}
         self._reserved: dict[int, torch.UntypedStorage] = {}
         self._adopted: list[Tensor] = []
 
@@ -47,18 +52,31 @@ class InitialStates:
 
     def share(self, path: Path) -> None:
         """Reserve the state in a file that all ranks open."""
-        self._file = SharedFile(path, [like.nbytes for *_, like in self._entries])
-        self._reserved = dict(enumerate(self._file.map()))
+        sizes = [like.nbytes for *_, like in self._entries]
+        # The last region has a flag for each entry, and must not be empty.
+        self._file = SharedFile(path, [*sizes, len(sizes) + 1])
+        *regions, self._is_initialized = self._file.map()
+        self._reserved = dict(enumerate(regions))
         self.adopt()
 
     def adopt(self) -> None:
-        """Give the optimizers the state of parameters that have become trainable."""
+        """Give the optimizers the state of parameters that have become trainable; call before and after each step."""
         for index in list(self._reserved):
             optimizer, param, key, like = self._entries[index]
-            if param.requires_grad or param.grad is not None:
-                self._file.allocate(index)
-                optimizer.state[param][key] = state = view_like(like, self._reserved.pop(index))
-                self._adopted.append(state)
+            if param in self._dampened:
+                created = optimizer.state.get(param, {}).get(key)
+                is_due = created is not None or bool(self._is_initialized[index])
+            else:
+                created, is_due = None, param.requires_grad or param.grad is not None
+            if not is_due:
+                continue
+            self._file.allocate(index)
+            optimizer.state[param][key] = state = view_like(like, self._reserved.pop(index))
+            self._adopted.append(state)
+            if created is not None:
+                # `to_dense`: a sparse gradient creates a sparse buffer.
+                state.copy_(created.to_dense())
+                self._is_initialized[index] = 1
 
     def detach(self) -> None:
         """Give this rank private copies."""
@@ -84,6 +102,11 @@ def _expect_supported(optimizer: Optimizer) -> None:
     is_known = type(optimizer).__module__.startswith("torch.optim")
     is_known &= isinstance(optimizer, (SGD, Adam, Adagrad))
     expect(is_known, "optimizer", expected, Words(type(optimizer).__name__), remedy)
+    # The fused kernel needs the buffers of all parameters or of none, but another rank shares them one by one.
+    keys = "fused", "momentum", "dampening"
+    is_fused = any(all(map(group.get, keys)) for group in optimizer.param_groups)
+    expected = "False for SGD with dampening when optimizer state is shared"
+    expect(not is_fused, "fused", expected, True, "Use `foreach=True`.")
 
 
 def _first_state(

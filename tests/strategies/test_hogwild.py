@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+import warnings
 from functools import partial
 
 import pytest
@@ -25,6 +26,7 @@ from support.waiting import wait_until
 from torch.utils.data import DataLoader, Sampler, TensorDataset
 
 from lightning_sgd import DiminishingLR, HogwildStrategy
+from lightning_sgd.strategies.hogwild.optimizer_states import InitialStates
 
 
 def hogwild(**settings):
@@ -58,6 +60,7 @@ def rounds(make, num_ranks, *, share_state, epochs=2):
 
 OPTIMIZERS = {
     "momentum": partial(torch.optim.SGD, lr=0.05, momentum=0.9, nesterov=True),
+    "dampening": partial(torch.optim.SGD, lr=0.05, momentum=0.9, dampening=0.5, weight_decay=0.1),
     "Adam": partial(torch.optim.Adam, lr=0.01, amsgrad=True),
     "AdamW": partial(torch.optim.AdamW, lr=0.01),
     "Adagrad": partial(torch.optim.Adagrad, lr=0.05),
@@ -425,3 +428,27 @@ def test_too_little_memory_is_told_with_the_bytes(tmp_path, monkeypatch):
     message = r"with 120 kB of space for shared tensors, got 64 kB free\. Start the"
     with pytest.raises(Exception, match=message):
         Run(tmp_path, hogwild(), Table(10_000))
+
+
+def test_sharing_the_state_of_fused_sgd_with_dampening_is_rejected():
+    with pytest.raises(ValueError, match="`fused` to be False for SGD with dampening"):
+        InitialStates([OPTIMIZERS["dampening"](network().parameters(), fused=True)])
+
+
+@pytest.mark.ranks
+def test_only_the_origin_of_a_nan_reports_it(tmp_path):
+    class Poisoned(Regression):
+        def training_step(self, batch, batch_idx):
+            is_bad = (self.global_rank, self.global_step) == (1, 3)
+            return super().training_step(batch, batch_idx) * (torch.nan if is_bad else 1)
+
+        def on_fit_end(self):
+            said = [*(str(w.message) for w in caught), self.trainer.strategy._conclusion()]
+            torch.save(said, tmp_path / f"said.{self.global_rank}")
+
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.filterwarnings("always", ".*non-finite")
+        Run(tmp_path, hogwild(lockstep=True), Poisoned(sgd))
+    (closing,), (warning, _) = (torch.load(tmp_path / f"said.{rank}") for rank in (0, 1))
+    assert "Rank 1 applied a non-finite gradient of `net.0.weight` in its step 4" in warning
+    assert "Rank 1 corrupted the model" in closing
