@@ -31,8 +31,8 @@ class AveragedWeights:
         self._average: IterateAverage | None = None
         self._tensors: list[Tensor] = []
         self._names: list[list[str]] = []  # several for tied weights
-        self._seen: set[Tensor] = set()
-        self._state: dict[str, Any] | None = None  # of a checkpoint, until the next update
+        self._selected: set[Tensor] = set()
+        self._state: dict[str, Any] | None = None  # of a checkpoint, until training starts
 
     @property
     def num_updates(self) -> int:
@@ -41,31 +41,56 @@ class AveragedWeights:
             return int(self._state["num_updates"])
         return 0 if self._average is None else self._average.num_updates
 
-    def update(self, module: nn.Module, tensors: Sequence[Tensor]) -> None:
-        """Include the present values.
+    def __contains__(self, tensor: Tensor) -> bool:
+        """Return whether the tensor is selected."""
+        return tensor in self._selected
 
-        Args:
-            module: Knows the names.
-            tensors: Of the module; what was there in earlier updates is included even if it is missing here.
-        """
-        self.attach(module)
-        new = [tensor for tensor in dict.fromkeys(tensors) if tensor not in self._seen]
-        if new:
-            self._include(module, new)
-        if self._average is not None:
-            self._average.update(self._tensors)
+    def select(self, module: nn.Module, tensors: Sequence[Tensor]) -> bool:
+        """Average only these tensors of the module from now on, and return whether that is a change."""
+        selected = set(tensors)
+        if selected == self._selected and self._average is not None:
+            return False
+        named = named_tensors(module)
+        names: dict[Tensor, list[str]] = {}
+        for name, tensor in named.items():
+            names.setdefault(tensor, []).append(name)
+        # By name, because moving or casting a module replaces its buffers.
+        before = [named.get(n[0], x) for n, x in zip(self._names, self._tensors, strict=True)]
+        # Integers have no average; what is not in the module has no name in a checkpoint.
+        after = [x for x in names if x in selected and (x.is_floating_point() or x.is_complex())]
+        if self._average is None:
+            self._average = IterateAverage(after, self.kind, self.decay)
+        else:
+            for part in self._average.parts:
+                part.carry_over(before, after)
+        self._selected, self._tensors, self._names = selected, after, [names[x] for x in after]
+        return set(before) != set(after)
+
+    def update(self) -> None:
+        """Include the current values of the selected tensors."""
+        assert self._average is not None
+        self._average.update(self._tensors)
 
     def attach(self, module: nn.Module) -> None:
-        """Continue with what was restored, if anything was, on the device of the module."""
-        if self._state is not None:
-            self._attach(module, self._state)
+        """Continue the average with the module's current tensors, on their device."""
+        state, named = self.state_dict(), named_tensors(module)
+        self.reset()
+        self._names = [list(names) for names in state["names"]]
+        self._tensors = [named[names[0]] for names in self._names]
+        self._selected = set(self._tensors)
+        if state["parts"]:
+            self._average = IterateAverage(self._tensors, self.kind, self.decay)
+            self._average.load_state_dict(state)
 
     def is_of(self, module: nn.Module) -> bool:
         """Tell whether these are the weights of this module; those of a checkpoint are, if it has all of them."""
         named = named_tensors(module)
         if self._state is None:
+            # Moving or casting a module keeps the identity of its parameters only.
             return all(
                 named.get(names[0]) is tensor
+                if isinstance(tensor, nn.Parameter)
+                else names[0] in named
                 for names, tensor in zip(self._names, self._tensors, strict=True)
             )
         values = read_average(self._state)
@@ -104,30 +129,6 @@ class AveragedWeights:
         copy = AveragedWeights(self.kind, self.decay)
         return {**vars(copy), "_state": self.state_dict()}
 
-    def _attach(self, module: nn.Module, state: dict[str, Any]) -> None:
-        named = named_tensors(module)
-        self._state = None
-        self._names = [list(names) for names in state["names"]]
-        self._tensors = [named[names[0]] for names in self._names]
-        self._seen = set(self._tensors)
-        if self._tensors:
-            self._average = IterateAverage(self._tensors, self.kind, self.decay)
-            self._average.load_state_dict(state)
-
-    def _include(self, module: nn.Module, tensors: Sequence[Tensor]) -> None:
-        self._seen.update(tensors)
-        names: dict[Tensor, list[str]] = {}
-        for name, tensor in named_tensors(module).items():
-            names.setdefault(tensor, []).append(name)
-        # Integers have no average; what is not in the module has no name in a checkpoint.
-        new = [x for x in tensors if x in names and (x.is_floating_point() or x.is_complex())]
-        self._tensors += new
-        self._names += [names[tensor] for tensor in new]
-        if self._average is None:
-            self._average = IterateAverage(new, self.kind, self.decay)
-        else:
-            self._average.extend(new)
-
 
 def named_tensors(module: nn.Module) -> dict[str, Tensor]:
     """Return parameters and buffers by name; tied ones under each of their names."""
@@ -147,7 +148,7 @@ def read_average(state: Mapping[str, Any]) -> dict[str, Tensor]:
 @torch.no_grad()
 def average_over_ranks(tensors: Sequence[Tensor], num_ranks: int) -> None:
     """Replace tensors by their mean over the ranks, which call this together."""
-    if num_ranks == 1:
+    if num_ranks == 1 or not tensors:
         return
     flat = FlatBuffers(tensors)
     flat.pack()

@@ -43,12 +43,19 @@ def describe_statistics(policy: BatchNormPolicy, num_batches: int, obstacle: str
 
 
 def batch_norms(module: nn.Module, frozen: Collection[str] = ()) -> dict[str, _BatchNorm]:
-    """Return the batch norm layers that track running statistics and are not named in ``frozen``."""
+    """Return the batch norm layers that have running statistics and are not named in ``frozen``."""
     return {
         name: part
         for name, part in module.named_modules()
-        if isinstance(part, _BatchNorm) and part.track_running_stats and name not in frozen
+        if isinstance(part, _BatchNorm) and part.running_mean is not None and name not in frozen
     }
+
+
+def is_frozen(layer: nn.Module) -> bool:
+    """Return whether a forward pass leaves the running statistics unchanged."""
+    if not isinstance(layer, _BatchNorm):  # replaced during the run, as by a FrozenBatchNorm2d
+        return True
+    return not (layer.training and layer.track_running_stats) or layer.momentum == 0
 
 
 def statistics_of(module: nn.Module, frozen: Collection[str] = ()) -> dict[str, Tensor]:
@@ -79,8 +86,9 @@ def estimate_statistics(
         # Augmentation is the same every time, so that a resumed training finds the same statistics.
         torch.manual_seed(trainer.global_rank)
         for layer in batch_norms(module, frozen).values():
-            layer.reset_running_stats()
-            # Without momentum a layer averages over all batches.
+            # Without momentum a layer averages over all batches, and the first one replaces the old statistics. They
+            # are not reset, so that a layer which evaluation skips, such as an auxiliary head, keeps them.
+            layer.get_buffer("num_batches_tracked").zero_()
             layer.momentum, layer.training = None, True
         with closing(spread_batches(trainer, loader, num_batches)) as batches:
             for batch in batches:

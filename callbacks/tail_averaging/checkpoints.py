@@ -40,7 +40,10 @@ def average_of(
         checkpoint = torch.load(checkpoint, map_location="cpu", weights_only=True)
         assert isinstance(checkpoint, Mapping)
     states = averages_in(checkpoint)
-    remedy = "Train with the `TailAveraging` callback, and save with `save_weights_only=False`."
+    remedy = (
+        "Train with the `TailAveraging` callback, and save with `save_weights_only=False`. Load a weights-only "
+        "checkpoint directly instead."
+    )
     expect(len(states) > 0, "checkpoint", "one with an average", Words("one without"), remedy)
     if key is None:
         remedy = f"Choose one of {', '.join(map(repr, states))}."
@@ -56,6 +59,10 @@ def average_of(
     expect(is_begun, "checkpoint", expected, got, remedy)
     found = dict(checkpoint["state_dict"])
     values = {**read_average(state), **state["statistics"]}
+    if values and found.keys().isdisjoint(values):
+        remedy = "Do not rename the entries of `state_dict` when saving."
+        got = Words(f"one without `{next(iter(values))}`")
+        expect(False, "checkpoint", "one with the module's parameter names", got, remedy)
     return found | {name: x.to(found[name].dtype) for name, x in values.items() if name in found}
 
 

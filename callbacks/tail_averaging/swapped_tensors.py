@@ -28,6 +28,7 @@ class SwappedTensors:
             tensors: By name.
             values: By the names of some of them.
         """
+        self.rebind(tensors)
         for name, value in values.items():
             tensor = tensors[name]
             if tensor not in self._copies:  # tied weights have several names
@@ -35,6 +36,10 @@ class SwappedTensors:
                 self._copies[tensor] = tensor.detach().clone()
                 tensor.copy_(value)
             self._own[name] = self._copies[tensor]
+
+    def rebind(self, tensors: Mapping[str, Tensor]) -> None:
+        """Restore into these tensors later, because moving or casting a module replaces its buffers."""
+        self._copies = {tensors[name]: own for name, own in self._own.items() if name in tensors}
 
     @torch.no_grad()
     def swap_out(self) -> None:

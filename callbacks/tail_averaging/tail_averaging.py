@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import Any, Literal, TypeAlias
 
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities import rank_zero_info
 from torch import Tensor
+from torch.optim import Optimizer
 
 from lightning_sgd._arguments import check_arguments
 from lightning_sgd._distributed import refuse_sharded_model
 from lightning_sgd._preflight import preflight
-from lightning_sgd._protocols import HasReplicas
+from lightning_sgd._protocols import HasReplicas, SharesWeights
 from lightning_sgd._run_log import announce
 from lightning_sgd._tail_start import expect_tail_start, is_before_tail, num_steps_before_tail
 from lightning_sgd._validation import (
+    Words,
     expect,
     expect_lightning,
     expect_one_of,
@@ -36,11 +39,13 @@ from lightning_sgd.callbacks.tail_averaging.batch_statistics import (
     batch_norms,
     describe_statistics,
     estimate_statistics,
+    is_frozen,
     statistics_of,
 )
 from lightning_sgd.callbacks.tail_averaging.checkpoints import averages_in
 from lightning_sgd.callbacks.tail_averaging.requirements import refuse_other_averages
 from lightning_sgd.callbacks.tail_averaging.swapped_tensors import SwappedTensors
+from lightning_sgd.callbacks.tail_averaging.weights_only import WeightsOnlyCheckpoints
 from lightning_sgd.functional.optim.averaging import AverageKind
 
 Entry: TypeAlias = Literal["validate", "test", "predict"]
@@ -60,8 +65,9 @@ class TailAveraging(Callback):
     only for evaluation, and is swapped out even after an error or signal. After training, the module holds the last
     weights.
 
-    A checkpoint's ``state_dict`` holds the unaveraged weights, for resuming. The average is in this callback's state;
-    read it with :func:`average_of`. Until averaging starts, the current weights are evaluated.
+    A full checkpoint's ``state_dict`` holds the unaveraged weights, for resuming; read the average with
+    :func:`average_of`. A weights-only checkpoint saved during ``fit`` holds the weights that validation uses. Until
+    averaging starts, the current weights are evaluated. Frozen parameters and batch norm statistics are not averaged.
 
     When a finished run is extended, averaging restarts at the tail of the longer run if that still lies ahead, and
     continues otherwise. With a strategy that trains a model on each rank, the average covers all ranks.
@@ -130,7 +136,11 @@ class TailAveraging(Callback):
         self._weights = AveragedWeights(kind, decay)
         self._swapped = SwappedTensors()
         self._worker_results = WorkerResults()
+        self._weights_only = WeightsOnlyCheckpoints()
         self._is_resumed = False
+        self._is_held = False  # inside `in_place`
+        self._norms: list[str] = []
+        self._was_trainable: dict[int, bool] = {}  # by `id`, at the last step of its optimizer
         self._obstacle: str | None = None
         self._reset()
 
@@ -138,7 +148,7 @@ class TailAveraging(Callback):
         self._weights.reset()
         self._statistics: dict[str, Tensor] = {}
         self._statistics_of = 0  # the number of averaged models for which they hold
-        self._frozen_norms: list[str] = []  # batch norm layers in eval mode at every update so far
+        self._frozen_norms: list[str] = []  # as of the last batch
         self._first_step, self._last_update, self._last_step = 0, 0, 0
         self._has_diverged = False  # whether ranks have averages of their own
 
@@ -151,6 +161,7 @@ class TailAveraging(Callback):
     @property
     def num_averaged(self) -> int:
         """How many models are in the average."""
+        self._restore(self._worker_results.take())
         return self._weights.num_updates
 
     def first_effect(self, trainer: Trainer) -> tuple[float, str]:
@@ -165,12 +176,28 @@ class TailAveraging(Callback):
 
         Args:
             pl_module: The module that was trained.
+
+        Raises:
+            ValueError: If the module lacks an averaged tensor.
         """
-        values = {**self._weights.values(), **self._statistics}
-        self._swapped.swap_in(named_tensors(pl_module), values)
+        if not self.num_averaged:
+            warn_no_effect("`in_place` has no effect: averaging has not started. Lower `start`.")
+        tensors, values = named_tensors(pl_module), {**self._weights.values(), **self._statistics}
+        missing = [name for name in values if name not in tensors]
+        got = Words(f"one without {missing[:3]}")
+        expect(
+            not missing, "pl_module", "the trained module", got, "Pass the whole LightningModule."
+        )
+        if self._swapped.own:  # already in place, by an outer block or an evaluation
+            yield
+            return
         try:
+            self._is_held = True
+            self._swapped.swap_in(tensors, values)
             yield
         finally:
+            self._is_held = False
+            self._swapped.rebind(named_tensors(pl_module))
             self._swapped.swap_out()
 
     # Training.
@@ -178,10 +205,12 @@ class TailAveraging(Callback):
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Expect a checkpoint after this hook, and take over the average of a training in another process."""
         expect_lightning(trainer, self)
-        self._is_resumed = False
         refuse_other_averages(trainer, self, self.use_for)
-        if (state := self._worker_results.take()) is not None:
-            self.load_state_dict(state)
+        self._restore(self._worker_results.take())
+        if stage != TrainerFn.FITTING:
+            # New workers may start before the main process has taken the results.
+            self._restore(self._worker_results.peek())
+        self._is_resumed = False
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Refuse sharded parameters."""
@@ -200,15 +229,25 @@ class TailAveraging(Callback):
                 first = self._first_step if is_old else 0
                 first = trainer.global_step if is_before_tail(trainer, self.start) else first
         # An average that begins later than now is that of a longer training: nothing of the old one belongs to it.
-        if not (is_old and self.num_averaged) or first >= trainer.global_step:
+        if not (is_old and self._weights.num_updates) or first >= trainer.global_step:
             self._reset()
             self._first_step = first
         # Before anybody shares it with other ranks.
         self._weights.attach(pl_module)
+        self._norms, self._was_trainable = list(batch_norms(pl_module)), {}
+        if "validate" in self.use_for:
+            self._weights_only.attach(trainer, partial(self._values_to_save, trainer, pl_module))
         self._obstacle = None
-        if self.batch_norm == "recalibrate" and batch_norms(pl_module):
+        if self.batch_norm == "recalibrate" and self._norms:
             self._obstacle = obstacle_to_extra_batches(trainer, pl_module, None)
         announce(trainer, "TailAveraging", "start", f"{self._introduction(trainer, pl_module)}.")
+
+    def on_before_optimizer_step(
+        self, trainer: Trainer, pl_module: LightningModule, optimizer: Optimizer
+    ) -> None:
+        """Note what this optimizer trains: a GAN freezes each network only while the other one steps."""
+        for group in optimizer.param_groups:
+            self._was_trainable.update((id(p), p.requires_grad) for p in group["params"])
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, *args: Any, **kwargs: Any
@@ -217,29 +256,33 @@ class TailAveraging(Callback):
         self._last_step = trainer.global_step
         if self._counts_batches(pl_module) and is_before_tail(trainer, self.start):
             self._first_step = self._last_step
-        if self._last_step - max(self._first_step, self._last_update) < self.every_n_steps:
+        is_due = self._last_step - max(self._first_step, self._last_update) >= self.every_n_steps
+        if is_due or self._weights.num_updates:
+            self._follow_freezing(trainer, pl_module)
+        if not is_due:
             return
         self._last_update = self._last_step
         strategy = trainer.strategy
         if isinstance(strategy, HasReplicas):
             self._has_diverged |= any(not replica.is_shared for replica in strategy.replicas)
-        norms = self._frozen_norms if self.num_averaged else batch_norms(pl_module)
-        self._frozen_norms = [name for name in norms if not pl_module.get_submodule(name).training]
-        self._weights.update(pl_module, self._trained(trainer, pl_module))
+        if isinstance(strategy, SharesWeights):  # each rank reads the weights at different times
+            self._has_diverged |= trainer.world_size > 1 and not strategy.lockstep
+        self._weights.update()
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Complete the average, and announce what is in it."""
-        if self.num_averaged:
+        if self._weights.num_updates:
             if self._has_diverged:
                 self._weights.share(trainer.world_size)
                 self._has_diverged = False
-            self._put_in_place(trainer, pl_module)
-            self._swapped.swap_out()
+            self._recalibrate(trainer, pl_module)
         announce(trainer, "TailAveraging", "end", f"{self._conclusion(trainer)}.")
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Leave the average to the process that started this one, where Lightning forked."""
-        if trainer.is_global_zero and self.num_averaged:
+        self._weights_only.detach()
+        # Also without an average, which supersedes that of an earlier run.
+        if trainer.local_rank == 0:
             self._worker_results.leave(self.state_dict())
 
     # Evaluation. Between the hooks of the strategy, which may put a model of its own in place; and so that hooks of the
@@ -259,21 +302,22 @@ class TailAveraging(Callback):
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Restore the weights."""
-        self._swapped.swap_out()
+        self._end_evaluation()
 
     def on_test_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Restore the weights."""
-        self._swapped.swap_out()
+        self._end_evaluation()
 
     def on_predict_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Restore the weights."""
-        self._swapped.swap_out()
+        self._end_evaluation()
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
         """Restore the weights, before other callbacks save them."""
-        self._swapped.swap_out()
+        self._weights_only.detach()
+        self._end_evaluation()
 
     # Checkpoints.
 
@@ -284,9 +328,7 @@ class TailAveraging(Callback):
         if self._swapped.own:
             weights = checkpoint["state_dict"]
             weights.update({k: own for k, own in self._swapped.own.items() if k in weights})
-        elif self.num_averaged and self._must_recalibrate(trainer):
-            self._put_in_place(trainer, pl_module)
-            self._swapped.swap_out()
+        self._recalibrate(trainer, pl_module)
         # Strategies that save a part of each rank need equal averages once only.
         if trainer.is_global_zero or self._has_diverged:
             checkpoint["callbacks"][self.state_key] = self.state_dict()
@@ -307,6 +349,7 @@ class TailAveraging(Callback):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the average, the statistics that belong to it, and the counts."""
+        self._restore(self._worker_results.take())
         return {
             **self._weights.state_dict(),
             "statistics": self._statistics,
@@ -319,6 +362,7 @@ class TailAveraging(Callback):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
+        self._worker_results.take()  # superseded
         self._is_resumed = True
         self._weights.load_state_dict(state_dict)
         self._statistics = dict(state_dict["statistics"])
@@ -330,45 +374,91 @@ class TailAveraging(Callback):
 
     # Mechanism.
 
+    def _restore(self, state: dict[str, Any] | None) -> None:
+        if state is not None:
+            self.load_state_dict(state)
+
     def _counts_batches(self, pl_module: LightningModule) -> bool:
         """Tell whether the share is one of batches, each of which may make any number of steps."""
         is_share = isinstance(self.start, float) and self.kind != "anytime"
         return is_share and not pl_module.automatic_optimization
 
-    def _trained(self, trainer: Trainer, pl_module: LightningModule) -> list[Tensor]:
-        """List what is averaged: what optimizers train, and statistics if they are averaged, too."""
+    def _follow_freezing(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Select what is averaged: the parameters that are being trained, and possibly batch norm statistics."""
+        frozen = [name for name in self._norms if is_frozen(pl_module.get_submodule(name))]
+        if frozen != self._frozen_norms:
+            self._frozen_norms, self._statistics, self._statistics_of = frozen, {}, 0
         groups = (group for optimizer in trainer.optimizers for group in optimizer.param_groups)
-        found = [param for group in groups for param in group["params"] if param.requires_grad]
+        trained = [
+            param
+            for group in groups
+            for param in group["params"]
+            if param.requires_grad or self._was_trainable.get(id(param), param in self._weights)
+        ]
         if self.batch_norm == "average" or self._obstacle is not None:
-            found += statistics_of(pl_module, self._frozen_norms).values()
-        return found
+            trained += statistics_of(pl_module, frozen).values()
+        if self._weights.select(pl_module, trained):
+            self._statistics_of = 0
 
     def _evaluate(self, entry: Entry, trainer: Trainer, pl_module: LightningModule) -> None:
         is_fit = trainer.state.fn == TrainerFn.FITTING
         if not is_fit and trainer.ckpt_path is not None and not self._is_resumed:
             self._reset()  # these weights are of a checkpoint without an average
-        if entry not in self.use_for or not self.num_averaged or not self._weights.is_of(pl_module):
+        if entry not in self.use_for or not self._weights.num_updates:
+            return
+        if not self._weights.is_of(pl_module):
+            rank_zero_info(
+                "TailAveraging: this is not the module that was trained, so its own weights are evaluated. To "
+                "evaluate the average, pass `ckpt_path`."
+            )
             return
         self._put_in_place(trainer, pl_module)
         if not is_fit:
             rank_zero_info(
-                f"TailAveraging: the weights are the average of {_count(self.num_averaged)}. Remove '{entry}' "
+                f"TailAveraging: the weights are the average of {_count(self._weights.num_updates)}. Remove '{entry}' "
                 "from `use_for` to use the last weights."
             )
 
-    def _put_in_place(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Put the average in place, and statistics that belong to it."""
-        tensors, values = named_tensors(pl_module), self._weights.values()
+    def _end_evaluation(self) -> None:
+        if not self._is_held:
+            self._swapped.swap_out()
+
+    def _common_average(self, trainer: Trainer, pl_module: LightningModule) -> dict[str, Tensor]:
+        """Return the average over steps and ranks, which call this together."""
+        values = self._weights.values()
         if self._has_diverged and trainer.state.fn == TrainerFn.FITTING:
-            copies = {value: value.clone() for value in set(values.values())}  # tied weights once
+            # Tied weights once. A restored average is on the CPU until training starts.
+            copies = {x: x.to(pl_module.device, copy=True) for x in set(values.values())}
             values = {name: copies[value] for name, value in values.items()}
             average_over_ranks(list(values.values()), trainer.world_size)
-        self._swapped.swap_in(tensors, values)
+        return values
+
+    def _values_to_save(self, trainer: Trainer, pl_module: LightningModule) -> dict[str, Tensor]:
+        if trainer.interrupted:  # other ranks may not come
+            return {}
+        self._recalibrate(trainer, pl_module)
+        return {**self._common_average(trainer, pl_module), **self._statistics}
+
+    def _recalibrate(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Bring the statistics up to date outside of an evaluation."""
+        if self._swapped.own or not self._must_recalibrate(trainer):
+            return
+        strategy = trainer.strategy
+        with strategy.private_weights() if isinstance(strategy, SharesWeights) else nullcontext():
+            try:
+                self._put_in_place(trainer, pl_module)
+            finally:
+                self._swapped.swap_out()
+
+    def _put_in_place(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Swap in the average and its statistics."""
+        tensors = named_tensors(pl_module)
+        self._swapped.swap_in(tensors, self._common_average(trainer, pl_module))
         if self._must_recalibrate(trainer):
             self._statistics = estimate_statistics(
                 trainer, pl_module, self.num_batches, self._frozen_norms
             )
-            self._statistics_of = self.num_averaged
+            self._statistics_of = self._weights.num_updates
         self._swapped.swap_in(tensors, self._statistics)
 
     def _must_recalibrate(self, trainer: Trainer) -> bool:
@@ -377,7 +467,7 @@ class TailAveraging(Callback):
             and not trainer.interrupted  # other ranks may not come
             and trainer.train_dataloader is not None  # as in the first validation after a resume
         )
-        is_old = self._statistics_of != self.num_averaged
+        is_old = self._statistics_of != self._weights.num_updates
         wanted = self.batch_norm == "recalibrate" and self._obstacle is None
         norms = batch_norms(trainer.lightning_module, self._frozen_norms)
         return wanted and is_old and is_possible and bool(norms)
@@ -396,20 +486,26 @@ class TailAveraging(Callback):
         }[self.kind]
         used = f"used for {', '.join(self.use_for)}" if self.use_for else "not used for evaluation"
         statistics = ""
-        if any(layer.training for layer in batch_norms(pl_module).values()):
+        if not all(map(is_frozen, batch_norms(pl_module).values())):
             how = describe_statistics(self.batch_norm, self.num_batches, self._obstacle)
             statistics = f"; batch statistics {how}"
         return f"{what}; {used}{statistics}"
 
     def _conclusion(self, trainer: Trainer) -> str:
-        if not self.num_averaged:
+        if not self._weights.num_updates:
             first = self._first_step + self.every_n_steps
             return (
                 f"no average: the run ended at step {trainer.global_step}, before averaging began at step "
                 f"{first}. Set `start` or `every_n_steps` to a smaller number"
             )
-        where = "the module holds the last weights. Load the average from a checkpoint with `average_of(path)`"
-        return f"average of {_count(self.num_averaged)}; {where}"
+        num_updates = self._weights.num_updates
+        what = f"average of {_count(num_updates)}"
+        if not all(value.isfinite().all() for value in self._weights.values().values()):
+            return f"{what}, which is not finite: training diverged. Lower the learning rate or check the data"
+        if self.kind == "ema" and (first := self.decay ** (num_updates - 1)) > 0.5:
+            what += f", {first:.0%} of it the first one (lower `decay` for a run this short)"
+        where = "the module holds the last weights. Use `in_place(module)`, or `average_of(path)` on a full checkpoint"
+        return f"{what}; {where}"
 
 
 def _count(num_models: int) -> str:

@@ -192,6 +192,8 @@ def combine(parts: Sequence[tuple[int, Sequence[Tensor]]]) -> list[Tensor]:
     """
     parts = [part for part in parts if part[0]] or list(parts[:1])
     total, mean = parts[0][0], list(parts[0][1])
+    if not mean:  # foreach operations reject empty lists
+        return mean
     for count, values in parts[1:]:
         total += count
         mean = list(torch._foreach_lerp(mean, list(values), count / total))

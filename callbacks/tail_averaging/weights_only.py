@@ -1,0 +1,51 @@
+"""Write the average into weights-only checkpoints, for which Lightning calls no callback."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from lightning.pytorch import Trainer
+from torch import Tensor
+
+from lightning_sgd._validation import warn_at_user_line
+from lightning_sgd.callbacks._training.patched_attributes import PatchedAttributes
+
+
+class WeightsOnlyCheckpoints:
+    """Replaces entries of ``state_dict`` in the weights-only checkpoints of a trainer."""
+
+    def __init__(self) -> None:
+        self._patches = PatchedAttributes()
+
+    def attach(self, trainer: Trainer, get_values: Callable[[], Mapping[str, Tensor]]) -> None:
+        """Save what ``get_values`` returns, which all ranks call together, until :meth:`detach`."""
+
+        def dump(original: Callable[..., dict[str, Any]], weights_only: bool | None = None) -> Any:
+            checkpoint = original(weights_only)
+            if weights_only and (values := get_values()):
+                _replace(checkpoint.get("state_dict", {}), values)
+            return checkpoint
+
+        self.detach()
+        self._patches.wrap(trainer._checkpoint_connector, "dump_checkpoint", dump)
+
+    def detach(self) -> None:
+        """Restore Lightning's behavior."""
+        self._patches.restore()
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave the trainer out of copies."""
+        return {"_patches": PatchedAttributes()}
+
+
+def _replace(state: dict[str, Any], values: Mapping[str, Tensor]) -> None:
+    # Copies, because an asynchronous writer may outlast the next update. Tied weights are copied once.
+    likes = {value: state[name] for name, value in values.items() if name in state}
+    copies = {value: value.to(like, copy=True) for value, like in likes.items()}
+    state.update({name: copies[value] for name, value in values.items() if name in state})
+    if missing := [name for name, value in values.items() if value not in copies]:
+        warn_at_user_line(
+            f"The checkpoint's `state_dict` has no entry `{missing[0]}`, so its average is not saved. Keep the "
+            "module's keys, or set `save_weights_only=False`."
+        )

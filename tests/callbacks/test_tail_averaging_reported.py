@@ -1,0 +1,179 @@
+"""The weights that TailAveraging evaluates and saves are the ones whose metrics were reported."""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+
+import pytest
+import torch
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
+from support.callback_training import gloo
+from support.freezing import LAYERS, Scheduled
+from support.strategy_training import FORK, Run, flat, sgd
+from support.training import NormalizedRegression, TwoOptimizers, batches, loss_of, trainer
+from support.waiting import HANG_SECONDS
+
+from lightning_sgd import (
+    HogwildStrategy,
+    LocalSGDStrategy,
+    NoEffectWarning,
+    TailAveraging,
+    average_of,
+)
+
+
+class Validated(NormalizedRegression):
+    def __init__(self, make=sgd):
+        super().__init__(make)
+
+    def validation_step(self, batch, batch_idx):
+        self.log("val", loss_of(self.net, batch), sync_dist=True)
+
+
+def loss(module):
+    return loss_of(module.eval().net, batches().dataset.tensors).item()
+
+
+def reported(running):
+    return pytest.approx(running.callback_metrics["val"].item(), rel=1e-5)
+
+
+def recording(points):
+    return LambdaCallback(on_train_batch_end=lambda _, module, *__: points.append(flat(module)))
+
+
+@pytest.mark.ranks
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Using `DistributedSampler`")
+def test_after_a_fit_in_other_processes(tmp_path):
+    module, average = Validated(), TailAveraging(2)
+    running = trainer(tmp_path, strategy=gloo(HANG_SECONDS), devices=2, callbacks=[average])
+    running.fit(module, batches(), batches())
+    expected = reported(running)
+    assert running.validate(module, batches(), verbose=False)[0]["val"] == expected
+    with average.in_place(module):
+        assert loss(module) == expected
+    assert loss(module) != expected
+
+
+@pytest.mark.parametrize(
+    "strategy",
+    [
+        None,
+        *(pytest.param(s, marks=pytest.mark.ranks) for s in (LocalSGDStrategy, HogwildStrategy)),
+    ],
+)
+def test_a_weights_only_checkpoint_has_the_validated_loss(tmp_path, strategy):
+    saving = ModelCheckpoint(tmp_path, "weights", save_weights_only=True)
+    settings = {} if strategy is None else {"strategy": strategy(**FORK), "devices": 2}
+    running = trainer(
+        tmp_path, callbacks=[TailAveraging(2), saving], enable_checkpointing=True, **settings
+    )
+    running.fit(module := Validated(), batches(), batches())
+    assert loss(module) != reported(running)
+    assert loss(Validated.load_from_checkpoint(saving.best_model_path)) == reported(running)
+    assert "dump_checkpoint" not in vars(running._checkpoint_connector)
+
+
+def test_renamed_entries_do_not_pass_for_the_average(tmp_path):
+    class Renaming(Validated):
+        def on_save_checkpoint(self, checkpoint):
+            checkpoint["state_dict"] = self.net.state_dict()
+
+    callbacks = [TailAveraging(2), ModelCheckpoint(tmp_path, save_weights_only=True)]
+    running = trainer(tmp_path, callbacks=callbacks, enable_checkpointing=True, max_epochs=1)
+    with pytest.warns(UserWarning, match="no entry `net.0.weight`, so its average is not saved"):
+        running.fit(Renaming(), batches(), batches())
+    running.save_checkpoint(tmp_path / "full.ckpt")
+    with pytest.raises(ValueError, match="with the module's parameter names"):
+        average_of(tmp_path / "full.ckpt")
+
+
+@pytest.mark.ranks
+def test_recalibrating_for_a_checkpoint_does_not_write_to_shared_memory(tmp_path):
+    class Checking(NormalizedRegression):
+        def on_train_epoch_end(self):
+            shared = self.net[0].weight.detach()
+            before, intact = shared.clone(), []
+            with self.net.register_forward_hook(lambda *_: intact.append(shared.equal(before))):
+                self.trainer.save_checkpoint(tmp_path / "full.ckpt")
+            assert set(intact) == {True}
+
+    strategy = HogwildStrategy(lockstep=True, **FORK)
+    Run(tmp_path, strategy, Checking(sgd), data=batches(), callbacks=[TailAveraging(1)])
+
+
+def test_after_the_module_was_cast(tmp_path):
+    module, average = Validated(), TailAveraging(2, batch_norm="average")
+    running = trainer(tmp_path, callbacks=[average])
+    running.fit(module, batches(), batches())
+    expected, last = reported(running), loss(module)
+    module.double().float()  # replaces the buffers, as a move between devices does
+    assert running.validate(module, batches(), verbose=False)[0]["val"] == expected
+    with average.in_place(module):
+        running.validate(module.double().float(), batches(), verbose=False)
+        assert loss(module) == expected
+    assert loss(module) == last
+    running.fit_loop.max_epochs = 3
+    running.fit(module.train(), batches(), batches())
+    assert average.num_averaged == running.global_step - 2
+
+
+@pytest.mark.parametrize("kind", ["tail", "anytime"])
+@pytest.mark.parametrize("frozen", [[0], [0, 2]])
+def test_a_layer_that_is_frozen_later_leaves_the_average(tmp_path, kind, frozen):
+    module, points = Scheduled({0: [], 10: frozen}), []
+    average = TailAveraging(4) if kind == "tail" else TailAveraging(kind=kind)
+    trainer(tmp_path, callbacks=[average, recording(points)]).fit(module, batches())
+    expected = torch.stack(points[4:]).mean(0)
+    for layer in frozen:
+        expected[LAYERS[layer]] = points[9][LAYERS[layer]]
+    module.freeze(0)  # what happens after training does not matter
+    with average.in_place(module):
+        torch.testing.assert_close(flat(module), expected)
+    assert len(average.state_dict()["names"]) == 4 - 2 * len(frozen)
+
+
+def test_networks_that_are_frozen_in_turns_are_both_averaged(tmp_path):
+    class Alternating(TwoOptimizers):
+        def training_step(self, batch, batch_idx):
+            for optimizer, layer in zip(self.optimizers(), self.net[::2], strict=True):
+                self.requires_grad_(False)
+                layer.requires_grad_(True)
+                self.manual_backward(loss_of(self.net, batch))
+                optimizer.step()
+                optimizer.zero_grad()
+
+    module, average, points = Alternating(sgd), TailAveraging(0), []
+    trainer(tmp_path, callbacks=[average, recording(points)]).fit(module, batches())
+    with average.in_place(module):
+        torch.testing.assert_close(flat(module), torch.stack(points).mean(0))
+
+
+def test_statistics_that_training_does_not_update_are_kept(tmp_path):
+    module, average = NormalizedRegression(sgd), TailAveraging(2)
+    module.net[1].momentum, module.unused = 0.0, torch.nn.BatchNorm1d(8)
+    variances = [norm.running_var.fill_(3) for norm in (module.net[1], module.unused)]
+    trainer(tmp_path, callbacks=[average]).fit(module, batches())
+    with average.in_place(module):
+        assert torch.cat(variances).tolist() == [3] * 16
+
+
+@pytest.mark.parametrize(
+    ("kind", "lr", "said"),
+    [("tail", torch.inf, "not finite: training diverged"), ("ema", 0.1, "99% of it the first one")],
+)
+def test_the_closing_message_names_a_useless_average(tmp_path, caplog, kind, lr, said):
+    module = NormalizedRegression(partial(torch.optim.SGD, lr=lr))
+    with caplog.at_level(logging.INFO):
+        trainer(tmp_path, callbacks=[TailAveraging(0, kind=kind)]).fit(module, batches())
+    assert said in " ".join(caplog.text.split())
+
+
+def test_in_place_warns_without_an_average():
+    with (
+        pytest.warns(NoEffectWarning, match="has not started"),
+        TailAveraging().in_place(Validated()),
+    ):
+        pass
