@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from fnmatch import fnmatchcase
 from typing import Any
 
@@ -69,12 +69,13 @@ def find_layers(
         candidates = [layer for layer in found if _is_chosen(layer.names, patterns)]
     layers = [layer for layer in candidates if not layer.is_frozen]
     if granularity == "filter":
-        _refuse_common_norms([layer.name for layer in layers if not layer.has_filters])
+        _refuse_common_norms([layer.name for layer in layers if not layer.has_filters_in(outputs)])
     dependent = find_dependent(layers, granularity, outputs, evaluate)
     if dependent:
         warn_at_user_line(
             f"WeightRescaling skips {', '.join(layer.name for layer in dependent)}: the weight is not "
-            "scale-invariant, because the layer's output is also used outside the normalisation."
+            "scale-invariant, because the layer's output is also used outside the normalisation, or the loss "
+            "penalizes the weight."
         )
     own = [[layer.names, layer.norm_names] for layer in candidates if layer not in dependent]
     # Batches differ between ranks, and with them what a module may compute; norms must stay equal.
@@ -86,6 +87,8 @@ def find_layers(
             f"WeightRescaling has no effect: no layer{named} is directly followed by a normalisation."
         )
     agreed = [NormalizedLayer(module, (names, norm_names)) for names, norm_names in common]
+    for layer in agreed:
+        layer.measure_gain(outputs)
     frozen = [layer for layer in agreed if layer.is_frozen]
     return [layer for layer in agreed if not layer.is_frozen], frozen
 
@@ -106,10 +109,11 @@ def _refuse_common_norms(names: list[str]) -> None:
     )
 
 
-def _run(trainer: Trainer, module: LightningModule, batch: Any, batch_idx: int) -> None:
-    """Run a step of the module that does not train."""
+def _run(trainer: Trainer, module: LightningModule, batch: Any, batch_idx: int) -> object:
+    """Run a step of the module that does not train, and return its loss."""
     is_automatic = module.automatic_optimization
     step: Callable[..., object] = module.training_step if is_automatic else module.validation_step
     takes_index = is_param_in_hook_signature(step, "batch_idx", min_args=2)
     with trainer.precision_plugin.train_step_context():
-        step(batch, batch_idx) if takes_index else step(batch)
+        output = step(batch, batch_idx) if takes_index else step(batch)
+    return output.get("loss") if isinstance(output, Mapping) else output

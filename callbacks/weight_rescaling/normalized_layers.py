@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from itertools import accumulate
 from typing import Any, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _NormBase
+from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
 from torch.nn.modules.conv import _ConvTransposeNd
 
 from lightning_sgd._batches import tensors_in
@@ -43,6 +45,7 @@ class NormalizedLayer:
         squares: Sum of the squared norms of the gradients at norm 1.
         num_squares: Number of these gradients.
         total: Product of all factors so far.
+        gain: Variance of the output in the first batch, divided by the squared norm of the weight.
     """
 
     def __init__(self, module: nn.Module, names: Names) -> None:
@@ -62,6 +65,7 @@ class NormalizedLayer:
         self.target: Tensor | None = None
         self.squares: Tensor | None = None
         self.num_squares, self.total = 0, 1.0
+        self.gain = math.inf
 
     @property
     def name(self) -> str:
@@ -78,6 +82,38 @@ class NormalizedLayer:
         """Whether rescaling would change a frozen weight or bias, or the statistics of a frozen normalisation."""
         is_trainable = all(param.requires_grad for param in self.params)
         return not is_trainable or any(map(_has_frozen_statistics, self.norms))
+
+    def has_filters_in(self, outputs: Iterable[Output]) -> bool:
+        """Return whether each filter was normalised separately in a recorded forward pass."""
+        # Batch norm has its channels on axis 1. The filters are there only if the output has as many axes as the
+        # weight, which is not so for a linear layer on sequences.
+        pairs = zip(self.norm_names, self.norms, strict=True)
+        names = {name for name, norm in pairs if isinstance(norm, _BatchNorm)}
+        return self.has_filters and all(
+            x.ndim == self.weight.ndim for x in outputs if x.module in names
+        )
+
+    @torch.no_grad()
+    def measure_gain(self, outputs: Iterable[Output]) -> None:
+        """Set :attr:`gain` from a recorded forward pass."""
+        if samples := [output.sample for output in outputs if output.module in self.names]:
+            self.gain = float(
+                torch.cat(samples).float().var(correction=0) / self.weight.norm() ** 2
+            )
+
+    @torch.no_grad()
+    def relative_eps(self) -> float:
+        """Return the largest ratio of a normalisation's ``eps`` to the variance of its input."""
+        # Layer, group and RMS normalisation keep no variance.
+        estimate = self.gain * self.weight.norm().float() ** 2
+        variances = [getattr(norm, "running_var", None) for norm in self.norms]
+        return max(
+            float(
+                (getattr(norm, "eps", None) or 0.0)
+                / (estimate if variance is None else variance.mean())
+            )
+            for norm, variance in zip(self.norms, variances, strict=True)
+        )
 
     def state_dict(self) -> dict[str, Any]:
         """Return names, the norm to be set, and what leads to it."""
@@ -104,9 +140,8 @@ class NormalizedLayer:
 
 
 def _has_frozen_statistics(norm: nn.Module) -> bool:
-    if getattr(norm, "running_mean", None) is None or (norm.training and norm.track_running_stats):
-        return False
-    return not any(param.requires_grad for param in norm.parameters())
+    has_statistics = getattr(norm, "running_mean", None) is not None
+    return has_statistics and not (norm.training and norm.track_running_stats)
 
 
 def scale_with_weights_(layers: Sequence[NormalizedLayer], scales: Sequence[Tensor]) -> None:
@@ -134,12 +169,14 @@ class Output(NamedTuple):
         layer: The layer whose output this is, if nothing has been computed from it yet.
         source: The layer whose output the module got, likewise.
         sample: Some of the elements.
+        ndim: Number of axes.
     """
 
     module: str
     layer: str | None
     source: str | None
     sample: Tensor
+    ndim: int
 
 
 def record_outputs(module: nn.Module, run: Callable[[], object]) -> list[Output]:
@@ -157,7 +194,7 @@ def record_outputs(module: nn.Module, run: Callable[[], object]) -> list[Output]
             setattr(output, _MARK, name)
         source = getattr(args[0], _MARK, None) if args else None
         outputs.extend(
-            Output(name, getattr(leaf, _MARK, None), source, _sample(leaf))
+            Output(name, getattr(leaf, _MARK, None), source, _sample(leaf), leaf.ndim)
             for leaf in tensors_in(output).values()
             if leaf.is_floating_point()
         )
@@ -165,7 +202,8 @@ def record_outputs(module: nn.Module, run: Callable[[], object]) -> list[Output]
     parts = module.named_modules()
     handles = [part.register_forward_hook(partial(record, clean(name))) for name, part in parts]
     try:
-        run()
+        # The loss too: the step may use a layer's output without passing it to another module.
+        record("", module, (), run())
     finally:
         for handle in handles:
             handle.remove()
@@ -222,7 +260,11 @@ def _scale_at_random_(layers: Sequence[NormalizedLayer], granularity: Granularit
     for layer in layers:
         num = len(layer.weight) if granularity == "filter" else 1
         # Powers of two: nothing is rounded, so that half precision shows no change that is none.
-        factors = torch.tensor([2.0 ** draw.randint(1, 3) for _ in range(num)])
+        # Neighboring filters differ, or the test could be one of the whole layer.
+        exponents = accumulate(
+            (draw.randint(1, 2) for _ in range(num - 1)), initial=draw.randint(0, 2)
+        )
+        factors = torch.tensor([2.0 ** (1 + exponent % 3) for exponent in exponents])
         factors = factors.to(layer.weight.device, layer.weight.dtype)
         scales.append(factors if granularity == "filter" else factors[0])
     scale_([layer.weight for layer in layers], scales)
@@ -244,7 +286,11 @@ def _has_changed(before: Tensor, after: Tensor) -> bool:
     # Infinities, as masks have them, give no difference.
     change = torch.linalg.vector_norm(torch.nan_to_num(after.float() - before.float()))
     tolerance = max(TOLERANCE, 4 * torch.finfo(before.dtype).eps)
-    return bool(change > tolerance * torch.linalg.vector_norm(before.float()))
+    # Nor may masked elements set the scale; some masks use the smallest finite number.
+    size = torch.linalg.vector_norm(
+        before[before.abs() < torch.finfo(before.dtype).max / 2].float()
+    )
+    return bool(change > tolerance * size)
 
 
 def _sample(tensor: Tensor) -> Tensor:

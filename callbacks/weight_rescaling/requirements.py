@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch import Callback, LightningModule, Trainer
+from lightning.pytorch.callbacks import WeightAveraging
 from lightning.pytorch.utilities.model_helpers import is_overridden
 from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 from torch.nn.parameter import is_lazy
@@ -13,7 +14,8 @@ from torch.optim import LBFGS, SGD, Optimizer
 
 from lightning_sgd._distributed import refuse_sharded_model
 from lightning_sgd._protocols import refuse_cut_gradients
-from lightning_sgd._validation import Words, expect
+from lightning_sgd._validation import Words, expect, warn_outside_intended_use
+from lightning_sgd.callbacks.tail_averaging import TailAveraging
 from lightning_sgd.callbacks.trajectory_regularization import TrajectoryRegularization
 from lightning_sgd.callbacks.weight_rescaling.rescaled_optimizer import KNOWN_STATES, Settings
 from lightning_sgd.optimizers._stages import StagedOptimizer
@@ -61,6 +63,20 @@ def refuse_training(trainer: Trainer, module: LightningModule, settings: Setting
         settings.target,
         "Give a number, or use a strategy such as `ddp`.",
     )
+
+
+def warn_of_averaging(trainer: Trainer, own: Callback, every_n_steps: int | None) -> None:
+    """Warn if a callback averages weights of different norms without recomputing their running statistics."""
+    callbacks: list[Callback] = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
+    for other in callbacks[: callbacks.index(own)] if every_n_steps == 1 else callbacks:
+        if isinstance(other, WeightAveraging) or (
+            isinstance(other, TailAveraging) and other.batch_norm != "recalibrate"
+        ):
+            warn_outside_intended_use(
+                f"{type(other).__name__} averages weights of different norms, which the running statistics will not "
+                "match. List WeightRescaling(every_n_steps=1) before it, or use "
+                "TailAveraging(batch_norm='recalibrate')."
+            )
 
 
 def _refuse_steps(module: LightningModule) -> None:

@@ -23,7 +23,11 @@ from lightning_sgd._validation import (
 )
 from lightning_sgd.callbacks.weight_rescaling.find_layers import find_layers
 from lightning_sgd.callbacks.weight_rescaling.normalized_layers import NormalizedLayer
-from lightning_sgd.callbacks.weight_rescaling.requirements import refuse_decay, refuse_training
+from lightning_sgd.callbacks.weight_rescaling.requirements import (
+    refuse_decay,
+    refuse_training,
+    warn_of_averaging,
+)
 from lightning_sgd.callbacks.weight_rescaling.rescaled_optimizer import (
     DecayPolicy,
     MomentumPolicy,
@@ -303,6 +307,10 @@ class WeightRescaling(Callback):
         )
         self._set_targets(layers)
         self._layers.extend(layers)
+        norms = (norm for layer in layers for norm in layer.norms)
+        has_statistics = any(getattr(norm, "running_var", None) is not None for norm in norms)
+        if has_statistics and self.settings.target is not None:
+            warn_of_averaging(trainer, self, self.every_n_steps)
 
     def _start_layers(self) -> None:
         """Validate the weight decay of the trained layers, and record their initial norm."""
@@ -352,13 +360,7 @@ class WeightRescaling(Callback):
 
     def _warn_of_eps(self) -> None:
         """Warn where outputs have become so small that the constant of a normalisation is not."""
-        small = [
-            layer.name
-            for layer in self._layers
-            for norm in layer.norms
-            if getattr(norm, "running_var", None) is not None
-            and norm.eps > LARGE_EPS * float(norm.running_var.mean())
-        ]
+        small = [layer.name for layer in self._layers if layer.relative_eps() > LARGE_EPS]
         if small:
             warn_at_user_line(
                 f"The outputs of {', '.join(small[:3])}{', …' if len(small) > 3 else ''} are so small at this norm "

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 import torch
-from lightning.pytorch.callbacks import Callback, ModelCheckpoint
+from lightning.pytorch.callbacks import Callback, ModelCheckpoint, WeightAveraging
 from lightning.pytorch.plugins import MixedPrecision
 from lightning.pytorch.strategies import DDPStrategy
 from support.training import (
@@ -34,6 +34,7 @@ from lightning_sgd import (
     OverlapLocalSGDStrategy,
     ResumableDataLoader,
     ShardedStepStrategy,
+    TailAveraging,
     TrajectoryRegularization,
     WeightRescaling,
 )
@@ -675,7 +676,9 @@ def test_the_effective_rate_grows_by_itself_with_weight_decay(tmp_path):
 
 
 def test_outputs_that_come_close_to_eps_are_named(tmp_path):
-    with pytest.warns(UserWarning, match=r"outputs of net\.0 are so small at this norm that `eps`"):
+    with pytest.warns(
+        UserWarning, match=r"outputs of net\.0, net.3 are so small at this norm that `eps`"
+    ):
         fit(tmp_path, sgd, WeightRescaling(1e-3))
 
 
@@ -748,3 +751,44 @@ def test_anchors_of_other_plugins_are_refused(tmp_path):
 def test_bad_settings_are_refused_in_one_sentence(settings, message):
     with pytest.raises(ValueError, match=message):
         WeightRescaling(**settings)
+
+
+def test_filters_on_another_axis_than_the_channels_are_rejected(tmp_path):
+    module = Regression(sgd)
+    module.net = nn.Sequential(
+        nn.Unflatten(1, (2, 2)), nn.Linear(2, 2), nn.BatchNorm1d(2), nn.Flatten(), nn.Linear(4, 1)
+    )
+    with pytest.raises(ValueError, match=r"`granularity` to be 'layer' .* net\.1"):
+        trainer(tmp_path, callbacks=[WeightRescaling(granularity="filter")]).fit(module, batches())
+
+
+class FeatureLoss(NormalizedRegression):
+    """Has a loss on the features before the normalisation, as in metric learning."""
+
+    def training_step(self, batch, batch_idx):
+        return loss_of(self.net, batch) + self.net[0](batch[0]).square().mean()
+
+
+class MaskedFeatures(NormalizedRegression):
+    """Also outputs these features, with a mask."""
+
+    def forward(self, x):
+        return self.net[0](x).index_fill(1, torch.tensor(0), -torch.inf)
+
+    def training_step(self, batch, batch_idx):
+        self(batch[0])
+        return loss_of(self.net, batch)
+
+
+@pytest.mark.parametrize("module", [FeatureLoss, MaskedFeatures])
+def test_a_layer_whose_scale_reaches_the_loss_or_a_masked_output_is_skipped(tmp_path, module):
+    with pytest.warns(UserWarning, match=r"skips net\.0:"):
+        trained = fit(tmp_path, partial(sgd, lr=0.0), WeightRescaling(), module=module)
+    assert norm_of(trained) == norm_of(module(sgd))
+
+
+@pytest.mark.parametrize("average", [WeightAveraging, partial(TailAveraging, batch_norm="average")])
+def test_averaging_different_norms_warns(tmp_path, average):
+    with pytest.warns(UserWarning, match="averages weights of different norms"):
+        fit(tmp_path, sgd, WeightRescaling(), average(), max_steps=2)
+    fit(tmp_path, sgd, WeightRescaling(every_n_steps=1), average(), max_steps=2)
