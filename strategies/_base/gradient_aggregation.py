@@ -198,6 +198,7 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
     @torch.no_grad()
     def before_step(self, replica: Replica) -> None:
         """Combine the gradients after the closure, and before the precision plugin unscales and clips them."""
+        super().before_step(replica)
         replica = self._replicas[replica.index]
         if self.workers == "rank":
             is_absent = 0 < self._num_backwards == self._num_skipped

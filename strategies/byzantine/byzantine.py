@@ -130,6 +130,8 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
 
     own_keys = ("momenta",)
 
+    _replaces_all_reduce = True
+
     metric_keys: ClassVar[tuple[str, ...]] = (
         "comm/bytes_per_step",
         "comm/messages_per_step",

@@ -14,11 +14,13 @@ from lightning.pytorch.utilities import rank_zero_info
 from torch.optim import Optimizer
 
 from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import Words, expect
+from lightning_sgd._validation import Words, expect, expect_switch
 from lightning_sgd.strategies._base.common_model import BufferRule
 from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
+from lightning_sgd.strategies._base.gradient_hooks import STEP_HOOKS, user_hooks
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod
+from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies.sharded_step.sliced_replica import SlicedReplica
 
 ELEMENTWISE = (
@@ -56,8 +58,8 @@ class ShardedStepStrategy(EqualReplicasStrategy):
     half times as many, since gradients are averaged in 32), and an n-th of the optimizer's time and state. Two buffers
     of the size of the gradient while it is exchanged, and none during forward and backward pass.
 
-    Gradients of the module are ``None`` after the exchange, and in ``on_before_optimizer_step`` the optimizer lists
-    slices. Clip by ``gradient_clip_val``, or there by ``self.clip_gradients``: both take the norm of all slices.
+    ``gradient_clip_val`` and ``self.clip_gradients`` use the norm of the full gradient. For other code that reads or
+    edits gradients, such as ``clip_grad_norm_`` in ``on_before_optimizer_step``, see ``full_gradients``.
 
     Logged every ``log_every_n_steps`` steps, where a step is a batch that ends with an optimizer update:
 
@@ -78,6 +80,10 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         process_group_backend: As in ``DDPStrategy``; defaults to NCCL on GPUs and gloo elsewhere.
         timeout: How long a rank waits for the others before raising an error.
         start_method: How processes are started on one machine; ``popen`` for scripts, ``fork`` for notebooks.
+        full_gradients: Gather the averaged gradient into ``param.grad`` before ``on_before_optimizer_step``, for 50%
+            more traffic. Otherwise ``param.grad`` is ``None`` from then on, and the optimizer lists slices during its
+            step. By default, enabled if your module or callback implements that hook or
+            ``configure_gradient_clipping``.
 
     Raises:
         ValueError: If an argument is out of range or, when training starts, an optimizer does not support sharding.
@@ -95,6 +101,8 @@ class ShardedStepStrategy(EqualReplicasStrategy):
 
     own_keys = ("slice",)
 
+    _replaces_all_reduce = True
+
     against_sync_batchnorm = "It exchanges statistics in the forward pass; use GroupNorm."
 
     metric_keys: ClassVar[tuple[str, ...]] = (
@@ -111,6 +119,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         process_group_backend: str | None = None,
         timeout: timedelta = timedelta(minutes=30),
         start_method: StartMethod = "popen",
+        full_gradients: bool | None = None,
     ) -> None:
         super().__init__(
             buffers=buffers,
@@ -120,11 +129,18 @@ class ShardedStepStrategy(EqualReplicasStrategy):
             timeout=timeout,
             start_method=start_method,
         )
+        expect_switch(full_gradients, "full_gradients", may_be_none=True)
+        self.full_gradients = full_gradients
+        self._gathers = False
         self._replicas: Sequence[Replica] = []
 
     def describe(self) -> str:
         """Describe how the optimizer step is sharded."""
-        return "sharded: every rank updates one slice and keeps its optimizer state"
+        how = "sharded: every rank updates one slice and keeps its optimizer state"
+        if not self._sliced:
+            return how
+        gradients = "gathered for hooks" if self._gathers else "None after the step"
+        return f"{how}; `param.grad` is {gradients} (`full_gradients={self._gathers}`)"
 
     @property
     def replicas(self) -> Sequence[Replica]:
@@ -163,11 +179,20 @@ class ShardedStepStrategy(EqualReplicasStrategy):
             # By `__dict__`, because mypy takes a method that is assigned for a mistake.
             self.precision_plugin.__dict__["clip_grad_by_norm"] = self._clip_by_norm
             self.precision_plugin.__dict__["clip_grad_by_value"] = self._clip_by_value
+            self.precision_plugin.__dict__["_after_closure"] = self._run_hooks
+            self._gathers = self._needs_full_gradients(exchange)
         super().begin()
 
+    def _needs_full_gradients(self, exchange: Collectives) -> bool:
+        """Return whether any rank does: a logging callback may exist on rank 0 only."""
+        wanted = self.full_gradients
+        if wanted is None:
+            wanted = bool(user_hooks(self._trainer, STEP_HOOKS))
+        return not exchange.all_equal(int(wanted), 0) or wanted
+
     def teardown(self) -> None:
-        """Give the precision plugin its own way to clip back, and free the buffers."""
-        for name in ("clip_grad_by_norm", "clip_grad_by_value"):
+        """Restore the methods of the precision plugin, and free the buffers."""
+        for name in ("clip_grad_by_norm", "clip_grad_by_value", "_after_closure"):
             self.precision_plugin.__dict__.pop(name, None)
         super().teardown()
 
@@ -196,8 +221,19 @@ class ShardedStepStrategy(EqualReplicasStrategy):
 
     def before_step(self, replica: Replica) -> None:
         """Average the gradients, and let the optimizer step this rank's slices."""
-        if isinstance(replica, SlicedReplica):
+        super().before_step(replica)
+        if not isinstance(replica, SlicedReplica):
+            return
+        if self._gathers:
+            replica.gather_gradients()
+        else:
             replica.begin_step(has_scaler=self.has_scaler)
+
+    def _run_hooks(self, model: LightningModule, optimizer: Optimizer) -> None:
+        """Run ``on_before_optimizer_step`` and clipping, then shard the gradients that were gathered for them."""
+        plugin = self.precision_plugin
+        type(plugin)._after_closure(plugin, model, optimizer)
+        self._in_step(optimizer).cut_gradients(has_scaler=self.has_scaler)
 
     def after_step(self, replica: Replica) -> None:
         """Gather the slices of all ranks."""
@@ -210,8 +246,9 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         replica = self._in_step(optimizer)
         params = [p for g in optimizer.param_groups for p in g["params"] if p.grad is not None]
         norm = torch.nn.utils.get_total_norm([param.grad for param in params])
-        square = replica.add_up(norm.cpu().double()[None].square())
-        torch.nn.utils.clip_grads_with_norm_(params, clip_val, square[0].sqrt().to(norm))
+        if not self._gathers:
+            norm = replica.add_up(norm.cpu().double()[None].square())[0].sqrt().to(norm)
+        torch.nn.utils.clip_grads_with_norm_(params, clip_val, norm)
 
     def _clip_by_value(self, optimizer: Optimizer, clip_val: float) -> None:
         self._in_step(optimizer)

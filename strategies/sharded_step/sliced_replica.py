@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import reduce
-from itertools import chain
+from itertools import chain, compress
 
 import torch
 from torch import Tensor
@@ -52,6 +52,7 @@ class SlicedReplica(Replica):
         super().__init__(index, optimizer)
         self.exchange, self.names = exchange, names
         self.has_slices = False
+        self._is_gathered = False
         self._trained: list[Tensor] = []
         self._slices: dict[Tensor, Tensor] = {}  # by parameter
         self._table = SliceTable([], exchange.num_ranks)
@@ -100,22 +101,56 @@ class SlicedReplica(Replica):
         Args:
             has_scaler: Whether a GradScaler looks for gradients that are not finite.
         """
-        trained = self.trained
-        if not self._table.row_size:  # everything is frozen
-            self.exchange.expect_no_gradients(self.num_steps)
-            self.list_slices()
+        if self._has_nothing_to_train():
             return
         row, used = self._reduce_scatter()
-        if has_scaler and self.add_up((~row.isfinite()).any()[None].int()).item():
-            self._hold_back(row)
+        views = self._table.views(row, self.exchange.rank)
+        gradients = dict(compress(zip(self._trained, views, strict=True), used))
+        self._hand_over(gradients, has_scaler=has_scaler)
+
+    @torch.no_grad()
+    def gather_gradients(self) -> None:
+        """Begin a step with the full mean gradient in the module, as DDP does; :meth:`cut_gradients` continues it."""
+        if self._has_nothing_to_train():
             return
+        row, used = self._reduce_scatter()
+        rows = self.exchange.all_gather(row, Purpose.GRADIENTS, self.num_steps)
+        gradients = [torch.empty_like(param) for param in self._trained]
+        self._table.unpack(rows, gradients)
+        for param, gradient in compress(zip(self._trained, gradients, strict=True), used):
+            param.grad = gradient
+        self._is_gathered = True
+
+    @torch.no_grad()
+    def cut_gradients(self, *, has_scaler: bool) -> None:
+        """Let the optimizer step this rank's slices of the gathered gradients, which hooks may have edited."""
+        if self._is_gathered:
+            full = {param: param.grad for param in self._trained if param.grad is not None}
+            pieces = self._table.slices_of(list(full.values()), self.exchange.rank)
+            self._hand_over(dict(zip(full, pieces, strict=True)), has_scaler=has_scaler)
+
+    def _has_nothing_to_train(self) -> bool:
+        """Return whether everything is frozen; if so, check that all ranks agree and begin an empty step."""
+        if self.trained and self._table.row_size:
+            return False
+        self.exchange.expect_no_gradients(self.num_steps)
+        self.list_slices()
+        return True
+
+    def _hand_over(self, gradients: Mapping[Tensor, Tensor], *, has_scaler: bool) -> None:
+        """Give the optimizer this rank's slices, with their gradients by parameter."""
+        if has_scaler:
+            filled = [gradient for gradient in gradients.values() if gradient.numel()]
+            largest = torch.nn.utils.get_total_norm(filled, torch.inf)
+            if self.add_up((~largest.isfinite())[None].int()).item():
+                self._hold_back()
+                return
         slices = list(self._slices.values())
         # From the parameters in every step: a callback may have changed them.
-        torch._foreach_copy_(slices, self._table.slices_of(trained, self.exchange.rank))
-        gradients = self._table.views(row, self.exchange.rank)
-        for piece, gradient, is_used in zip(slices, gradients, used, strict=True):
+        torch._foreach_copy_(slices, self._table.slices_of(self._trained, self.exchange.rank))
+        for param, piece in self._slices.items():
             # An optimizer skips `None`, but decays weights and moves momentum for a gradient of zeros.
-            piece.grad = gradient.to(piece.dtype) if is_used else None
+            piece.grad = gradients[param].to(piece.dtype) if param in gradients else None
         self.list_slices()
 
     def _reduce_scatter(self) -> tuple[Tensor, list[bool]]:
@@ -158,11 +193,13 @@ class SlicedReplica(Replica):
             self._table.unpack(rows, self._trained)
         self.list_parameters()
 
-    def _hold_back(self, row: Tensor) -> None:
+    def _hold_back(self) -> None:
         """Let a GradScaler find an infinite gradient on every rank, so that all skip the step."""
         if self._stand_in is None:
             # A slice would not do: it may be empty.
-            self._stand_in = torch.nn.Parameter(row.new_zeros(1))
+            self._stand_in = torch.nn.Parameter(
+                self._trained[0].new_zeros(1, dtype=self._gradient_type)
+            )
         self._stand_in.grad = torch.full_like(self._stand_in, torch.inf)
         groups = self.optimizer.param_groups
         self._listed = [group["params"] for group in groups]
@@ -179,7 +216,7 @@ class SlicedReplica(Replica):
     @property
     def is_in_step(self) -> bool:
         """Whether the gradients have been averaged, and the optimizer has not finished its step."""
-        return self._listed is not None
+        return self._is_gathered or self._listed is not None
 
     def list_slices(self) -> None:
         """Let the optimizer list slices in the place of the parameters, with the states of these."""
@@ -196,6 +233,7 @@ class SlicedReplica(Replica):
 
     def list_parameters(self) -> None:
         """Let the optimizer list the parameters of the module, unless it does."""
+        self._is_gathered = False
         if self._listed is None:
             return
         states, groups = self.optimizer.state, self.optimizer.param_groups

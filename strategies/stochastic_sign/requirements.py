@@ -10,6 +10,7 @@ from torch.optim import SGD
 from lightning_sgd._validation import expect, warn_outside_intended_use
 from lightning_sgd.optimizers.mass import MaSS
 from lightning_sgd.optimizers.tra import TRSGD
+from lightning_sgd.strategies._base.gradient_hooks import STEP_HOOKS, user_hooks
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -56,7 +57,12 @@ def warn_of_other_steps(optimizer: Optimizer) -> None:
 
 
 def warn_of_clipping(trainer: Trainer, params: Sequence[Tensor]) -> None:
-    """Warn if clipping, which was chosen for gradients, makes every step shorter."""
+    """Warn if clipping or a hook, written for gradients, gets the outcome of the vote."""
+    if hooks := user_hooks(trainer, STEP_HOOKS):
+        warn_outside_intended_use(
+            f"In {', '.join(hooks)}, `param.grad` holds the voted signs, so clipping there only shortens the steps. "
+            "To clip or log a worker's gradient, use `on_after_backward`."
+        )
     by_value = trainer.gradient_clip_algorithm == "value"
     # Lazy parameters have no size before the first batch.
     size = 1.0 if by_value else sum(param.numel() for param in params if not is_lazy(param)) ** 0.5

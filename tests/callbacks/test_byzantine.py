@@ -52,6 +52,7 @@ class Large(Callback):
 
 @pytest.mark.ranks
 @pytest.mark.parametrize("rule", ["filter", "krum", "median", "nnm+trmean"])
+@pytest.mark.filterwarnings("ignore:Gradients are still local")  # `Large` edits them on purpose
 def test_the_wrong_rank_stands_out_in_what_is_logged(tmp_path, rule):
     num_byzantine = 0 if rule == "krum" else 1
     of = ByzantineStrategy(rule, num_byzantine, **FORK)

@@ -202,7 +202,7 @@ def train(module, folder, resume=None, **settings):
     run = trainer(
         folder,
         devices=dist.get_world_size(),
-        strategy="sharded_step",
+        strategy=lightning_sgd.ShardedStepStrategy(full_gradients=False),
         callbacks=[watching],
         **{"max_steps": NUM_STEPS, "max_epochs": -1, "use_distributed_sampler": False, **settings},
     )

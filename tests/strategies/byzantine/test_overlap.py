@@ -27,7 +27,11 @@ from lightning_sgd.strategies._base.replica import GradientReplica
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies.byzantine import bucket_scatter
 
-pytestmark = pytest.mark.ranks
+pytestmark = [
+    pytest.mark.ranks,
+    # The tests edit each worker's own gradient on purpose.
+    pytest.mark.filterwarnings("ignore:Gradients are still local"),
+]
 
 
 # The 49 parameters make 3 buckets of 4 pieces of 5 numbers; the last bucket holds the last layer.

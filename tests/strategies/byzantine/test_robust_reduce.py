@@ -23,6 +23,8 @@ from support.training import Regression
 from support.watching import assert_equal
 
 pytestmark = [
+    # The tests edit each worker's own gradient on purpose.
+    pytest.mark.filterwarnings("ignore:Gradients are still local"),
     pytest.mark.ranks,
     pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning"),
 ]

@@ -1,0 +1,155 @@
+"""Code that reads or edits gradients gets what it would under DDP, or a warning. All runs share one launch."""
+
+from __future__ import annotations
+
+import warnings
+from functools import partial
+
+import pytest
+import torch
+from lightning.pytorch.callbacks import LambdaCallback
+from support.once import once
+from support.processes import run_ranks
+from support.rank_processes import free_port
+from support.sharded_step_training import (
+    EXACT,
+    NUM_STEPS,
+    OPTIMIZERS,
+    OVERFLOW_AT,
+    Overflowing,
+    Scaled,
+    by_hand,
+    loader,
+    scaling,
+    weights,
+)
+from support.sharding import torchrun
+from support.training import batches, trainer
+
+from lightning_sgd import ByzantineStrategy, ShardedStepStrategy, TailAveraging
+
+LIMIT = 0.3
+clip = partial(torch.nn.utils.clip_grad_norm_, max_norm=LIMIT)
+sgd, fused = OPTIMIZERS["SGD"], OPTIMIZERS["AdamW"]
+STRATEGIES = {"sharded": ShardedStepStrategy, "byzantine": partial(ByzantineStrategy, "mean")}
+
+
+class BeforeStep(Scaled):
+    def on_before_optimizer_step(self, optimizer):
+        clip(self.parameters())
+
+
+class ByOptimizer(Scaled):
+    def configure_gradient_clipping(self, optimizer, **_):
+        clip([param for group in optimizer.param_groups for param in group["params"]])
+
+
+class AfterBackward(Scaled):
+    def on_after_backward(self):
+        clip(self.parameters())
+
+
+class Manual(BeforeStep):
+    def __init__(self, make, clips_early=False):
+        super().__init__(make)
+        self.automatic_optimization, self.clips_early = False, clips_early
+
+    def training_step(self, batch, batch_idx):
+        self.optimizers().zero_grad(set_to_none=False)
+        self.manual_backward(super().training_step(batch, batch_idx))
+        if self.clips_early:
+            clip(self.parameters())
+        self.optimizers().step()
+
+
+class ClippedOverflow(BeforeStep, Overflowing):
+    pass
+
+
+def everything(folder, port, rank):
+    def run(module, strategy=ShardedStepStrategy, max_steps=NUM_STEPS, **settings):
+        settings |= {"max_steps": max_steps, "max_epochs": -1, "use_distributed_sampler": False}
+        running = trainer(folder, devices=2, strategy=strategy(), **settings)
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.filterwarnings("always", "Gradients are still local")
+            running.fit(module, loader())
+        sent = running.strategy.traffic.num_bytes
+        return {"weights": weights(module), "said": [str(w.message) for w in caught], "bytes": sent}
+
+    def read(trainer, module, optimizer):
+        found["read"].append(module.scale.grad.clone())
+
+    found = {"read": []}
+    with torchrun(rank, 2, port):
+        for name, strategy in STRATEGIES.items():
+            for module in (BeforeStep, ByOptimizer, Manual):
+                found[name, module.__name__] = run(module(sgd), strategy)
+            found[name, "on_after_backward"] = run(AfterBackward(sgd), strategy, 2)
+            found[name, "training_step"] = run(Manual(sgd, clips_early=True), strategy, 2)
+        readers = [] if rank else [LambdaCallback(on_before_optimizer_step=read)]
+        found["reader"] = run(Scaled(sgd), callbacks=readers, gradient_clip_val=LIMIT)
+        found["ours"] = run(Scaled(sgd), callbacks=[TailAveraging()])
+        found["scaler"] = run(ClippedOverflow(sgd), plugins=[scaling()])
+        full = partial(ShardedStepStrategy, full_gradients=True)
+        found["fused"] = run(Overflowing(fused), full, plugins=[scaling()])
+    return found
+
+
+@pytest.fixture(scope="module")
+def found(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("hooks")
+    start = partial(everything, folder, free_port())
+    return once(tmp_path_factory, "gradient_hooks", lambda: run_ranks(start, 2, folder))
+
+
+def assert_follows(found, key, make=sgd, **settings):
+    module, _ = by_hand(make, **settings)
+    for of_rank in found:
+        torch.testing.assert_close(of_rank[key]["weights"], weights(module), **EXACT)
+        assert not of_rank[key]["said"]
+
+
+@pytest.mark.ranks
+@pytest.mark.parametrize("strategy", STRATEGIES)
+@pytest.mark.parametrize("module", ["BeforeStep", "ByOptimizer", "Manual"])
+def test_a_hook_clips_the_full_gradient(found, strategy, module):
+    assert_follows(found, (strategy, module), clip=clip)
+
+
+@pytest.mark.ranks
+def test_a_callback_on_one_rank_reads_the_mean_gradient(found):
+    expected = []
+
+    def read_and_clip(params):
+        params = list(params)
+        expected.append(params[0].grad.clone())
+        clip(params)
+
+    assert_follows(found, "reader", clip=read_and_clip)
+    torch.testing.assert_close(found[0]["read"], expected, **EXACT)
+
+
+@pytest.mark.ranks
+def test_gathered_gradients_are_unscaled_and_an_overflow_skips_the_step(found):
+    assert_follows(found, "scaler", clip=clip, skip=OVERFLOW_AT)
+    assert_follows(found, "fused", fused, skip=OVERFLOW_AT)
+
+
+@pytest.mark.ranks
+def test_only_user_hooks_cost_an_all_gather(found):
+    half = sum(-(-p.numel() // 2) * 8 for p in Scaled(sgd).parameters() if p.requires_grad)
+    assert found[0]["reader"]["bytes"] - found[0]["ours"]["bytes"] == NUM_STEPS * half
+
+
+@pytest.mark.ranks
+@pytest.mark.parametrize("strategy", STRATEGIES)
+@pytest.mark.parametrize("where", ["on_after_backward", "training_step"])
+def test_clipping_a_local_gradient_warns_once(found, strategy, where):
+    (message,) = (text for of_rank in found for text in of_rank[strategy, where]["said"])
+    assert where in message
+    assert "use `on_before_optimizer_step`" in message
+
+
+def test_a_hook_that_gets_signs_warns(tmp_path):
+    with pytest.warns(UserWarning, match="BeforeStep.on_before_optimizer_step, .* voted signs"):
+        trainer(tmp_path, strategy="stochastic_sign", max_steps=1).fit(BeforeStep(sgd), batches())
