@@ -80,7 +80,7 @@ def alias_members(base: type[Any], renames: Mapping[str, str]) -> None:
         setattr(base, old, MemberAlias(base, old, new))
     own_hook = vars(base).get("__init_subclass__")
 
-    def link(cls: type) -> None:
+    def link(cls: type[Any]) -> None:
         for owner in cls.__mro__[: cls.__mro__.index(base)]:  # mixins too
             _link_names(owner, renames)
         for subclass in cls.__subclasses__():
@@ -92,7 +92,7 @@ def alias_members(base: type[Any], renames: Mapping[str, str]) -> None:
         link(cls)
 
     link(base)
-    base.__init_subclass__ = classmethod(init_subclass)
+    base.__init_subclass__ = classmethod(init_subclass)  # type: ignore[assignment]  # typed as bound
 
 
 def _link_names(owner: type, renames: Mapping[str, str]) -> None:
