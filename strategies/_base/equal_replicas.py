@@ -13,6 +13,7 @@ from lightning.pytorch.trainer.states import TrainerFn
 from torch import Tensor
 from torch.optim import Optimizer
 
+from lightning_sgd._run_checks import check_data_loader
 from lightning_sgd._validation import expect_one_of
 from lightning_sgd.strategies._base import checkpoint_format as checkpoints
 from lightning_sgd.strategies._base.agreement import agree_on_weights
@@ -111,6 +112,7 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
     def setup(self, trainer: Trainer) -> None:
         """Prepare the training; a single process evaluates without a process group."""
         if self.world_size == 1 and trainer.state.fn != TrainerFn.FITTING:
+            check_data_loader(trainer)
             Strategy.setup(self, trainer)
         else:
             super().setup(trainer)
