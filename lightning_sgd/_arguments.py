@@ -182,7 +182,7 @@ class _Argument:
             expect(
                 -(2**63) <= value < 2**64, "seed", "a 64-bit integer", given, "Use a smaller one."
             )
-        return type(value)(counts) if items is value else counts[0]
+        return type(value)(counts) if type(value) in (list, tuple) else counts[0]
 
     def _accepts(self, item: object) -> bool:
         if isinstance(item, float) and float not in self.leaves:

@@ -385,7 +385,7 @@ def test_a_start_that_fails_leaves_the_checkpoint_of_the_interrupted_training(ma
     )
     with (
         pytest.warns(UserWarning, match="was not overwritten: the run failed before its first"),
-        pytest.raises(Exception, match="Weights only load failed"),
+        pytest.raises(Exception, match="on_exception.ckpt, which was not written by"),
     ):
         run.fit(Regression(sgd), DataLoader(TensorDataset(torch.ones(8, 4)), 4))
     assert file.read_bytes() == b"of an interrupted training"
