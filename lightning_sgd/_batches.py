@@ -29,6 +29,7 @@ IGNORE_INDEX = -100
 """Label of the positions that the loss ignores."""
 
 _MAX_DEPTH = 8  # objects may refer to each other
+_MAX_FIELDS = 3  # n entries with n rows each count as fields up to this n, and as samples beyond
 _SCALARS = (str, bytes, Number, np.generic)
 _MAIN_INPUTS = ("pixel_values", "input_values", "input_features", "inputs_embeds", "input_ids")
 _TOKENS = ("0", "inputs", "tokens", "x")
@@ -112,12 +113,17 @@ def tensors_in(batch: Any) -> dict[Place, Tensor]:
     return {place: leaf for place, leaf in leaves(batch, is_column) if isinstance(leaf, Tensor)}
 
 
-def map_leaves(function: Callable[[Any], Any], batch: Any, depth: int = 0) -> Any:
+def map_leaves(
+    function: Callable[[Any], Any],
+    batch: Any,
+    depth: int = 0,
+    is_leaf: Callable[[Any], bool] = _is_leaf,
+) -> Any:
     """Apply a function to every leaf; containers in which nothing changes are shared with the original."""
-    items = {} if depth == _MAX_DEPTH or _is_leaf(batch) else children(batch)
+    items = {} if depth == _MAX_DEPTH or is_leaf(batch) else children(batch)
     if not items:
         return function(batch)
-    mapped = {name: map_leaves(function, item, depth + 1) for name, item in items.items()}
+    mapped = {name: map_leaves(function, item, depth + 1, is_leaf) for name, item in items.items()}
     return batch if all(mapped[name] is items[name] for name in items) else _rebuilt(batch, mapped)
 
 
@@ -226,8 +232,16 @@ def loader_batch_size(loader: object) -> int | None:
     return getattr(loader, "batch_size", None) or getattr(sampler, "batch_size", None)
 
 
-def take_rows(batch: Any, rows: Tensor, num_rows: int) -> Any:
+def worker_settings(loader: Any) -> dict[str, Any]:
+    """Return the ``DataLoader`` arguments for another pass over a data set that may be readable only in workers."""
+    names = "num_workers", "worker_init_fn", "multiprocessing_context"
+    return {name: getattr(loader, name) for name in names if hasattr(loader, name)}
+
+
+def take_rows(batch: Any, rows: Tensor, num_rows: int, ragged: bool = False) -> Any:
     """Select rows of every leaf that has ``num_rows`` of them.
+
+    With ``ragged``, lists and tuples may hold one entry of any kind per sample, which ``default_collate`` never makes.
 
     Example:
         >>> import torch
@@ -235,8 +249,11 @@ def take_rows(batch: Any, rows: Tensor, num_rows: int) -> Any:
         {'x': tensor([2, 0]), 'name': ['c', 'a'], 't': 5}
     """
 
+    def is_sample_list(value: Any) -> bool:
+        return ragged and _is_sample_list(value, num_rows, is_root=value is batch)
+
     def take(leaf: Any) -> Any:
-        if _num_rows(leaf) != num_rows:
+        if _num_rows(leaf) != num_rows and not is_sample_list(leaf):
             return leaf
         if isinstance(leaf, Tensor):
             return leaf[rows.to(leaf.device)]
@@ -247,7 +264,22 @@ def take_rows(batch: Any, rows: Tensor, num_rows: int) -> Any:
             return pack_sequence([sequences[row] for row in rows.tolist()], enforce_sorted=False)
         return type(leaf)(leaf[row] for row in rows.tolist())
 
-    return map_leaves(take, batch)
+    return map_leaves(take, batch, is_leaf=lambda value: _is_leaf(value) or is_sample_list(value))
+
+
+def _is_sample_list(value: Any, num_rows: int, is_root: bool) -> bool:
+    """Tell a list of samples from one of fields, such as ``(x, y)`` in a batch of two."""
+    if type(value) not in (list, tuple) or len(value) != num_rows:
+        return False
+    are_fields = (
+        _num_rows(each) == num_rows or (type(each) in (list, tuple) and len(each) == num_rows)
+        for each in value
+    )
+    if is_root:
+        return not any(are_fields) and (
+            num_rows > _MAX_FIELDS or any(num_samples(each) != num_rows for each in value)
+        )
+    return num_rows > _MAX_FIELDS or not all(are_fields)
 
 
 # Inputs and targets.

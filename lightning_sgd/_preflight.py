@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 from lightning.pytorch.utilities import rank_zero_info
 from lightning.pytorch.utilities.combined_loader import CombinedLoader
+from torch.optim.lr_scheduler import SequentialLR
 
 from lightning_sgd._distributed import gather_within
 from lightning_sgd._protocols import (
@@ -18,7 +19,7 @@ from lightning_sgd._protocols import (
     LooksAtIntervals,
     PlansSteps,
 )
-from lightning_sgd._training_length import num_training_steps
+from lightning_sgd._training_length import num_training_epochs, num_training_steps, steps_per_batch
 from lightning_sgd._validation import expect
 
 if TYPE_CHECKING:
@@ -94,12 +95,7 @@ def examine_run(trainer: Trainer) -> Iterator[Finding]:
 
 def examine_settings(trainer: Trainer) -> Iterator[Finding]:
     """Compare schedules and intervals with the length of the run, in ``on_train_start``."""
-    num_steps = steps_left(trainer)
-    for config in trainer.lr_scheduler_configs:
-        by_step = num_steps / len(trainer.optimizers)
-        moves = by_step if config.interval == "step" else (trainer.max_epochs or math.inf)
-        moves = math.inf if moves < 0 else moves / config.frequency
-        yield about_schedule(config.scheduler, config.interval, moves)
+    yield from _about_schedules(trainer)
     if not getattr(trainer, "fast_dev_run", False):
         yield from _about_looks(trainer, num_training_steps(trainer))
         yield from _about_beginnings(trainer)
@@ -172,24 +168,68 @@ def steps_left(trainer: Trainer) -> float:
     return num_training_steps(trainer) - trainer.global_step
 
 
+def _about_schedules(trainer: Trainer) -> Iterator[Finding]:
+    for config in trainer.lr_scheduler_configs:
+        if config.interval == "step":
+            left = steps_left(trainer) / steps_per_batch(trainer)
+        else:
+            left = num_training_epochs(trainer) - trainer.current_epoch
+        num_calls = getattr(config.scheduler, "last_epoch", 0) + left / config.frequency
+        finding = about_schedule(config.scheduler, config.interval, num_calls)
+        if finding.level == "ok" and config.interval == "step":
+            finding = _about_shortened_run(trainer, config.scheduler) or finding
+        yield finding
+
+
+def _about_shortened_run(trainer: Trainer, scheduler: Any) -> Finding | None:
+    """Warn if a callback removes steps and it cannot be verified that the scheduler reaches its end."""
+    callbacks: list[Any] = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
+    planner = next((each for each in callbacks if isinstance(each, PlansSteps)), None)
+    if planner is None or trainer.max_epochs == -1 or _is_ours(scheduler):
+        return None
+    num_steps = num_training_steps(trainer)
+    if not planner.is_plan_exact:
+        effect = "shortens the run unpredictably; set `max_steps` instead of `max_epochs`"
+    elif _schedule_length(scheduler) is None and num_steps < trainer.estimated_stepping_batches:
+        effect = f"shortens the run to {num_steps:.0f} steps; use that instead of `estimated_stepping_batches`"
+    else:
+        return None
+    text = f"{type(scheduler).__name__} may not reach its end: {type(planner).__name__} {effect}"
+    return Finding("warning", "learning rate", text)
+
+
+def _schedule_length(scheduler: Any) -> int | None:
+    """Return the number of calls after which a decay ends, if the scheduler declares it."""
+    if isinstance(scheduler, SequentialLR):
+        last = _schedule_length(scheduler._schedulers[-1])
+        return last and last + max(scheduler._milestones, default=0)
+    length = getattr(scheduler, "total_steps", None) or getattr(scheduler, "T_max", None)
+    for function in getattr(scheduler, "lr_lambdas", ()):  # Hugging Face binds it with `partial`
+        length = length or getattr(function, "keywords", {}).get("num_training_steps")
+    return length if isinstance(length, int) and length > 0 else None
+
+
 def about_schedule(scheduler: Any, interval: str, num_calls: float) -> Finding:
     """Say whether a learning-rate scheduler is called as often as it plans.
 
     Args:
         scheduler: The scheduler.
         interval: ``step`` or ``epoch``, as Lightning was told.
-        num_calls: Calls in this run; infinite where that is not known.
+        num_calls: Calls by the end of the run; infinite where that is not known.
     """
     name = type(scheduler).__name__
-    planned = getattr(scheduler, "total_steps", None) or getattr(scheduler, "T_max", None)
+    planned = _schedule_length(scheduler)
     moves = f"{name} is stepped every {interval}"
     other = "epoch" if interval == "step" else "step"
     if getattr(scheduler, "interval", interval) != interval:
         return Finding("warning", "learning rate", f"{moves}; set `interval: {other}`")
-    if isinstance(planned, int) and not 1 / FAR_OFF <= num_calls / planned <= FAR_OFF:
+    if planned and not 1 / FAR_OFF <= num_calls / planned <= FAR_OFF:
         often = "an unknown number of times" if math.isinf(num_calls) else f"{num_calls:.0f} times"
         text = f"{moves}, {often}, but is configured for {planned} steps; set `interval: {other}`, or change its length"
         return Finding("ok" if math.isinf(num_calls) else "warning", "learning rate", text)
+    if planned and num_calls < planned - 1:  # no step uses the result of the last call
+        text = f"{moves}, but the run ends before its {planned} steps; set its length to {num_calls:.0f}"
+        return Finding("warning", "learning rate", text)
     return Finding("ok", "learning rate", moves)
 
 

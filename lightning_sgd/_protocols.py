@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
@@ -127,8 +127,24 @@ class KeepsRandomStates(Protocol):
 class PlansSteps(Protocol):
     """A callback that changes how many batches make an optimizer step."""
 
+    @property
+    def is_plan_exact(self) -> bool:
+        """Whether the step counts are exact, rather than upper bounds."""
+
+    def steps_by_epoch(self, trainer: Trainer) -> Iterable[int]:
+        """Return the optimizer steps of each epoch; the last value holds for all later ones."""
+
     def num_planned_steps(self, trainer: Trainer) -> float:
         """Return the total number of optimizer steps in the run, or infinity if unknown."""
+
+
+@runtime_checkable
+class ReplaysBatches(Protocol):
+    """A callback that may train on each batch several times."""
+
+    @property
+    def steps_per_batch(self) -> int:
+        """The number of optimizer steps on each batch."""
 
 
 @runtime_checkable

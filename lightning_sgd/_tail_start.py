@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from lightning_sgd._training_length import num_stepping_batches, num_training_steps
+from lightning_sgd._training_length import count_steps, num_batches_done, num_training_steps
 from lightning_sgd._validation import expect, is_whole
 
 if TYPE_CHECKING:
@@ -34,8 +34,7 @@ def is_before_tail(trainer: Trainer, start: float) -> bool:
         trainer: The running trainer.
         start: Fraction of the run before the tail.
     """
-    num_batches = trainer.fit_loop.epoch_loop.batch_progress.total.ready
-    is_before = num_batches <= start * num_stepping_batches(trainer)
+    is_before = num_batches_done(trainer) <= start * count_steps(trainer)
     # Lightning ends the training at whichever comes first.
     return is_before and (trainer.max_steps < 0 or trainer.global_step <= start * trainer.max_steps)
 

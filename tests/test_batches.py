@@ -155,3 +155,14 @@ def test_outputs_and_targets_of_an_encoder_decoder_give_its_own_loss(labels):
         problem.kernel(2).outputs.reshape(-1, 12), problem.targets.flatten()
     )
     torch.testing.assert_close(loss, module.model(**batch).loss)
+
+
+@pytest.mark.parametrize("num", [2, 3, 8])
+def test_lists_of_samples_are_told_from_lists_of_fields(num):
+    def batch(rows):
+        x = torch.tensor(rows)
+        ragged = [torch.ones(row + 1) for row in rows]
+        return x, {"views": (x, -x), "ragged": ragged, "meta": [{"id": row} for row in rows]}
+
+    taken = batches.take_rows(batch(range(num)), torch.tensor([1]), num, ragged=True)
+    torch.testing.assert_close(taken, batch([1]))

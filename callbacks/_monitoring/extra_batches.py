@@ -59,7 +59,8 @@ def obstacle_to_extra_batches(
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
         return "batches can be drawn from a single DataLoader with a map-style data set only"
     is_other = batch_size is not None and batch_size != loader_batch_size(loader)
-    if is_other and not (draws_from_all_rows(trainer, loader) or _has_plain_batches(loader)):
+    is_plain = isinstance(loader, PriorityDataLoader) or _has_plain_batches(loader)
+    if is_other and not (is_plain or draws_from_all_rows(trainer, loader)):
         return f"the data loader builds its own batches, so `batch_size` cannot be {batch_size}"
     kind = iterator_in(pl_module) if loss_fn is None else None
     if kind is not None:
@@ -156,6 +157,8 @@ def _own_share(
 
 def _iteration(trainer: Trainer, loader: DataLoader[Any], size: int | None) -> Iterator[Any]:
     """Yield the batches of a copy of the loader, epoch after epoch; of complete batches if there are any."""
+    if isinstance(loader, PriorityDataLoader):  # a copy would consume the draws of training
+        loader = loader.without_priorities(shuffle=True)
     clone = copy.copy(loader)
     if isinstance(clone, ResumableDataLoader):
         clone._indices = copy.copy(clone._indices)

@@ -120,6 +120,10 @@ def _reached(roots: Iterable[Any], seen: dict[int, Any]) -> Iterator[Any]:
             continue
         seen[id(value)] = value
         yield value
+        if isinstance(value, Tensor) and value.is_nested:
+            # Its content is restored through dense views.
+            nested = value.detach()
+            waiting += [nested.values()] if nested.layout == torch.jagged else nested.unbind()
         if isinstance(value, (Tensor, np.ndarray, *_GENERATORS)):
             continue
         if isinstance(value, (list, tuple, set, deque)) and len(value) <= MAX_ENTRIES:
@@ -169,7 +173,7 @@ def _undo_generator(generator: Any) -> Undo:
 
 
 def _has_content(tensor: Tensor) -> bool:
-    return not (is_lazy(tensor) or tensor.is_meta or _is_sharded(tensor))
+    return not (is_lazy(tensor) or tensor.is_meta or tensor.is_nested or _is_sharded(tensor))
 
 
 def _is_dense(value: object) -> bool:

@@ -145,6 +145,12 @@ class AdversarialTraining(Callback):
         """Tells instances with different settings apart in a checkpoint."""
         return self._state_key
 
+    @property
+    def steps_per_batch(self) -> int:
+        """The number of optimizer steps on each batch; only the ``free`` objective makes several."""
+        replays = self.objective == "free" and self.ratio * self.attack.eps > 0
+        return self.attack.steps if replays and not self._is_passive else 1
+
     # Training.
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from lightning.pytorch import Trainer
 
-from lightning_sgd._training_length import num_stepping_batches
+from lightning_sgd._training_length import num_stepping_batches, run_progress
 from lightning_sgd._validation import expect, is_finite_at_least, warn_no_effect
 
 WARMUP = 0.1
@@ -29,15 +29,15 @@ class EpsSchedule:
         self.num_steps = math.inf
 
     def begin(self, trainer: Trainer) -> None:
-        """Find out how long the training is going to be; infinitely long if that is not known.
+        """Determine the length of the run.
 
         Raises:
-            ValueError: If a function needs to know.
+            ValueError: If it is unknown and ``function`` is set.
         """
         self.num_steps = num_stepping_batches(trainer) or math.inf
         # Its argument would stay 0, and so, for most functions, would the radius.
         expect(
-            self.function is None or self._is_finite or trainer.max_steps > 0,
+            self.function is None or self._is_finite,
             "eps_schedule",
             "unset when the length of training is unknown",
             self.function,
@@ -46,10 +46,7 @@ class EpsSchedule:
 
     def factor(self, trainer: Trainer) -> float:
         """Return the factor for the next batch."""
-        # Batches, not steps: there may be several steps for each.
-        progress = trainer.fit_loop.epoch_loop._batches_that_stepped / self.num_steps
-        if trainer.max_steps > 0:
-            progress = max(progress, trainer.global_step / trainer.max_steps)
+        progress = run_progress(trainer)
         if self.function is not None:
             factor = self.function(progress)
             remedy = "It multiplies ε."

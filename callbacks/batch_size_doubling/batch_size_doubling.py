@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias
 
+from lightning.fabric.utilities.data import sized_len
 from lightning.pytorch import Callback, LightningModule, Trainer
 from torch.optim import Optimizer
 
 from lightning_sgd._arguments import check_arguments
 from lightning_sgd._preflight import preflight
 from lightning_sgd._run_log import announce, log_metrics
+from lightning_sgd._training_length import count_steps
 from lightning_sgd._validation import (
     expect,
     expect_lightning,
@@ -70,7 +72,7 @@ class BatchSizeDoubling(Callback):
 
     With ``lr="scale"`` the learning rate is proportional to :math:`b / (b + b^* - 2)` for batch size b and critical
     batch size :math:`b^*`, like the largest stable learning rate on least squares. Schedulers and loggers see the
-    unscaled rate. A scheduler with a fixed length needs the reduced number of steps.
+    unscaled rate. A scheduler with a fixed length needs the reduced number of steps, which the preflight check prints.
 
     Args:
         every_n_steps: Doubling interval in optimizer steps; 1000 by default.
@@ -89,7 +91,8 @@ class BatchSizeDoubling(Callback):
             estimate of CriticalBatchSizeMonitor, with linear scaling until its first measurement.
 
     Raises:
-        ValueError: If arguments are out of range or conflict, or something else controls gradient accumulation.
+        ValueError: If arguments are out of range or conflict, something else controls gradient accumulation, or a
+            reloaded loader ignores ``batch_size``.
 
     Example:
         >>> from lightning.pytorch import Trainer
@@ -166,11 +169,14 @@ class BatchSizeDoubling(Callback):
         self._accumulated = 1  # batches of a step without this callback
         self._batch_size = 0  # samples of such a step
         self._num_batches = 0  # of the step that is being made
+        self._num_planned: float | None = None
+        self._num_unlimited = math.inf  # `_num_loaded` without `limit_train_batches`
         self._is_resumed = False
         self._reset()
 
     def _reset(self) -> None:
         self._factor, self._lr_factor = 1, 1.0
+        self._loaded_factor = 1  # asked of the loader; becomes `_factor` when such a batch arrives
         self._last_switch, self._last_step = 0, 0
         self._num_steps, self._num_plain = 0, 0
         self._num_loaded: float = 0  # batches of an epoch at the first batch size
@@ -186,21 +192,25 @@ class BatchSizeDoubling(Callback):
         """The current effective batch size over all ranks; 0 before the first run."""
         return self._batch_size * self._factor
 
+    @property
+    def is_plan_exact(self) -> bool:
+        """Whether the number of steps is known in advance."""
+        return self.when == "planned"
+
+    def steps_by_epoch(self, trainer: Trainer) -> Iterable[int]:
+        """Return the optimizer steps of each epoch of a sized loader; the last value holds for all later ones."""
+        growth = self._prepare(trainer)
+        first = math.ceil(self._num_loaded / self._accumulated)
+        if not self.is_plan_exact:
+            return [first]
+        return growth.steps_by_epoch(first, self._reloaded_steps(trainer))
+
     def num_planned_steps(self, trainer: Trainer) -> float:
         """Return the total number of optimizer steps; an upper bound with ``when="noise_scale"``."""
-        growth, num_epochs = self._prepare(trainer), trainer.max_epochs
-        num_batches = self._num_loaded / self._accumulated
-        known = num_epochs is not None and num_epochs >= 0 and math.isfinite(num_batches)
-        if not known:
-            return float(trainer.estimated_stepping_batches)
-        first, epochs = math.ceil(num_batches), num_epochs or 0
-        # Not Lightning's estimate, which after a resume is that of the batch size reached.
-        num_steps = (
-            first * epochs
-            if self.when == "noise_scale"
-            else growth.num_steps(first, epochs, self._reloaded_steps(trainer))
-        )
-        return min(num_steps, trainer.max_steps) if trainer.max_steps >= 0 else num_steps
+        self._prepare(trainer)
+        if self._num_planned is None:  # schedules ask in every step
+            self._num_planned = count_steps(trainer, trainer.max_steps)
+        return self._num_planned
 
     def first_effect(self, trainer: Trainer) -> tuple[float, str]:
         """Return the step at which the batch size first changes, and the argument that controls it."""
@@ -231,8 +241,7 @@ class BatchSizeDoubling(Callback):
         self._growth, self._accumulated = None, trainer.accumulate_grad_batches
         if self.mode == "reload":
             # Before Lightning asks for the first loader.
-            self._data = ReloadedData(trainer)
-            self._data.multiply(self._factor)
+            self._data = ReloadedData(trainer, self._loaded_factor)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Continue with the batch size of the checkpoint, and announce what will happen to it."""
@@ -254,13 +263,16 @@ class BatchSizeDoubling(Callback):
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
     ) -> None:
-        """Change the number of accumulated batches, if it is time to and a step begins."""
+        """Switch to another batch size if it is due and a step begins."""
         if self.mode == "accumulate":
             factor = self._wanted(trainer, trainer.current_epoch)
             old, new = trainer.accumulate_grad_batches, self._accumulated * factor
             if old != new and can_switch(batch_idx, old, new):
                 trainer.accumulate_grad_batches = new
                 self._switch(trainer, factor)
+        elif self._data is not None and self._loaded_factor != self._factor:
+            self._data.verify(self._batch_size * self._loaded_factor)
+            self._switch(trainer, self._loaded_factor)
 
     def on_after_backward(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Count the batches of this step."""
@@ -300,10 +312,8 @@ class BatchSizeDoubling(Callback):
             self._num_batches = 0
         # Not at the end of the epoch, which Lightning leaves out after some interruptions.
         if self._data is not None and trainer.is_last_batch:
-            factor = self._wanted(trainer, trainer.current_epoch + 1)
-            if factor != self._factor:
-                self._data.multiply(factor)
-                self._switch(trainer, factor)
+            self._loaded_factor = self._wanted(trainer, trainer.current_epoch + 1)
+            self._data.multiply(self._loaded_factor)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Restore the settings of the trainer, and announce how many steps were saved."""
@@ -323,6 +333,11 @@ class BatchSizeDoubling(Callback):
         """Restore the settings of the trainer."""
         self._release(trainer)
 
+    def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        """Restore the data if no step was left to train, in which case ``on_train_end`` is skipped."""
+        if self._data is not None:
+            self._release(trainer)
+
     def state_dict(self) -> dict[str, Any]:
         """Return the batch size and the counts."""
         return {
@@ -332,6 +347,7 @@ class BatchSizeDoubling(Callback):
             "num_steps": self._num_steps,
             "num_plain": self._num_plain,
             "num_loaded": self._num_loaded,
+            "loaded_factor": self._loaded_factor,
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -341,6 +357,8 @@ class BatchSizeDoubling(Callback):
         self._last_switch, self._last_step = state_dict["last_switch"], 0
         self._num_steps, self._num_plain = state_dict["num_steps"], state_dict["num_plain"]
         self._num_loaded = state_dict.get("num_loaded", 0)
+        if self.mode == "reload":
+            self._loaded_factor = state_dict.get("loaded_factor", self._factor)
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out what belongs to one training."""
@@ -348,18 +366,18 @@ class BatchSizeDoubling(Callback):
 
     # Mechanism.
 
-    @property
-    def _loaded_factor(self) -> int:
-        """How many times the first size the loaded batches have."""
-        return self._factor if self.mode == "reload" else 1
-
     def _prepare(self, trainer: Trainer) -> Growth:
         """Compute the batch sizes, once per training; another callback may ask for them first."""
         if self._growth is None:
             self._batch_size = effective_batch_size(trainer) // self._loaded_factor
-            self._num_loaded = first_length(
+            length = first_length(
                 trainer.num_training_batches, self._loaded_factor, self._num_loaded
             )
+            self._num_loaded = self._num_unlimited = min(length, _batch_limit(trainer))
+            if self._num_loaded == _batch_limit(trainer):
+                length = sized_len(trainer.train_dataloader) or math.inf
+                self._num_unlimited = length * self._loaded_factor
+            self._num_planned = None
             num_batches = self._num_loaded / self._accumulated
             largest = 2**31 if math.isinf(num_batches) else max(1, int(num_batches))
             plan = self.plan and multiples(self.plan, self._batch_size, largest)
@@ -379,7 +397,12 @@ class BatchSizeDoubling(Callback):
         if self.mode != "reload":
             return None
         rounded = math.floor if getattr(trainer.train_dataloader, "drop_last", False) else math.ceil
-        return lambda factor: math.ceil(rounded(self._num_loaded / factor) / self._accumulated)
+
+        def steps(factor: int) -> int:
+            num_batches = rounded(min(self._num_unlimited / factor, _batch_limit(trainer)))
+            return math.ceil(num_batches / self._accumulated)
+
+        return steps
 
     def _wanted(self, trainer: Trainer, epoch: int) -> int:
         """Return the multiple of the first batch size for the next step."""
@@ -436,3 +459,8 @@ class BatchSizeDoubling(Callback):
 
 def _restore_lr(optimizer: Optimizer, *_: Any) -> None:
     restore_lr(optimizer)
+
+
+def _batch_limit(trainer: Trainer) -> float:
+    limit = trainer.limit_train_batches
+    return limit if isinstance(limit, int) else math.inf

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import count
 from typing import Literal, TypeAlias
 
 from lightning_sgd._validation import expect
@@ -25,8 +26,8 @@ class Growth:
         >>> growth = Growth(every=10, unit="step", largest=4)
         >>> [growth.factor(step, epoch=0) for step in (0, 9, 10, 20, 30)]
         [1, 1, 2, 4, 4]
-        >>> growth.num_steps(num_batches=40, num_epochs=2)
-        33
+        >>> list(growth.steps_by_epoch(num_batches=40))
+        [23, 10]
     """
 
     every: int
@@ -46,27 +47,29 @@ class Growth:
             return self.plan[max(begin for begin in self.plan if begin <= position)]
         return int(min(2 ** min(position // self.every, 62), largest_power(self.largest)))
 
-    def num_steps(
-        self, num_batches: int, num_epochs: int, reloaded: Callable[[int], int] | None = None
-    ) -> int:
-        """Count the optimizer steps of a run.
+    def steps_by_epoch(
+        self, num_batches: int, reloaded: Callable[[int], int] | None = None
+    ) -> Iterator[int]:
+        """Yield the optimizer steps of each epoch, up to the first that starts with the final batch size.
 
         Args:
             num_batches: Steps of an epoch at the first batch size.
-            num_epochs: Length of the training.
             reloaded: Returns the steps of an epoch by the multiple, where the batch size changes between epochs only.
         """
+        last_change = max(self.plan) if self.plan else self.every * (self.largest.bit_length() - 1)
         step, factor = 0, 1
-        for epoch in range(num_epochs):
+        for epoch in count():
+            first, batch = step, 0
             if reloaded is not None:
                 step += reloaded(self.factor(step, epoch))
-                continue
-            batch = 0
-            while batch < num_batches:
-                wanted = self.factor(step, epoch)
-                factor = wanted if can_switch(batch, factor, wanted) else factor
-                batch, step = batch + factor, step + 1
-        return step
+            else:
+                while batch < num_batches:
+                    wanted = self.factor(step, epoch)
+                    factor = wanted if can_switch(batch, factor, wanted) else factor
+                    batch, step = batch + factor, step + 1
+            yield step - first
+            if step == first or (first if self.unit == "step" else epoch) >= last_change:
+                return
 
 
 def can_switch(batch_idx: int, old: int, new: int) -> bool:

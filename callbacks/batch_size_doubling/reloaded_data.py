@@ -1,47 +1,89 @@
-"""Load the training data anew in every epoch, with another batch size."""
+"""Reload the training data between epochs with another batch size."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from typing import Any
 
 from lightning.pytorch import Trainer
 
 from lightning_sgd._validation import Words, expect
+from lightning_sgd.callbacks._training.patched_attributes import PatchedAttributes
+from lightning_sgd.data.effective_batch import effective_batch_size
+
+_REMEDY = (
+    "Build a new loader from `self.batch_size` or `self.hparams.batch_size` in `train_dataloader`, "
+    "or set mode='accumulate'."
+)
 
 
 class ReloadedData:
-    """The batch size of a data module, or of a module with data of its own, during a run.
+    """Controls the batch size of the data module, or of a module with its own data, during a run.
 
     Args:
-        trainer: Before it asks for the first loader.
+        trainer: The trainer, in ``on_fit_start``.
+        factor: Multiple of the initial batch size to start with.
 
     Raises:
-        ValueError: If there is no attribute ``batch_size`` to change.
+        ValueError: If there is no ``batch_size`` to change, or no ``train_dataloader`` method to read it.
     """
 
-    def __init__(self, trainer: Trainer) -> None:
-        # Attributes that connectors and users set, of which the classes say nothing.
-        any_trainer: Any = trainer
-        self._trainer = any_trainer
-        sources = any_trainer.datamodule, any_trainer.lightning_module
-        found: Any = next(
-            (x for x in sources if isinstance(getattr(x, "batch_size", None), int)), None
-        )
+    def __init__(self, trainer: Trainer, factor: int) -> None:
+        self._trainer: Any = trainer  # connectors set attributes that the class does not declare
+        source = trainer.fit_loop._data_source
+        modules = self._trainer.datamodule, trainer.lightning_module
+        owners = [x for x in modules if x is not None and (_size(x) or _size(x.hparams))]
         got = Words("'reload' for data without the attribute `batch_size`")
-        remedy = (
-            "Add it to the data module and use it in `train_dataloader`, or set mode='accumulate'."
-        )
-        expect(found is not None, "mode", "'accumulate'", got, remedy)
-        self._source = found
-        self._batch_size: int = found.batch_size
-        self._interval: int = self._trainer.reload_dataloaders_every_n_epochs
-        self._trainer.reload_dataloaders_every_n_epochs = 1
+        expect(bool(owners), "mode", "'accumulate'", got, _REMEDY)
+        got = Words("'reload' for a loader passed to `fit`")
+        expect(source.is_module(), "mode", "'accumulate'", got, _REMEDY)
+        self._owner, self._batch_size = owners[0], _size(owners[0])
+        self._patches = PatchedAttributes()
+        self._patches.replace_attribute(trainer, "reload_dataloaders_every_n_epochs", 1)
+        self._patches.wrap(trainer.fit_loop, "setup_data", self._load)
+        self.multiply(factor)
+        if factor > 1:
+            # `estimated_stepping_batches` may have loaded the data at the initial size.
+            trainer.fit_loop._combined_loader = None
 
     def multiply(self, factor: int) -> None:
-        """Load batches of so many times the first size from the next epoch on."""
-        self._source.batch_size = factor * self._batch_size
+        """Load batches of ``factor`` times the initial size from the next epoch on."""
+        self._factor = factor
+        if self._batch_size:
+            with suppress(AttributeError):  # a read-only property may follow `hparams`
+                self._owner.batch_size = factor * self._batch_size
+
+    def verify(self, expected: int) -> None:
+        """Raise a ``ValueError`` unless the reloaded data has the expected effective batch size."""
+        found = effective_batch_size(self._trainer)
+        is_whole_epoch = self._trainer.num_training_batches == 1
+        wanted = f"a loader with an effective batch size of {expected} after the reload"
+        expect(found == expected or is_whole_epoch, "train_dataloader", wanted, found, _REMEDY)
 
     def restore(self) -> None:
-        """Restore the batch size, and the interval at which the trainer loads the data."""
-        self._source.batch_size = self._batch_size
-        self._trainer.reload_dataloaders_every_n_epochs = self._interval
+        """Restore the batch size and the trainer."""
+        self.multiply(1)
+        self._patches.restore()
+
+    def _load(self, setup_data: Callable[[], None]) -> None:
+        trainer, hparams = self._trainer, self._owner.hparams
+        interval = trainer.val_check_interval
+        is_within_epoch = isinstance(interval, int) and trainer.check_val_every_n_epoch is not None
+        may_exceed_epoch = is_within_epoch and self._factor > 1
+        with ExitStack() as undo:
+            if self._factor > 1 and (size := _size(hparams)):
+                # Only while loading: checkpoints must record the initial size.
+                undo.callback(setattr, hparams, "batch_size", size)
+                hparams.batch_size = self._factor * size
+            if may_exceed_epoch:  # which Lightning rejects
+                undo.callback(setattr, trainer, "val_check_interval", interval)
+                trainer.val_check_interval = 1
+            setup_data()
+        if may_exceed_epoch:
+            trainer.val_check_batch = min(interval, trainer.num_training_batches)
+
+
+def _size(holder: object) -> int | None:
+    size = getattr(holder, "batch_size", None)
+    return size if isinstance(size, int) else None

@@ -16,12 +16,7 @@ def replace_train_dataloader(
     trainer: Trainer, patches: PatchedAttributes, replace: Callable[[object], object]
 ) -> None:
     """Replace the training data loader, whether Lightning gets it from an argument, the module or a data module."""
-    # The only place that knows where Lightning keeps its source.
-    source = trainer.fit_loop._data_source
-    if source.is_module():
-        patches.wrap(source.instance, source.name, lambda original: replace(original()))
-    else:
-        patches.replace_attribute(source, "instance", replace(source.instance))
+    patches.wrap(trainer.fit_loop._data_source, "dataloader", lambda original: replace(original()))
 
 
 @contextmanager

@@ -11,12 +11,13 @@ import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
 from torch import Tensor
+from torch.utils.data import default_collate
 
 from lightning_sgd._arguments import check_arguments
 from lightning_sgd._distributed import gather_numbers
 from lightning_sgd._preflight import preflight
 from lightning_sgd._run_log import announce, is_log_due, log_metrics, logger_names
-from lightning_sgd._training_length import num_training_steps
+from lightning_sgd._training_length import num_training_epochs, num_training_steps, run_progress
 from lightning_sgd._validation import (
     expect,
     expect_lightning,
@@ -25,6 +26,7 @@ from lightning_sgd._validation import (
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._training.patched_attributes import PatchedAttributes
 from lightning_sgd.callbacks.priority_sampling.borrowed import replace_train_dataloader
+from lightning_sgd.callbacks.priority_sampling.fingerprint import differ, fingerprint_of
 from lightning_sgd.callbacks.priority_sampling.report import STEM, draw_priorities
 from lightning_sgd.callbacks.priority_sampling.rescore import refreshed_scores
 from lightning_sgd.callbacks.priority_sampling.run import PriorityRun
@@ -34,6 +36,7 @@ from lightning_sgd.callbacks.priority_sampling.settings import (
     refuse_unsupported,
     warn_of_settings,
 )
+from lightning_sgd.callbacks.priority_sampling.transfer import has_transfer_hooks
 from lightning_sgd.functional.sampling.priority_sampling import (
     WeightNorm,
     annealed,
@@ -197,6 +200,7 @@ class PrioritySampling(Callback):
         self._patches = PatchedAttributes()
         self._restored: dict[str, Any] | None = None
         self._is_passive, self._warned = False, False
+        self._is_data_checked = True  # stays so with the user's own sampler
         self._told_at = -1  # optimizer steps when the values of an epoch were logged
 
     @property
@@ -211,7 +215,7 @@ class PrioritySampling(Callback):
         warmup = self.run.sampler.warmup_epochs if self.run else self.settings["warmup_epochs"]
         per_epoch = -(-trainer.num_training_batches // trainer.accumulate_grad_batches)
         first = warmup * per_epoch + 1
-        if trainer.max_steps < 0 and (trainer.max_epochs or 0) > warmup:
+        if num_training_epochs(trainer) > warmup:
             # Warm-up does end, even if a growing batch size leaves fewer steps than estimated here.
             first = min(first, num_training_steps(trainer))
         return first, "warmup_epochs"
@@ -230,15 +234,39 @@ class PrioritySampling(Callback):
             return
         refuse_unsupported(trainer, pl_module)
 
-        def replace(loader: object) -> PriorityDataLoader:
-            return self._loader(trainer, pl_module, loader)
+        def replace(loader: object) -> object:
+            return (
+                loader if self._is_suspended(trainer) else self._loader(trainer, pl_module, loader)
+            )
 
         def step(original: Any, *args: Any, **kwargs: Any) -> Any:
+            if self._is_suspended(trainer):
+                return original(*args, **kwargs)
             return self._running.training_step(original, *args, **kwargs)
 
         replace_train_dataloader(trainer, self._patches, replace)
         # Not on the module, which stays as it is for everybody who copies it, saves it, or calls its step.
         self._patches.wrap(trainer.strategy, "training_step", step)
+        if has_transfer_hooks(trainer):
+            self._follow_transfers(trainer)
+
+    def _follow_transfers(self, trainer: Trainer) -> None:
+        """Patch the calls just before and after the batch-transfer hooks, which may reorder or drop rows."""
+
+        def before_hooks(original: Any, batch: Any) -> Any:
+            batch = original(batch)
+            if self._arrived and trainer.training and not self._is_suspended(trainer):
+                self._running.begin_transfer(batch, self._arrived[0])
+            return batch
+
+        def after_hooks(original: Any, *args: Any, **kwargs: Any) -> Any:
+            batch = original(*args, **kwargs)
+            if self.run is not None:
+                self.run.transfer.end(batch)
+            return batch
+
+        self._patches.wrap(trainer.precision_plugin, "convert_input", before_hooks)
+        self._patches.wrap(trainer.strategy, "batch_to_device", after_hooks)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Announce the settings, and reject ranks with different data sets."""
@@ -257,10 +285,16 @@ class PrioritySampling(Callback):
             sizes,
             "Priority sampling splits one data set among all ranks.",
         )
-        self._warn_if_warm_up_is_all(trainer)
+        self._check_data(trainer)
+        self._warn_of_run_length(trainer)
         announce(trainer, "PrioritySampling", "start", self._announcement(trainer, pl_module))
 
     # Training.
+
+    def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Discard the scores if a reloaded loader has other data."""
+        if not self._is_passive:
+            self._check_data(trainer)
 
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
@@ -269,7 +303,7 @@ class PrioritySampling(Callback):
         if self._is_passive:
             return
         changes = self.beta_end is not None or self.selection is not None
-        progress = _progress(trainer) if changes else 0.0
+        progress = run_progress(trainer) if changes else 0.0
         end = self.beta if self.beta_end is None else self.beta_end
         beta = annealed(self.beta, end, progress)
         rows = self._arrived.popleft() if self._arrived else None
@@ -373,6 +407,28 @@ class PrioritySampling(Callback):
         self._patches.restore()
         if self.run is not None:
             self.run.listener.stop()
+            self.run.transfer.end()
+
+    def _is_suspended(self, trainer: Any) -> bool:
+        """Return whether a learning rate or batch size search is running, which removes all callbacks."""
+        return self not in trainer.callbacks
+
+    def _check_data(self, trainer: Trainer) -> None:
+        """Compare a new loader's data with those that were scored. Called on all ranks."""
+        if self._is_data_checked:
+            return
+        self._is_data_checked, run = True, self._running
+        before, run.fingerprint = run.fingerprint, fingerprint_of(trainer.train_dataloader)
+        # Rank 0 decides, because checkpoints hold its fingerprint and all ranks must keep equal scores.
+        if not gather_numbers(trainer, [float(differ(before, run.fingerprint))])[0][0]:
+            return
+        path, remedy = self.irreducible_losses, "Keep the data fixed, or use another `score`."
+        expect(path is None, "irreducible_losses", "unset when the data changes", path, remedy)
+        run.forget()
+        rank_zero_warn(
+            "PrioritySampling starts with new scores, because the samples differ from those it has scored. If only "
+            "their preprocessing changed, keep the scores by passing one PrioritySampler to every loader."
+        )
 
     @property
     def _running(self) -> PriorityRun:
@@ -386,7 +442,7 @@ class PrioritySampling(Callback):
         ranks = trainer.distributed_sampler_kwargs or {"num_replicas": 1, "rank": 0}
 
         def make(dataset: Any, batch_size: int, drop_last: bool) -> PrioritySampler:
-            run = self.run
+            run, self._is_data_checked = self.run, False
             if run is not None and run.sampler.num_in_dataset == len(dataset):
                 run.resize(batch_size, drop_last)
                 return run.sampler
@@ -405,11 +461,14 @@ class PrioritySampling(Callback):
         self._arrived = found.arrived
         if self.run is None or found.priorities is not self.run.sampler:
             self.run = self._begin(trainer, pl_module, found.priorities)
+        self.run.is_ragged = found.collate_fn is not default_collate or has_transfer_hooks(trainer)
         return found
 
     def _begin(
         self, trainer: Trainer, pl_module: LightningModule, sampler: PrioritySampler
     ) -> PriorityRun:
+        if self.run is not None:
+            self.run.listener.stop()
         irreducible = None
         if self.irreducible_losses is not None:
             irreducible = load_losses(self.irreducible_losses, sampler.num_in_dataset)
@@ -423,9 +482,14 @@ class PrioritySampling(Callback):
 
     def _prepare_epoch(self, trainer: Trainer, pl_module: LightningModule, epoch: int) -> None:
         """Anneal the pressure, and measure the scores of all samples every so many epochs."""
+        if self._is_suspended(trainer):
+            return
+        self._check_data(trainer)
+        self._running.transfer.take()  # of a batch that was loaded but not trained on
         every = self.refresh_every_n_epochs
         if self.pressure_end is not None:
-            progress = epoch / max(1, (trainer.max_epochs or 1) - 1)
+            epochs = num_training_epochs(trainer)
+            progress = epoch / max(1, math.ceil(epochs) - 1) if math.isfinite(epochs) else 0.0
             start: float = self.settings["pressure"]
             pressure = annealed(start, self.pressure_end, progress, geometric=True)
             self._running.sampler.table.pressure = pressure
@@ -473,16 +537,20 @@ class PrioritySampling(Callback):
             return ""
         return publish_if_possible(trainer, self.plot, STEM, "priority/spread")
 
-    def _warn_if_warm_up_is_all(self, trainer: Trainer) -> None:
-        epochs, warmup = trainer.max_epochs, self.settings["warmup_epochs"]
+    def _warn_of_run_length(self, trainer: Trainer) -> None:
+        epochs, warmup = num_training_epochs(trainer), self.settings["warmup_epochs"]
         trial = getattr(trainer, "fast_dev_run", False) or self.selection is not None
-        if not trial and epochs is not None and 0 < epochs <= warmup:
+        if not trial and 0 < epochs <= warmup:
             warn_no_effect(
-                f"PrioritySampling has no effect: all {epochs} epochs are warm-up. Lower `warmup_epochs`."
+                f"PrioritySampling has no effect: all {epochs:.3g} epochs are warm-up. Lower `warmup_epochs`."
             )
-
-
-def _progress(trainer: Trainer) -> float:
-    """Return the fraction of the run that is done, 0 where its length is unknown."""
-    total = num_training_steps(trainer)
-    return trainer.global_step / total if total else 0.0
+        schedules = {
+            "beta_end": self.beta_end,
+            "pressure_end": self.pressure_end,
+            "selection.start": getattr(self.selection, "start", None) or None,
+        }
+        for name, value in schedules.items():
+            if value is not None and math.isinf(epochs):
+                warn_no_effect(
+                    f"`{name}` is never reached in a run without a limit. Set `max_steps` or `max_epochs`."
+                )

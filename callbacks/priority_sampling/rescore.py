@@ -10,12 +10,14 @@ from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signatu
 from torch import Tensor
 from torch.utils.data import DataLoader
 
+from lightning_sgd._batches import worker_settings
 from lightning_sgd._distributed import gather
 from lightning_sgd.callbacks._monitoring.extra_batches import to_device
 from lightning_sgd.callbacks._monitoring.module_state import random_states_kept
 from lightning_sgd.callbacks.priority_sampling.borrowed import side_effect_free_eval
 from lightning_sgd.callbacks.priority_sampling.run import PriorityRun
-from lightning_sgd.sampling.batch_rows import BatchRows, FollowedBatch, FollowedCollate
+from lightning_sgd.callbacks.priority_sampling.transfer import has_transfer_hooks
+from lightning_sgd.sampling.batch_rows import FollowedBatch, FollowedCollate
 from lightning_sgd.sampling.priority_loader import check_rows
 from lightning_sgd.sampling.priority_table import UNKNOWN
 
@@ -48,11 +50,16 @@ def _measured(
     followed: FollowedBatch,
 ) -> Tensor:
     """Measure the scores of ``num`` samples; those that the ``collate_fn`` dropped stay unknown."""
-    rows = followed.rows if followed.rows.num_items == num else BatchRows(num)
+    rows = followed.rows.for_draw(num)
     check_rows(rows)
     if followed.batch is None:
         return torch.full((num,), UNKNOWN, device=module.device)
-    scores = run.measured(_step(module, number), to_device(followed.batch, trainer), len(rows))
+    if has_transfer_hooks(trainer):
+        run.transfer.begin(followed.batch, rows)
+    batch = to_device(followed.batch, trainer)
+    run.transfer.end(batch)
+    rows = run.transfer.take() or rows
+    scores = run.measured(_step(module, number), batch, len(rows))
     return rows.of_samples(scores, UNKNOWN)
 
 
@@ -61,7 +68,7 @@ def _batches(trainer: Trainer, indices: Tensor, size: int) -> Any:
     batches = [indices[i : i + size].tolist() for i in range(0, len(indices), size)]
     settings = {
         "collate_fn": FollowedCollate(loader.collate_fn),
-        "num_workers": loader.num_workers,
+        **worker_settings(loader),
     }
     inner = DataLoader(
         loader.dataset, batch_sampler=batches, generator=torch.Generator(), **settings

@@ -12,7 +12,9 @@ from torch import Tensor
 
 from lightning_sgd._batches import clone_batch, take_rows
 from lightning_sgd._distributed import gather
+from lightning_sgd._validation import warn_at_user_line
 from lightning_sgd.callbacks.priority_sampling.borrowed import side_effect_free_eval
+from lightning_sgd.callbacks.priority_sampling.fingerprint import Fingerprint
 from lightning_sgd.callbacks.priority_sampling.loss_listener import LossListener
 from lightning_sgd.callbacks.priority_sampling.report import (
     PriorityHistory,
@@ -20,6 +22,7 @@ from lightning_sgd.callbacks.priority_sampling.report import (
     hardest_sequences,
 )
 from lightning_sgd.callbacks.priority_sampling.settings import check_selectable
+from lightning_sgd.callbacks.priority_sampling.transfer import BatchTransfer
 from lightning_sgd.functional.sampling.priority_sampling import (
     WeightNorm,
     batch_size_gain,
@@ -66,13 +69,18 @@ class PriorityRun:
         if selection is not None:
             selection.prepare(sampler.batch_size)
         self.listener = LossListener(module)
+        self.transfer = BatchTransfer()
+        self.fingerprint: Fingerprint = {}
+        """Identifies the data that the scores belong to."""
+        self.is_ragged = False
+        """Whether batches may hold lists with one entry per sample."""
         self.history = PriorityHistory()
         self.classes = np.full(sampler.num_in_dataset, -1, dtype=np.int32)
         self.token_losses: Tensor | None = None
         """Latest loss per token of each sample, for the closing message; ``None`` unless samples are sequences."""
         self.num_batches = self.num_by_priority = self.num_rows = self.num_trained = 0
         self._generator = torch.Generator().manual_seed(seed)
-        self._has_diverged = False
+        self._has_diverged = self._warned_of_labels = False
         self._draw: Draw | None = None
         self._rows = BatchRows(0)
         self._weights: Tensor | None = None
@@ -83,6 +91,12 @@ class PriorityRun:
         self._needs_graph = score == "grad_norm"
 
     # A batch.
+
+    def begin_transfer(self, batch: Any, rows: BatchRows) -> None:
+        """Follow the batch that has just been loaded; a monitor may transfer others before the step."""
+        if self.transfer.rows is None:
+            num_drawn = self.sampler.pending[0].indices.numel() // self.sampler.num_replicas
+            self.transfer.begin(batch, rows.for_draw(num_drawn))
 
     def begin_batch(
         self, beta: float, norm: WeightNorm, progress: float, rows: BatchRows | None = None
@@ -98,9 +112,7 @@ class PriorityRun:
         draw, sampler = self.sampler.take(), self.sampler
         self._draw, self._scores, self._token_losses = draw, None, None
         num_drawn = draw.indices.numel() // sampler.num_replicas
-        # `__getitems__` of a data set may make the batch itself, in order by contract; then the number is not known.
-        is_counted = rows is not None and rows.num_items == num_drawn
-        self._rows = rows if rows is not None and is_counted else BatchRows(num_drawn)
+        self._rows = self.transfer.take() or (rows or BatchRows(0)).for_draw(num_drawn)
         self._weights = draw.weights(sampler.num_in_dataset, beta, norm)
         if self.selection is not None:
             # Not the number of rows, which a `collate_fn` may change on one rank alone.
@@ -205,6 +217,12 @@ class PriorityRun:
             self.selection.load_state_dict(learned)
             sampler.num_candidates = self.selection.num_candidates
 
+    def forget(self) -> None:
+        """Discard everything that is known about individual samples."""
+        self.sampler.table.forget()
+        self.classes.fill(-1)
+        self.token_losses = None
+
     def refresh(self, scores: Tensor) -> None:
         """Enter new scores of all samples.
 
@@ -263,6 +281,7 @@ class PriorityRun:
             "generator": self._generator.get_state(),
             "counts": [self.num_batches, self.num_by_priority, self.num_rows, self.num_trained],
             "history": self.history.state_dict(),
+            "fingerprint": dict(self.fingerprint),
             **({} if self.token_losses is None else {"token_losses": self.token_losses.clone()}),
         }
 
@@ -275,6 +294,7 @@ class PriorityRun:
         self._generator.set_state(state["generator"])
         self.num_batches, self.num_by_priority, self.num_rows, self.num_trained = state["counts"]
         self.history.load_state_dict(state["history"])
+        self.fingerprint = dict(state.get("fingerprint", {}))
         self.token_losses = state["token_losses"].clone() if "token_losses" in state else None
 
     # Within a training step.
@@ -297,10 +317,10 @@ class PriorityRun:
                 looked_at = self.measured(trial, batch, num_rows)
             scores = finite(self._reduced(looked_at.cpu(), self._of_rows(self._draw.indices)))
             rows, weights = self.selection.choose(scores, self._of_rows(self._numbers))
-            part, num = take_rows(batch, rows, num_rows), len(rows)
+            part, num = take_rows(batch, rows, num_rows, self.is_ragged), len(rows)
         elif num_rows > self.sampler.batch_size:  # candidates, but it was switched off meanwhile
             num = self.sampler.batch_size
-            part, weights = take_rows(batch, torch.arange(num), num_rows), None
+            part, weights = take_rows(batch, torch.arange(num), num_rows, self.is_ragged), None
         recorder, output = self._listen(step, part, num, weights)
         found = self._found(recorder, output)
         if looked_at is None:
@@ -360,8 +380,20 @@ class PriorityRun:
         if self._draw is None or recorder.classes is None:
             return
         own = self._of_rows(self._draw.indices).numpy()
-        if len(own) == recorder.num_samples:
-            self.classes[own] = recorder.classes.cpu().numpy()
+        if len(own) != recorder.num_samples:
+            return
+        before, now = self.classes[own], recorder.classes.cpu().numpy()
+        self.classes[own] = now
+        # MixUp's second loss and a selection see the labels in another order by design.
+        is_comparable = recorder.num_losses == 1 and self.selection is None and self._rows.is_known
+        has_changed = (before != now) & (before >= 0) & (now >= 0)
+        if is_comparable and not self._warned_of_labels and has_changed.any():
+            self._warned_of_labels = True
+            warn_at_user_line(
+                "PrioritySampling saw the label of a sample change. Unless labels are meant to vary, scores are going "
+                "to the wrong samples: reorder rows in `on_after_batch_transfer` instead of `training_step`, and "
+                "replace data with `reload_dataloaders_every_n_epochs`."
+            )
 
     # Small things.
 

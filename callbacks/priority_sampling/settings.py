@@ -9,7 +9,6 @@ from typing import Any
 
 import torch
 from lightning.pytorch import LightningModule, Trainer
-from lightning.pytorch.callbacks import BatchSizeFinder, LearningRateFinder
 from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 from torch import Tensor
 
@@ -108,18 +107,6 @@ def refuse_unsupported(trainer: Trainer, pl_module: LightningModule) -> None:
         "0 with PrioritySampling",
         trainer.overfit_batches,  # type: ignore[attr-defined]  # set by a connector
         "Lightning replaces the sampler for it.",
-    )
-    finders = [
-        type(callback).__name__
-        for callback in trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
-        if isinstance(callback, (BatchSizeFinder, LearningRateFinder))
-    ]
-    expect(
-        not finders,
-        "callbacks",
-        "without a finder when using PrioritySampling",
-        finders,
-        "Its trial runs skip callback hooks. Run it in a separate Trainer first.",
     )
     ranks = (trainer.distributed_sampler_kwargs or {"num_replicas": 1})["num_replicas"]
     expect(

@@ -36,6 +36,10 @@ class BatchRows:
         """The number of rows."""
         return self.num_items if self.order is None else len(self.order)
 
+    def for_draw(self, num_drawn: int) -> BatchRows:
+        """Return these rows, or one per sample if ``__getitems__`` built the batch, which keeps the order."""
+        return self if self.num_items == num_drawn else BatchRows(num_drawn)
+
     def of_rows(self, values: Tensor) -> Tensor:
         """Select the value of each row from one value per drawn sample."""
         return values if self.order is None else values[self._index(values)]

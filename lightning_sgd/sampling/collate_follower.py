@@ -196,9 +196,10 @@ class CollateFollower(TorchFunctionMode):
         if plain in _BY_ELEMENT:
             return _by_element(known, result)
         first = self._tensor_origin(args[0]) if args else None
-        if first is None or first.dim is None or len(known) > 1:
+        is_indexing = name == "__getitem__"  # the index may be a mask computed from the batch
+        if first is None or first.dim is None or (len(known) > 1 and not is_indexing):
             return None
-        if name == "__getitem__":
+        if is_indexing:
             return _indexed(first, args[0], args[1])
         if plain in _RESHAPING:
             keeps = first.dim == 0 and result.ndim > 0 and len(result) == len(args[0])
@@ -242,6 +243,10 @@ class CollateFollower(TorchFunctionMode):
             return
         if value_origin.merges or (origin is not None and origin.merges):
             self._note(target, _MERGED)
+            return
+        is_whole = index is Ellipsis or (isinstance(index, slice) and index == slice(None))
+        if is_whole and value.shape == target.shape:
+            self._note(target, value_origin)
             return
         row = index[0] if isinstance(index, tuple) and index else index
         if origin is not None and origin.dim != 0:
@@ -381,7 +386,7 @@ def _indexed(origin: Origin, tensor: Tensor, index: Any) -> Origin | None:
     if isinstance(row[0], bool):
         return None
     try:
-        rows = torch.arange(len(origin.rows))[row[0]]
+        rows = torch.arange(len(origin.rows))[_on_cpu(row[0])]
     except (IndexError, TypeError):
         return None
     taken = [origin.rows[each] for each in rows.flatten().tolist()]
@@ -399,7 +404,7 @@ def _moved(
         return None
     column = torch.arange(num).view([num if each == dim else 1 for each in range(args[0].ndim)])
     try:
-        moved = func(column, *args[1:], **kwargs)
+        moved = func(column, *map(_on_cpu, args[1:]), **kwargs)
     except (IndexError, RuntimeError):  # it moves along another dimension
         return None
     long = [each for each, size in enumerate(moved.shape) if size != 1]
@@ -416,3 +421,7 @@ def _dim_of(name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> int:
         return 0
     dim = args[1] if len(args) > 1 else kwargs.get("dim", kwargs.get("axis", 0))
     return int(dim) if isinstance(dim, int) else 0
+
+
+def _on_cpu(value: Any) -> Any:
+    return value.cpu() if isinstance(value, Tensor) else value

@@ -16,6 +16,7 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
+from lightning_sgd._batches import worker_settings
 from lightning_sgd._validation import Words, expect, warn_at_user_line
 from lightning_sgd.sampling.batch_rows import BatchRows, FollowedCollate
 from lightning_sgd.sampling.priority_sampler import PriorityBatchSampler, PrioritySampler
@@ -69,7 +70,7 @@ class PriorityDataLoader(DataLoader[Any]):
         # prefetch in the order of another epoch.
         epoch = self.priorities.epoch
         if self._running_epoch == epoch:
-            yield from self._in_order()
+            yield from self.without_priorities()
             return
         self._running_epoch = epoch
         self.arrived.clear()
@@ -79,6 +80,17 @@ class PriorityDataLoader(DataLoader[Any]):
                 yield followed.batch
         finally:
             self._running_epoch = None if self._running_epoch == epoch else self._running_epoch
+
+    def without_priorities(self, shuffle: bool = False) -> DataLoader[Any]:
+        """Return a plain loader over the same data; it uses the global generator only to shuffle."""
+        return DataLoader(
+            self.dataset,
+            self.batch_size,
+            shuffle,
+            collate_fn=self.collate_fn,
+            generator=None if shuffle else torch.Generator(),
+            **worker_settings(self),
+        )
 
     def state_dict(self) -> dict[str, int]:
         """Return the number of the epoch; the owner of the sampler keeps its state."""
@@ -108,17 +120,9 @@ class PriorityDataLoader(DataLoader[Any]):
             warn_at_user_line(
                 "PrioritySampling cannot tell whether `collate_fn` keeps the order of its samples, and assumes that it "
                 "does, as tokenizing and padding do. If it sorts, drops or mixes them, "
-                "do that in the data set or in `training_step` instead."
+                "do that in the data set or in `on_after_batch_transfer` instead."
             )
         self.arrived.append(rows)
-
-    def _in_order(self) -> DataLoader[Any]:
-        return DataLoader(
-            self.dataset,
-            self.batch_size,
-            collate_fn=self.collate_fn,
-            generator=torch.Generator(),
-        )
 
 
 def check_rows(rows: BatchRows) -> None:

@@ -88,6 +88,13 @@ class PriorityTable:
         """The fraction of the samples that were never drawn."""
         return 1 - float(np.float32(np.count_nonzero(self._is_drawn) / self.num_samples))
 
+    def forget(self) -> None:
+        """Discard all scores."""
+        self._scores.fill(1.0)
+        self._measured_at.fill(-1)
+        self._is_drawn.fill(False)
+        self.rebuild(1)
+
     def rebuild(self, num_updates_per_epoch: int) -> None:
         """Let old scores decay, and enter them into the tree; once per epoch.
 

@@ -104,7 +104,7 @@ def _are_same(one: Mapping[Place, Any], other: Mapping[Place, Any]) -> bool:
         its = other[path]
         if value is its or (isinstance(value, str) and value == its):
             continue
-        mine, others = _array(value), _array(its)
+        mine, others = as_array(value), as_array(its)
         if mine is None or others is None or not np.array_equal(mine, others):
             return False
     return True
@@ -128,8 +128,8 @@ def _matches(column: Any, values: Sequence[Any]) -> tuple[Matches | None, bool]:
         return np.array([[row == value for value in values] for row in column], dtype=bool), True
     if isinstance(column, (list, tuple)) and any(isinstance(each, str) for each in column):
         return None, True
-    rows = _array(column)
-    arrays = [_array(value) for value in values]
+    rows = as_array(column)
+    arrays = [as_array(value) for value in values]
     if rows is None or any(each is None for each in arrays):
         return None, True
     found = [each.reshape(-1) for each in arrays if each is not None]
@@ -188,7 +188,8 @@ def _equal(rows: NDArray[Any], values: NDArray[Any]) -> Matches:
     return result
 
 
-def _array(value: Any) -> NDArray[Any] | None:
+def as_array(value: Any) -> NDArray[Any] | None:
+    """Return dense numeric data as an array, and ``None`` for anything else."""
     if isinstance(value, Tensor):
         if value.is_sparse or value.is_nested or value.is_quantized or value.device.type == "meta":
             return None

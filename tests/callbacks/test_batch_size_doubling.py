@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from functools import partial
 
 import pytest
@@ -11,6 +12,7 @@ from lightning.pytorch.callbacks import GradientAccumulationScheduler, LearningR
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.plugins import MixedPrecision
 from support.training import Regression, TwoOptimizers, loss_of, network, trainer
+from torch.optim.lr_scheduler import LambdaLR, OneCycleLR
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_sgd import (
@@ -236,7 +238,93 @@ def test_data_without_a_batch_size_cannot_be_reloaded(tmp_path):
         running.fit(Regression(sgd), Data().train_dataloader())
 
 
+def reloading(**settings):
+    return BatchSizeDoubling(every_n_epochs=1, mode="reload", **settings)
+
+
+@pytest.mark.parametrize("limit", [{"max_epochs": 3}, {"max_epochs": -1, "max_steps": 28}])
+def test_only_batch_sizes_that_were_used_are_reported(tmp_path, limit):
+    callback = reloading()
+    steps, running = fit(tmp_path, callback, data=Data(16), **limit)
+    logged = running.callback_metrics["batch_size_doubling/batch_size"]
+    assert callback.batch_size == logged == steps.sizes[-1] == 16
+
+
+def test_a_finished_run_continues_with_the_next_batch_size(tmp_path):
+    class Estimating(Validated):
+        def configure_optimizers(self):
+            assert self.trainer.estimated_stepping_batches  # loads the data early
+            return super().configure_optimizers()
+
+    fit(tmp_path, reloading(), SaveAt(16), data=Data(16), max_epochs=1)
+    callback = reloading()
+    running = trainer(tmp_path, callbacks=[callback])
+    running.fit(Estimating(sgd), Data(16), ckpt_path=tmp_path / "middle.ckpt")
+    assert (running.global_step, callback.batch_size) == (24, 8)
+
+
+def test_a_batch_size_in_hparams_grows_but_is_saved_as_given(tmp_path):
+    class Saved(Data):
+        def __init__(self, batch_size=SIZE):
+            super().__init__(16)
+            self.save_hyperparameters()
+
+        def train_dataloader(self):
+            return DataLoader(self.samples, self.hparams.batch_size)
+
+    steps, _ = fit(tmp_path, reloading(), SaveAt(20), data=Saved())
+    assert steps.sizes == [4] * 16 + [8] * 8
+    assert Saved.load_from_checkpoint(tmp_path / "middle.ckpt").hparams.batch_size == SIZE
+
+
+def test_loaders_that_ignore_the_batch_size_are_rejected(tmp_path):
+    class Fixed(Data):
+        def train_dataloader(self):
+            return DataLoader(self.samples, SIZE)
+
+    callback, module = reloading(lr="scale", critical_batch_size=100.0), Regression(sgd)
+    with pytest.raises(ValueError, match="batch size of 8 after the reload, got 4"):
+        fit(tmp_path, callback, data=Fixed())
+    assert (callback.batch_size, callback.state_dict()["lr_factor"]) == (SIZE, 1.0)
+    module.batch_size = SIZE
+    with pytest.raises(ValueError, match="a loader passed to `fit`"):
+        trainer(tmp_path, callbacks=[reloading()]).fit(module, Data().train_dataloader())
+
+
+@pytest.mark.parametrize(("mode", "expected"), [("reload", 3 + 1 + 1), ("accumulate", 3 * 3)])
+def test_an_integer_validation_interval(tmp_path, mode, expected):
+    callback = BatchSizeDoubling(every_n_epochs=1, mode=mode)
+    steps, running = fit(tmp_path, callback, data=Data(16), max_epochs=3, val_check_interval=5)
+    assert (steps.validations, running.val_check_interval) == (expected, 5)
+    torch.testing.assert_close(steps.weights[-1], by_hand(steps.sizes, Data(16)))
+
+
+def test_limited_epochs_shrink_only_when_the_data_runs_out(tmp_path):
+    tail = TailAveraging(0.5)
+    steps, _ = fit(tmp_path, reloading(), tail, data=Data(16), max_epochs=3, limit_train_batches=6)
+    assert (len(steps.sizes), tail.num_averaged) == (6 + 6 + 4, 8)
+
+
 # Everything else
+
+
+@pytest.mark.parametrize(
+    ("make", "when", "expected"),
+    [
+        (partial(OneCycleLR, max_lr=0.1, total_steps=32), "planned", "warning .* length to 24"),
+        (partial(OneCycleLR, max_lr=0.1, total_steps=24), "planned", "ok"),
+        (partial(LambdaLR, lr_lambda=lambda step: 1 - step / 32), "planned", "warning .* 24 steps"),
+        (partial(OneCycleLR, max_lr=0.1, total_steps=32), "noise_scale", "warning .* `max_steps`"),
+    ],
+)
+def test_a_schedule_that_is_cut_short_is_named(tmp_path, caplog, make, when, expected):
+    caplog.set_level("INFO", "lightning.pytorch.utilities.rank_zero")
+    module = Validated(sgd, lambda optimizer: {"scheduler": make(optimizer), "interval": "step"})
+    trainer(tmp_path, callbacks=[BatchSizeDoubling(16, when=when), Measured({})]).fit(
+        module, Data(16)
+    )
+    (line,) = (line for line in caplog.text.splitlines() if "learning rate:" in line)
+    assert re.match(expected, line.strip())
 
 
 @pytest.mark.parametrize("step", [2, 4, 7, 9, 10])

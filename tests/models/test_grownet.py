@@ -13,6 +13,7 @@ from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import EMAWeightAveraging, LearningRateMonitor, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.strategies import DDPStrategy
+from support.priority_training import OpenedInWorkers
 from support.training import trainer
 from support.waiting import HANG_TIMEOUT
 from torch import nn
@@ -555,6 +556,38 @@ def test_an_optimizer_for_the_whole_training_is_refused(tmp_path):
     model.configure_optimizers = lambda: SGD(model.parameters())  # as LightningCLI does it
     with pytest.raises(ValueError, match="Each phase creates its own optimizer"):
         fit(tmp_path, model)
+
+
+def test_cached_scores_do_not_pass_to_other_rows(tmp_path):
+    class Changing(GrowNet):
+        def train_dataloader(self):
+            return loader(X + (self.current_epoch >= 3), Y)
+
+        def on_after_batch_transfer(self, batch, dataloader_idx):
+            return [column.flip(0) for column in batch]
+
+    def trained(cache):
+        model = Changing(
+            4, loss="squared_error", num_learners=3, cache_features=cache, lr=0.05, **PLAIN
+        )
+        trainer(tmp_path, max_epochs=-1, reload_dataloaders_every_n_epochs=1).fit(model)
+        return model.state_dict()
+
+    torch.testing.assert_close(trained(True), trained(False))
+
+
+@pytest.mark.ranks
+def test_data_that_only_workers_can_read(tmp_path):
+    ours, expected = small(num_learners=1), small(num_learners=1)
+    fit(tmp_path, ours, OpenedInWorkers(TensorDataset(X, Y)).loader(32))
+    fit(tmp_path, expected)
+    assert_equal(weights(ours), weights(expected))
+
+
+def test_max_steps_within_a_stage_is_warned_about(tmp_path):
+    fit(tmp_path, small(), max_steps=9, max_epochs=4)  # exactly two stages
+    with pytest.warns(UserWarning, match="`max_steps=8` ends training in the middle of stage 1"):
+        fit(tmp_path, small(), max_steps=8)
 
 
 def test_an_end_within_a_stage_is_warned_about(tmp_path):

@@ -9,7 +9,7 @@ import torch
 from lightning.pytorch import Callback, LightningModule
 from lightning.pytorch.strategies import DDPStrategy
 from torch.nn.functional import cross_entropy
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 from lightning_sgd import PrioritySampling, priority_mean
 from support.training import trainer
@@ -46,6 +46,27 @@ class Clusters(Dataset):
             if self.batch_format == "dict"
             else item
         )
+
+
+class OpenedInWorkers(Dataset):
+    """Is readable only after its ``worker_init_fn`` ran, like a data set in an HDF5 file."""
+
+    def __init__(self, data):
+        self.data, self.file = data, None
+
+    def __len__(self):
+        return len(self.data)
+
+    def __getitem__(self, i):
+        return self.file[i]
+
+    @staticmethod
+    def open(worker_id):
+        dataset = get_worker_info().dataset
+        dataset.file = dataset.data
+
+    def loader(self, batch_size):
+        return DataLoader(self, batch_size, num_workers=1, worker_init_fn=self.open)
 
 
 def as_sample(items):

@@ -202,12 +202,17 @@ class TangentKernelOperator:
     def _examine(self) -> int:
         """Reject other outputs than rows, and return the bytes that a forward pass keeps for one input."""
         there = (*self._params.values(), *self._fixed.values(), self._batches[0])
-        own = {tensor.untyped_storage().data_ptr() for tensor in there}
+        own = {
+            tensor.untyped_storage().data_ptr()
+            for tensor in there
+            if tensor.layout == torch.strided
+        }
         kept: dict[int, int] = {}
 
         def count(tensor: Tensor) -> Tensor:
-            storage = tensor.untyped_storage()
-            kept[storage.data_ptr()] = storage.nbytes()
+            if tensor.layout == torch.strided:  # jagged and sparse tensors have no single storage
+                storage = tensor.untyped_storage()
+                kept[storage.data_ptr()] = storage.nbytes()
             return tensor
 
         hooks = torch.autograd.graph.saved_tensors_hooks(count, lambda tensor: tensor)

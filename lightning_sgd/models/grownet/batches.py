@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
+from lightning_sgd._batches import worker_settings
 from lightning_sgd._random_states import random_states, set_random_states
 from lightning_sgd._validation import Words, expect
 
@@ -79,6 +80,7 @@ def read_targets(loader: Any) -> tuple[Tensor, Tensor | None]:
             batch_size=4096,
             collate_fn=loader.collate_fn,
             generator=torch.Generator(),
+            **worker_settings(loader),
         )
     labels = [read_rows(batch)[1] for batch in loader]
     set_random_states(states)

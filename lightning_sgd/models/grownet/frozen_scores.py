@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
+from lightning_sgd._batches import worker_settings
 from lightning_sgd._random_states import random_states, set_random_states
 from lightning_sgd.models.grownet.batches import read_batch
 from lightning_sgd.models.grownet.ensemble import Ensemble
@@ -85,7 +86,8 @@ def read_inputs(loader: Any) -> Tensor | None:
         loader: The training dataloader, which is not advanced.
     """
     states, parts, num_values = random_states(), [], 0
-    for batch in DataLoader(loader.dataset, batch_size=CHUNK, collate_fn=loader.collate_fn):
+    workers = worker_settings(loader)
+    for batch in DataLoader(loader.dataset, CHUNK, collate_fn=loader.collate_fn, **workers):
         parts.append(read_batch(batch).features)
         num_values += parts[-1].numel()
         if num_values > MAX_VALUES:

@@ -237,6 +237,7 @@ class GrowNet(PhasedModule):
     def on_train_start(self) -> None:
         """Set up the feature cache, if applicable."""
         super().on_train_start()
+        self._frozen_scores = None  # an interrupted run leaves its cache behind
         # Several ranks would each compute all rows; on a GPU, looking them up takes longer than computing them.
         is_alone = self.trainer.world_size == 1 and self.device.type == "cpu"
         loader = self.trainer.train_dataloader

@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_sgd._run_log import announce
+from lightning_sgd._training_length import num_training_epochs
 from lightning_sgd._validation import warn_at_user_line
 from lightning_sgd.models.grownet.ensemble import Ensemble
 from lightning_sgd.models.grownet.growth import expect_growth_possible, renew_optimizer
@@ -262,12 +263,18 @@ class PhasedModule(LightningModule):
             self.train()
 
     def _warn_of_half_a_stage(self) -> None:
-        last = self.trainer.max_epochs
-        phase = self._phase_of(last - 1) if last is not None and last > 0 else None
-        if phase is None or phase.is_last or getattr(self.trainer, "fast_dev_run", False):
+        trainer = self.trainer
+        last = num_training_epochs(trainer)
+        phase = self._phase_of(math.ceil(last) - 1) if 0 < last < math.inf else None
+        if (
+            phase is None
+            or (phase.is_last and last % 1 == 0)
+            or getattr(trainer, "fast_dev_run", False)
+        ):
             return
         num_epochs = self._first_epoch + self.plan.num_epochs(self._first_stage)
+        limit = "max_epochs" if last == trainer.max_epochs else "max_steps"
         warn_at_user_line(
-            f"`max_epochs={last}` ends training in the middle of stage {phase.stage}. Set it to -1, or to "
-            f"{num_epochs} for all stages: the model stops training automatically."
+            f"`{limit}={getattr(trainer, limit)}` ends training in the middle of stage {phase.stage}. Set it to -1: "
+            f"the model stops training automatically, after {num_epochs} epochs."
         )

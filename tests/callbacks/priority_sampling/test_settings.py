@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import pytest
 import torch
-from lightning.pytorch.callbacks import BatchSizeFinder, LearningRateFinder
 from support.priority_training import B, Clusters, N, fit, loader, quiet
-from support.training import trainer
 from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
 
 from lightning_sgd import NoEffectWarning, OutsideIntendedUseWarning, Presampling
-from lightning_sgd.callbacks.priority_sampling.settings import refuse_unsupported
 
 
 class Stream(IterableDataset):
@@ -72,14 +69,6 @@ def test_data_that_cannot_be_used_are_refused(tmp_path, data, message):
 def test_overfitting_on_purpose_is_refused(tmp_path):
     with pytest.raises(ValueError, match="`overfit_batches` to be 0 with PrioritySampling"):
         fit(tmp_path, quiet(), overfit_batches=1)
-
-
-@pytest.mark.parametrize("finder", [BatchSizeFinder, LearningRateFinder])
-def test_finders_which_train_on_trial_are_refused(tmp_path, finder):
-    with pytest.raises(
-        ValueError, match=rf"got \['{finder.__name__}'\].* Run it in a separate Trainer"
-    ):
-        refuse_unsupported(trainer(tmp_path, callbacks=[finder()]), None)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,55 @@
+"""Keep track of the samples of a batch through Lightning's batch-transfer hooks."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from lightning.pytorch.core.hooks import DataHooks
+from lightning.pytorch.utilities.model_helpers import is_overridden
+
+from lightning_sgd._validation import warn_at_user_line
+from lightning_sgd.sampling.batch_rows import BatchRows
+from lightning_sgd.sampling.row_follower import RowFollower
+
+_HOOKS = "on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer"
+
+
+def has_transfer_hooks(trainer: Any) -> bool:
+    """Return whether user code sees a batch between the data loader and the training step."""
+    owners = trainer.lightning_module, trainer.datamodule
+    return any(is_overridden(hook, owner, DataHooks) for hook in _HOOKS for owner in owners)
+
+
+class BatchTransfer:
+    """Follows one batch at a time. Not a context manager, because no single call of Lightning spans the hooks."""
+
+    def __init__(self) -> None:
+        self._follower: RowFollower | None = None
+        self._warned = False
+        self.rows: BatchRows | None = None
+        """The rows of the batch being followed, until :meth:`take`."""
+
+    def begin(self, batch: Any, rows: BatchRows) -> None:
+        """Start following a batch, before the first hook."""
+        self.rows, self._follower = rows, RowFollower(batch, rows)
+        self._follower.__enter__()
+
+    def end(self, batch: Any = None) -> None:
+        """Stop following, with the result of the last hook or, after an exception, without."""
+        follower, self._follower = self._follower, None
+        if follower is None:
+            return
+        follower.__exit__(None, None, None)
+        if (rows := follower.rows_of(batch)) is not None:
+            self.rows = rows
+        elif not self._warned:
+            self._warned = True
+            warn_at_user_line(
+                "PrioritySampling cannot tell whether the batch-transfer hooks keep the order of the rows, and assumes "
+                "that they do. If they reorder or drop rows, index every tensor of the batch, as in `x[order]`."
+            )
+
+    def take(self) -> BatchRows | None:
+        """Return the rows after the hooks, once; ``None`` if no batch was followed."""
+        rows, self.rows = self.rows, None
+        return rows

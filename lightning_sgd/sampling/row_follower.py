@@ -1,0 +1,71 @@
+"""Follow the rows of a collated batch through code that may reorder, drop or repeat them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils.weak import WeakIdKeyDictionary
+
+from lightning_sgd._batches import tensors_in
+from lightning_sgd.sampling.batch_rows import BatchRows
+from lightning_sgd.sampling.collate_follower import CollateFollower, Origin
+
+
+class RowFollower(CollateFollower):
+    """Track the rows of a batch through the torch functions called while this mode is active.
+
+    No data is copied. Only an index that selects rows is read from the device.
+
+    Args:
+        batch: The collated batch.
+        rows: The samples of its rows.
+    """
+
+    def __init__(self, batch: Any, rows: BatchRows) -> None:
+        super().__init__([])
+        self._rows = rows
+        # Weak, so that the intermediate results of an augmentation are freed.
+        self._tensors = WeakIdKeyDictionary()
+        origin = Origin(tuple(1 << row for row in range(len(rows))), dim=0)
+        for tensor in tensors_in(batch).values():
+            is_dense = tensor.layout == torch.strided and not tensor.is_nested
+            if is_dense and tensor.shape[:1] == (len(rows),):
+                self._note(tensor, origin)
+
+    def rows_of(self, batch: Any) -> BatchRows | None:
+        """Return the samples of the rows of the resulting batch, or ``None`` if they cannot be traced."""
+        tensors = sorted(tensors_in(batch).values(), key=lambda tensor: -tensor.numel())
+        orders = [order for order in map(self._order, tensors) if order]
+        if len(self._rows) == 1 or batch is None:
+            return self._rows
+        if any((origin := self._origin(each)) and origin.merges for each in tensors):
+            # MixUp: a row counts as the sample that was in its place.
+            if not orders or tuple(range(len(self._rows))) in orders:
+                return self._rows
+        elif not orders or (len(set(orders)) > 1 and not self._order(tensors[0])):
+            return None
+        # The inputs decide, as the largest tensor; a hook may leave metadata as it was.
+        order = orders[0]
+        if (unique := tuple(dict.fromkeys(order))) in orders:  # several views share one target
+            order = unique
+        if order == tuple(range(len(self._rows))):
+            return self._rows
+        before = self._rows.order or range(len(self._rows))
+        return replace(self._rows, order=tuple(before[row] for row in order))
+
+    def _order(self, tensor: Tensor) -> tuple[int, ...] | None:
+        origin = self._origin(tensor)
+        if origin is None or origin.dim is None or not all(origin.rows):
+            return None
+        if tensor.shape[origin.dim : origin.dim + 1] != (len(origin.rows),):
+            return None
+        return tuple(row.bit_length() - 1 for row in origin.rows)
+
+    def _origin(self, value: Any) -> Origin | None:
+        return self._tensors.get(value) if isinstance(value, Tensor) else None
+
+    def _note(self, result: Any, origin: Origin | None) -> None:
+        self._tensors[result] = origin

@@ -1,0 +1,182 @@
+"""Scores and weights stay with their samples through transfer hooks, reloads, workers and selection."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from support.priority_training import (
+    B,
+    Clusters,
+    Linear,
+    N,
+    OpenedInWorkers,
+    fit,
+    loader,
+    quiet,
+)
+from support.training import trainer
+from torch.overrides import _get_current_function_mode
+from torch.utils.data import DataLoader
+
+from lightning_sgd import CriticalBatchSizeMonitor, InBatchSelection
+
+
+def first_feature(batch, outputs):
+    return batch[1][:, 0].abs()
+
+
+def scoring(**settings):
+    return quiet(score=first_feature, half_life=None, **settings)
+
+
+def assert_own_scores(callback, data=None, at_least=N):
+    table = callback.run.sampler.table
+    seen = table.measured_at >= 0
+    assert seen.sum() >= at_least
+    torch.testing.assert_close(table.scores[seen], (data or Clusters()).x[seen, 0].abs())
+
+
+def hooked(change, hook="on_after_batch_transfer"):
+    return type("Hooked", (Linear,), {hook: lambda self, batch, *_: change(*batch)})()
+
+
+def permuted(*batch):
+    order = torch.randperm(len(batch[0]), generator=torch.Generator().manual_seed(0))
+    return [each[order] for each in batch]
+
+
+def in_place(*batch):
+    for each in batch:
+        each[:] = each.flip(0)
+    return batch
+
+
+def monitor():
+    return CriticalBatchSizeMonitor(
+        num_batches=4, every_n_steps=7, max_overhead=None, save_figure=False
+    )
+
+
+@pytest.mark.parametrize(
+    "hook", ["on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer"]
+)
+def test_permuting_rows_changes_neither_scores_nor_training(tmp_path, hook):
+    callback = scoring(refresh_every_n_epochs=2)
+    ours, _, _ = fit(tmp_path, callback, hooked(permuted, hook), watch=False, callbacks=[monitor()])
+    expected, _, _ = fit(tmp_path, scoring(refresh_every_n_epochs=2))
+    assert_own_scores(callback)
+    torch.testing.assert_close(ours.layer.weight, expected.layer.weight)
+
+
+CHANGES = {
+    "in place": in_place,
+    "sorted": lambda *batch: [each[batch[1][:, 1].argsort()] for each in batch],
+    "filtered": lambda *batch: [each[batch[0] % 7 > 0] for each in batch],
+    "repeated": lambda *batch: [torch.cat([each, each]) for each in batch],
+    "metadata left": lambda index, x, y: (index, *permuted(x, y)),
+    "augmented": lambda index, x, y: permuted(index, x @ torch.eye(5), y),
+    "mixed": lambda index, x, y: (index.flip(0), x + 0.0 * x.flip(0), y),
+}
+
+
+@pytest.mark.parametrize("name", CHANGES)
+def test_rows_are_followed_through_collate_and_hook(tmp_path, name):
+    callback = scoring()
+    data = loader(collate_fn=lambda items: torch.utils.data.default_collate(items[::-1]))
+    fit(tmp_path, callback, hooked(CHANGES[name]), data, watch=False, max_epochs=2)
+    assert_own_scores(callback, at_least=42)
+
+
+def test_rows_that_cannot_be_followed_warn(tmp_path):
+    class Reordering(Linear):
+        def training_step(self, batch, batch_idx):
+            return super().training_step(permuted(*batch), batch_idx)
+
+    with pytest.warns(UserWarning, match="cannot tell whether the batch-transfer hooks"):
+        fit(tmp_path, quiet(), hooked(lambda *batch: [torch.tensor(x.tolist()) for x in batch]))
+    with pytest.warns(UserWarning, match="saw the label of a sample change"):
+        fit(tmp_path, quiet(), Reordering())
+
+
+def test_a_failing_hook_leaves_no_mode_active(tmp_path):
+    with pytest.raises(ZeroDivisionError):
+        fit(tmp_path, quiet(), hooked(lambda *_: 1 / 0))
+    assert _get_current_function_mode() is None
+
+
+@pytest.mark.parametrize("same_object", [False, True])
+def test_a_new_chunk_of_the_same_length_gets_new_scores(tmp_path, same_object):
+    class Chunks(Linear):
+        def train_dataloader(self):
+            if not (same_object and self.current_epoch):
+                self.data = Clusters()
+            self.data.x += self.current_epoch
+            return DataLoader(self.data, B)
+
+    callback, module = scoring(), Chunks()
+    with pytest.warns(UserWarning, match="the samples differ"):
+        trainer(tmp_path, callbacks=[callback], reload_dataloaders_every_n_epochs=1).fit(module)
+    assert_own_scores(callback, module.data, at_least=20)
+
+
+def test_resuming_on_other_data_gets_new_scores(tmp_path):
+    fit(tmp_path, scoring(), max_epochs=2)[2].save_checkpoint(tmp_path / "end.ckpt")
+    callback, data = scoring(), loader()
+    data.dataset.x += 1
+    with pytest.warns(UserWarning, match="the samples differ"):
+        fit(tmp_path, callback, data=data, ckpt_path=tmp_path / "end.ckpt")
+    assert_own_scores(callback, data.dataset, at_least=20)
+
+
+@pytest.mark.parametrize("generator", [None, torch.Generator()])
+def test_random_augmentation_is_not_other_data(tmp_path, generator):
+    class Noisy(Clusters):
+        def __getitem__(self, i):
+            index, x, y = super().__getitem__(i)
+            return index, x + torch.rand(5, generator=generator), y
+
+    callback = quiet()
+    fit(tmp_path, callback, data=DataLoader(Noisy(), B), reload_dataloaders_every_n_epochs=1)
+    assert callback.run.sampler.table.never_drawn == 0
+
+
+@pytest.mark.ranks
+@pytest.mark.slow
+def test_refresh_and_monitors_on_data_that_only_workers_can_read(tmp_path):
+    def trained(*others):
+        callback, data = scoring(refresh_every_n_epochs=1), OpenedInWorkers(Clusters()).loader(B)
+        module, _, _ = fit(tmp_path, callback, data=data, callbacks=others, max_epochs=2)
+        assert_own_scores(callback)
+        return module.layer.weight
+
+    watching = monitor()
+    assert torch.equal(trained(watching), trained())
+    assert watching.noise_scale is not None
+
+
+@pytest.mark.parametrize("size", [2, 5, 10])  # 5 is also the number of features
+def test_selection_from_batches_that_hold_lists(tmp_path, size):
+    class Stacking(Linear):
+        def training_step(self, batch, batch_idx):
+            meta, x, y = batch
+            index = torch.stack([each["index"] for each in meta])
+            return super().training_step((index, torch.stack(x), torch.tensor(y)), batch_idx)
+
+    def collate(items):
+        index, x, y = zip(*items, strict=True)
+        return [{"index": each} for each in index], list(x), tuple(map(int, y))
+
+    def trained(module, collate):
+        callback = quiet(selection=InBatchSelection(start=0.0))
+        fit(
+            tmp_path,
+            callback,
+            module,
+            loader(batch_size=size, collate_fn=collate),
+            watch=False,
+            max_epochs=1,
+        )
+        assert callback.run.num_trained < callback.run.num_rows
+        return module.seen, module.layer.weight
+
+    torch.testing.assert_close(trained(Stacking(), collate), trained(Linear(), None))
