@@ -64,9 +64,9 @@ def num_training_epochs(trainer: Trainer) -> float:
     return _run_until(trainer, trainer.max_steps / steps_per_batch(trainer))[0]
 
 
-def num_batches_done(trainer: Trainer) -> int:
+def num_batches_done(trainer: Any) -> int:
     """Return the number of batches trained on, including those before a resume."""
-    return trainer.fit_loop.epoch_loop.batch_progress.total.processed
+    return int(trainer.fit_loop.epoch_loop.batch_progress.total.processed)
 
 
 def run_progress(trainer: Trainer) -> float:

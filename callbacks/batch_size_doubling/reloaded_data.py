@@ -6,8 +6,6 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from typing import Any
 
-from lightning.pytorch import Trainer
-
 from lightning_sgd._validation import Words, expect
 from lightning_sgd.callbacks._training.patched_attributes import PatchedAttributes
 from lightning_sgd.data.effective_batch import effective_batch_size
@@ -29,10 +27,10 @@ class ReloadedData:
         ValueError: If there is no ``batch_size`` to change, or no ``train_dataloader`` method to read it.
     """
 
-    def __init__(self, trainer: Trainer, factor: int) -> None:
-        self._trainer: Any = trainer  # connectors set attributes that the class does not declare
+    def __init__(self, trainer: Any, factor: int) -> None:
+        self._trainer = trainer  # connectors set attributes that the class does not declare
         source = trainer.fit_loop._data_source
-        modules = self._trainer.datamodule, trainer.lightning_module
+        modules = trainer.datamodule, trainer.lightning_module
         owners = [x for x in modules if x is not None and (_size(x) or _size(x.hparams))]
         got = Words("'reload' for data without the attribute `batch_size`")
         expect(bool(owners), "mode", "'accumulate'", got, _REMEDY)

@@ -385,7 +385,7 @@ class PriorityRun:
         before, now = self.classes[own], recorder.classes.cpu().numpy()
         self.classes[own] = now
         # MixUp's second loss and a selection see the labels in another order by design.
-        is_comparable = recorder.num_losses == 1 and self.selection is None and self._rows.is_known
+        is_comparable = recorder.num_losses == 1 and self.selection is None
         has_changed = (before != now) & (before >= 0) & (now >= 0)
         if is_comparable and not self._warned_of_labels and has_changed.any():
             self._warned_of_labels = True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from typing import Any
 
 from lightning.pytorch.core.hooks import DataHooks
@@ -25,6 +26,7 @@ class BatchTransfer:
 
     def __init__(self) -> None:
         self._follower: RowFollower | None = None
+        self._active = ExitStack()
         self._warned = False
         self.rows: BatchRows | None = None
         """The rows of the batch being followed, until :meth:`take`."""
@@ -32,14 +34,14 @@ class BatchTransfer:
     def begin(self, batch: Any, rows: BatchRows) -> None:
         """Start following a batch, before the first hook."""
         self.rows, self._follower = rows, RowFollower(batch, rows)
-        self._follower.__enter__()
+        self._active.enter_context(self._follower)
 
     def end(self, batch: Any = None) -> None:
         """Stop following, with the result of the last hook or, after an exception, without."""
         follower, self._follower = self._follower, None
         if follower is None:
             return
-        follower.__exit__(None, None, None)
+        self._active.close()
         if (rows := follower.rows_of(batch)) is not None:
             self.rows = rows
         elif not self._warned:

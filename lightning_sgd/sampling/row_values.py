@@ -86,7 +86,9 @@ def _matches_of_size(
             if matches is None or not matches.any(1).all() or matches.all():
                 continue
             if is_single:
-                singles.append((path[-1:] == where[-1:], matches))
+                # A position in a tuple is no name: remapped labels may match another order by chance.
+                is_unnamed = "".join(path[-1:]).isdigit() and not isinstance(column[0], str)
+                singles.append((path[-1:] == where[-1:] and not is_unnamed, matches))
             elif (found & matches).any(1).all():
                 found = found & matches
     for is_named, matches in singles:

@@ -294,7 +294,7 @@ def test_without_learners_the_score_is_the_best_constant(loss, targets, expected
 
 def test_the_initial_score_is_found_in_the_training_data(tmp_path):
     model = small(loss="softmax_cross_entropy", out_features=2)
-    fit(tmp_path, model, loader(X, LABELS), max_steps=1)
+    fit(tmp_path, model, loader(X, LABELS), max_epochs=1)
     shares = LABELS.bincount() / 96
     torch.testing.assert_close(model.ensemble.initial_score, shares.log())
 

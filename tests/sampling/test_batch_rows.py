@@ -220,7 +220,7 @@ def test_rows_are_followed_to_their_samples(make, collate):
 
 def mixed_up(items):
     x, y, number = default_collate(items)
-    return 0.3 * x + 0.7 * x[torch.randperm(NUM)], y, number
+    return 0.3 * x + 0.7 * x[torch.arange(NUM).flip(0)], y, number
 
 
 def rolled(items):
