@@ -19,6 +19,7 @@ from lightning_sgd._protocols import (
     LooksAtIntervals,
     PlansSteps,
 )
+from lightning_sgd._run_checks import check_folders
 from lightning_sgd._training_length import num_training_epochs, num_training_steps, steps_per_batch
 from lightning_sgd._validation import expect
 
@@ -86,8 +87,9 @@ def examine_run(trainer: Trainer) -> Iterator[Finding]:
     Args:
         trainer: In ``on_train_start``, on all ranks.
     """
-    # The only collective, and the first thing that happens: all ranks come here, whatever they find below.
+    # The collectives come first: all ranks come here, whatever they find below.
     yield _about_batches(trainer)
+    check_folders(trainer)
     yield from examine_settings(trainer)
     yield about_position(CombinedLoader(trainer.train_dataloader).flattened)
     yield about_random_states(trainer)

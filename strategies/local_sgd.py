@@ -233,6 +233,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
             replica.share()
         elif self.fragments > 1:
             step = replica.num_steps - self.warmup_steps
+            assert isinstance(self.period, int)  # checked by `read_outer_settings`
             for fragment in due_fragments(step, self.period, self.fragments):
                 self._rounds[replica.index].average(fragment)
         elif self.schedule.is_due(replica.num_steps, replica.num_since):
