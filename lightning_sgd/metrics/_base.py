@@ -18,7 +18,7 @@ class FullPrecisionMetric(Metric, ABC):
 
     def _apply(
         self, fn: Callable[[Tensor], Tensor], exclude_state: Sequence[str] = ""
-    ) -> nn.Module:  # type: ignore[override]  # the signature of torchmetrics, not torch
+    ) -> nn.Module:
         def keep_dtype(state: Tensor) -> Tensor:
             moved = fn(state)
             return moved if moved.dtype == state.dtype else state.to(moved.device)

@@ -16,7 +16,7 @@ pytestmark = [
 
 SHORT_MEMORY = {
     "MaSS": {"lr": 0.5, "alpha": 0.5, "kappa_tilde": 1.5},
-    "MLBFGS": {"lr": 0.5, "momentum": 0.1, "beta": 0.3},
+    "MLBFGS": {"lr": 0.5, "momentum": 0.3, "beta": 0.5, "curvature_every_n_steps": 1},
     "NovoGrad": {"lr": 0.02, "betas": (0.5, 0.5)},
     "SignProx": {"lr": 0.02, "momentum": 0.3},
     "TRAdam": {"lr": 0.03, "betas": (0.5, 0.5), "weight_decay": 0.0},
@@ -52,7 +52,7 @@ VARIANTS = {
     "TRSGD": [{"reset_momentum": True, "inner_lr_decay": "none"}],
 }
 
-CURVATURES = torch.tensor([1.0, 0.7, 0.5])
+CURVATURES = torch.tensor([1.0, 0.4, 0.2])
 # Near 0 the error underflows, near 0.3 it stalls at the rounding error, and from the minimum all gradients are zero.
 STARTS_AND_MINIMA = [(0.5, 0.0), (0.8, 0.3), (0.0, 0.0)]
 

@@ -132,7 +132,7 @@ def model_outputs(result: Any, for_attack: bool = False) -> Tensor:
     expect(isinstance(outputs, Tensor), "model", "a function that returns a tensor", got, remedy)
     wide = outputs.to(accumulation_dtype(outputs.dtype))
     if for_attack and outputs.dtype == torch.float16 and wide.requires_grad:
-        wide.register_hook(_normalized)  # type: ignore[no-untyped-call]  # torch has no annotations here
+        wide.register_hook(_normalized)
     return wide
 
 
