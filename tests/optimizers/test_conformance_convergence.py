@@ -18,7 +18,7 @@ SHORT_MEMORY = {
     "MaSS": {"lr": 0.5, "alpha": 0.5, "kappa_tilde": 1.5},
     "MLBFGS": {"lr": 0.5, "momentum": 0.3, "beta": 0.5, "curvature_every_n_steps": 1},
     "NovoGrad": {"lr": 0.02, "betas": (0.5, 0.5)},
-    "SignProx": {"lr": 0.02, "momentum": 0.3},
+    "SignProx": {"lr": 0.02, "momentum": 0.3, "strength": 1e-3},  # a penalty moves the minimum
     "TRAdam": {"lr": 0.03, "betas": (0.5, 0.5), "weight_decay": 0.0},
     "TRSGD": {"lr": 1.0, "momentum": 0.1, "weight_decay": 0.0},
 }
@@ -43,7 +43,7 @@ VARIANTS = {
     ],
     "SignProx": [
         {"clamp_at_zero": True},
-        {"regularizer": "elastic_net", "l2_strength": 0.01},
+        {"regularizer": "elastic_net", "l2_strength": 1e-3},
         {"regularizer": "group"},
         {"regularizer": "nonnegative"},
         {"regularizer": "box"},
