@@ -91,7 +91,7 @@ def main() -> None:
     """Print a Markdown table."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--rows", type=int, default=1_000_000, help="rows (default: a million)")
-    parser.add_argument("--rounds", type=int, default=3, help="timing rounds (default: 3)")
+    parser.add_argument("--rounds", type=int, default=5, help="timing rounds (default: 5)")
     args = parser.parse_args()
     tasks = {
         "`pandas.read_csv`": pandas.read_csv,

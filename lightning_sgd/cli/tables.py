@@ -15,6 +15,7 @@ from lightning.pytorch.cli import LightningArgumentParser
 from lightning.pytorch.utilities import rank_zero_info
 from torch import Tensor
 
+from lightning_sgd._files import atomic_path
 from lightning_sgd._validation import warn_at_user_line
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.settings import Setting
@@ -124,10 +125,8 @@ class PredictionFile(Callback):
                 f"{num_escaped} cells of {self.path} got a leading apostrophe, because a spreadsheet would run "
                 "them as formulas. Remove it before joining on these cells."
             )
-        beside = self.path.with_name(f"{self.path.name}.part")
-        with beside.open("w", newline="", encoding="utf-8") as file:
+        with atomic_path(self.path) as part, part.open("w", newline="", encoding="utf-8") as file:
             csv.writer(file).writerows(zip(*texts, strict=True))
-        beside.replace(self.path)
         num_rows = len(next(iter(columns.values())))
         rank_zero_info(f"{num_rows} predictions of `{self.data.target}` written to {self.path}")
 

@@ -67,7 +67,7 @@ def test_a_table_becomes_a_model_and_predictions(command, houses, tmp_path):
     assert np.abs(error).mean() < 0.5 * np.abs(houses - houses.mean()).mean()
 
 
-def test_classes_are_predicted_by_name(command, houses, tmp_path):
+def test_classes_are_predicted_by_name(command, complaint, houses, tmp_path):
     command("fit", "--config", "grownet.yaml")
     (saved,) = tmp_path.glob("checkpoints/*.ckpt")
     words = ["--config", "grownet.yaml", "--ckpt_path", saved, "--predictions", "iris.csv"]
@@ -79,6 +79,7 @@ def test_classes_are_predicted_by_name(command, houses, tmp_path):
         chances = {name: float(row[f"target={name}"]) for name in iris.target_names}
         assert sum(chances.values()) == pytest.approx(1, abs=1e-5)
         assert max(chances, key=chances.get) == row["target"]
+    assert "No such file exists" in complaint("predict", *words, "--data.path", "none.csv")
 
 
 def test_mistakes_are_told_in_one_line(complaint, houses):

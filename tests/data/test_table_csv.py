@@ -153,7 +153,7 @@ def test_both_parsers_agree_on_damaged_files(tmp_path, monkeypatch, seed):
     assert 5 < num_errors < 55
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [14, 20])
 def test_bulk_conversion_agrees_with_the_grammar(seed):
     random, pieces = Random(seed), [*"0011..,,+-eE_ x", "200", "inf", "nan", "NA"]
     for _ in range(500):

@@ -176,13 +176,15 @@ class Table:
         distinct = [cell.strip() for cell in column.factorized[0]]
         words = [distinct[index] for index in parsed.invalid]
         numbers = [distinct[index] for index in np.flatnonzero(~np.isnan(parsed.values))]
+        if not numbers and not any(map(is_number, words)):
+            return True
         if "".join(words + numbers).isdigit() and len(set(map(len, words + numbers))) == 1:
             return True  # fixed-width codes, of which only a few may begin with a zero
         if (
             len(parsed.invalid_rows()) <= MAX_INVALID_FRACTION * np.isfinite(parsed.by_row()).sum()
             or (len(numbers) > FEW_VALUES and len(words) <= MAX_INVALID_SPELLINGS)
             or all(map(is_number, words))
-            or (numbers and all(map(FAILED_NUMBER.fullmatch, words)))
+            or all(map(FAILED_NUMBER.fullmatch, words))
         ):
             self.numbers(name)  # raises for the first invalid cell
         return True

@@ -89,6 +89,8 @@ class ArrowCells(Cells):
 
     def is_blank(self) -> NDArray[np.bool_]:
         """Return which cells hold nothing but spaces and tabs."""
+        if (compute.min(self.strings).as_py() or "") >= "!":  # blanks sort first
+            return np.zeros(len(self), dtype=bool)
         return np.asarray(compute.equal(compute.ascii_ltrim(self.strings, " \t"), ""))
 
     def _factorize(self) -> tuple[list[str], Codes]:
@@ -113,30 +115,36 @@ class ArrowCells(Cells):
             start += len(cells)
             if not is_certain and _contains([cells], decimal.encode()):
                 marked = cells.filter(compute.match_substring(cells, decimal))
-                ambiguous = compute.match_substring_regex(marked, f"^{PLAIN_AMBIGUOUS}$")
-                has_mark, is_certain = has_mark or len(marked) > 0, ambiguous.false_count > 0
+                has_mark = has_mark or len(marked) > 0
+                pattern = f"^{PLAIN_AMBIGUOUS}$"
+                is_certain = compute.match_substring_regex(marked, pattern).false_count > 0
         return Parsed(values, decimal, not is_certain) if has_mark else Parsed(values)
 
 
 def _to_numbers(cells: Any, decimal: DecimalMark) -> NDArray[np.float64] | None:
     """Convert an array of strings and nulls, or return ``None`` unless all are plain numbers."""
     validity, offsets, data = cells.buffers()
-    # The padding lets an empty last cell have a first and a second character too.
-    text = bytes(data or b"") + b"  "
     if decimal == ",":
-        text = text.translate(bytes.maketrans(b",.", b".,"))
-        buffers = [validity, offsets, pa.py_buffer(text)]
+        swapped = bytes(data or b"").translate(bytes.maketrans(b",.", b".,"))
+        buffers = [validity, offsets, pa.py_buffer(swapped)]
         cells = pa.Array.from_buffers(cells.type, len(cells), buffers, offset=cells.offset)
-    characters = np.frombuffer(text, np.uint8)
-    bounds = np.frombuffer(offsets, np.int32, len(cells) + 1, 4 * cells.offset)
-    starts = bounds[:-1]
-    second = characters.take(starts + 1)
-    is_code = (characters.take(starts) == ord("0")) & (second >= ord("0")) & (second <= ord("9"))
-    if (is_code & (np.diff(bounds) > 1)).any():
-        return None
     try:
         numbers = np.asarray(cells.cast(pa.float64()).to_numpy(zero_copy_only=False))
     except pa.ArrowInvalid:
         return None
-    # Unlike a spreadsheet, pyarrow reads words such as "inf".
-    return numbers if np.isfinite(numbers).sum() == len(cells) - cells.null_count else None
+    # pyarrow also converts words such as "inf", and identifiers such as 0117.
+    is_finite = np.count_nonzero(np.isfinite(numbers)) == len(cells) - cells.null_count
+    return numbers if is_finite and not _has_leading_zero(cells) else None
+
+
+def _has_leading_zero(cells: Any) -> bool:
+    """Return whether a cell starts with a zero and another digit. A regex would cost more than the conversion."""
+    _, offsets, data = cells.buffers()
+    if not data:
+        return False
+    characters = np.frombuffer(data, np.uint8)
+    bounds = np.frombuffer(offsets, np.int32, len(cells) + 1, 4 * cells.offset)
+    rows = np.flatnonzero(characters.take(bounds[:-1], mode="clip") == ord("0"))
+    second = characters.take(bounds[rows] + 1, mode="clip")
+    rows = rows[(second >= ord("0")) & (second <= ord("9"))]
+    return bool((bounds[rows + 1] - bounds[rows] > 1).any())

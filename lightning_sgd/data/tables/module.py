@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from lightning_sgd._arguments import check_arguments
 from lightning_sgd._run_log import announce
-from lightning_sgd._validation import Words, expect, expect_one_of, expect_whole
+from lightning_sgd._validation import Words, expect, expect_one_of, expect_whole, warn_no_effect
 from lightning_sgd.data._resumable_module import ResumableDataModule
 from lightning_sgd.data.resumable import ResumableDataLoader
 from lightning_sgd.data.tables.batches import Batch, TableGroups, TableRows, as_it_is
@@ -248,8 +248,13 @@ class TableDataModule(ResumableDataModule):
         # Sources are compared by identity: `==` would compare their cells.
         if self._table is None or self.path is not self._source or version != self._version:
             table = read_table(self.path, rules)
-            if self.decimal != "auto" and table.delimiter is not None:
+            if self.decimal != "auto" and table.delimiter is not None and rules > 1:
                 table = replace(table, decimal=self.decimal)
+            elif self.decimal != "auto":
+                warn_no_effect(
+                    "`decimal` has no effect: it applies to CSV files, and not with a checkpoint whose table "
+                    "encoding has version 1."
+                )
             self._table, self._source, self._version = table, self.path, version
             self._tensors, self._rows = {}, None
         return self._table

@@ -137,8 +137,9 @@ def parse(cells: Sequence[str], codes: Codes, decimal: DecimalMark | None = None
         return min(point, comma, key=lambda parsed: len(parsed.invalid))
     if np.array_equal(point.values, comma.values, equal_nan=True):
         return point._replace(decimal=None)
-    smaller = min(point, comma, key=lambda parsed: np.nansum(np.abs(parsed.values)))
-    return smaller._replace(is_ambiguous=True)
+    # Until the table decides, the separator that occurs is read as the decimal mark.
+    has_points = (np.abs(point.values) < np.abs(comma.values)).any()
+    return (point if has_points else comma)._replace(is_ambiguous=True)
 
 
 def _in_other_currencies(cells: Sequence[str]) -> set[int]:
