@@ -502,8 +502,8 @@ class TailAveraging(Callback):
         what = f"average of {_count(num_updates)}"
         if not all(value.isfinite().all() for value in self._weights.values().values()):
             return f"{what}, which is not finite: training diverged. Lower the learning rate or check the data"
-        if self.kind == "ema" and (first := self.decay ** (num_updates - 1)) > 0.5:
-            what += f", {first:.0%} of it the first one (lower `decay` for a run this short)"
+        if self.kind == "ema" and (weight := self.decay ** (num_updates - 1)) > 0.5:
+            what += f", {weight:.0%} of it the first one (lower `decay` for a run this short)"
         where = "the module holds the last weights. Use `in_place(module)`, or `average_of(path)` on a full checkpoint"
         return f"{what}; {where}"
 

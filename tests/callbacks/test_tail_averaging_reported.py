@@ -177,3 +177,15 @@ def test_in_place_warns_without_an_average():
         TailAveraging().in_place(Validated()),
     ):
         pass
+
+
+@pytest.mark.parametrize("frozen", [{0: [], 4: [0, 2], 9: [0]}, {0: [2], 7: [0]}])
+def test_the_average_resumes_exactly_across_freezing(tmp_path, frozen):
+    def fit(name, epochs, resume=None):
+        running = trainer(tmp_path, callbacks=[TailAveraging(1, 2)], max_epochs=epochs)
+        running.fit(Scheduled(frozen), batches(), ckpt_path=resume)
+        running.save_checkpoint(tmp_path / name)
+        return tmp_path / name
+
+    whole, resumed = fit("whole", 2), fit("resumed", 2, fit("half", 1))
+    torch.testing.assert_close(average_of(resumed), average_of(whole), rtol=0, atol=0)
