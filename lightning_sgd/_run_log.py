@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import datetime, timezone
 from functools import cache
+from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any, Literal
@@ -163,7 +164,7 @@ def _record(trainer: Trainer) -> dict[str, Any]:
     """Return the record of this trainer; what another one left in the folder is no longer true."""
     if trainer not in _RECORDS:
         _RECORDS[trainer] = {
-            "versions": _versions(),
+            "versions": dict(_versions()),
             "run": {
                 "ranks": trainer.world_size,
                 "device": str(trainer.strategy.root_device),
@@ -182,6 +183,7 @@ def _num_frozen(module: torch.nn.Module | None) -> int:
     return sum(p.numel() for p in parameters if not p.requires_grad and not is_lazy(p))
 
 
+@cache
 def _versions() -> dict[str, str]:
     found = {"Python": platform.python_version(), "system": platform.platform(terse=True)}
     for name in PACKAGES:

@@ -26,7 +26,7 @@ from lightning.fabric.utilities import registry
 from lightning_utilities.core.inheritance import get_all_subclasses
 from support.compatibility import COMPLETE, FILE, PAIRS
 from support.markers import forbid_processes, only_in_full_matrix
-from support.warm_up import warm_up_training
+from support.warm_up import release_free_memory, warm_up_training
 
 # How long an example takes depends on what else the machine does.
 hypothesis.settings.register_profile("no deadline", deadline=None)
@@ -123,6 +123,7 @@ def pytest_runtest_protocol(item):
 def pytest_runtest_setup(item):
     if item.get_closest_marker("ranks"):
         warm_up_training()
+        release_free_memory()
 
 
 @pytest.fixture(autouse=True)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ctypes
+import platform
 import tempfile
 from functools import cache
 from importlib import import_module
@@ -20,6 +22,12 @@ def warm_up_training():
     _run_log._versions()
     with tempfile.TemporaryDirectory() as folder, torch.random.fork_rng():
         trainer(folder).fit(Regression(torch.optim.SGD), batches())
+
+
+def release_free_memory():
+    """A fork takes time in proportion to resident memory, and glibc keeps what earlier tests have freed."""
+    if platform.libc_ver()[0] == "glibc":
+        ctypes.CDLL(None).malloc_trim(0)
 
 
 @cache

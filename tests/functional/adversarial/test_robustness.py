@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
+from scipy.spatial.distance import cdist
 
 from lightning_sgd import LpAttack, separation_margin
 from lightning_sgd.functional.adversarial.robustness import SHARES, RobustCurve, curve_sums
@@ -72,12 +73,11 @@ def test_separation_by_hand(norm, expected):
 
 @pytest.mark.slow
 def test_separation_of_the_digits():
-    # Computed once with NumPy, on a stratified split with another seed: here only that both are near.
     from lightning_sgd.data.digits import _load_digits
 
     images, labels = _load_digits()
     rows = images.flatten(1).double()
-    distances = (rows[:, None, :50] - rows[None, :, :50]).abs().amax(-1)
+    distances = torch.from_numpy(cdist(rows[:, :50], rows[:, :50], "chebyshev"))
     expected = distances[labels[:, None] != labels].min().item()
     assert separation_margin(rows[:, :50], labels, "linf") == pytest.approx(expected)
 
