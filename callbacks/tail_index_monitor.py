@@ -165,7 +165,7 @@ class TailIndexMonitor(GradientMonitor):
         finding, advice = self._interpret(alpha, error)
         sparse = ""
         if zeros >= MANY_ZEROS:
-            sparse = f" Gradients are sparse ({zeros:.0%} zeros); only nonzero entries were used."
+            sparse = f" Gradients are sparse ({zeros:.0%} zeros), which biases `tail_index/pooled*` but not this index."
         index = describe_index(alpha, error)
         return f"{finding}: {index} at step {self.times[-1]} (Gaussian: 2, Cauchy: 1).{sparse} {advice}"
 

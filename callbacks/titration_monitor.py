@@ -30,6 +30,7 @@ from lightning_sgd.callbacks._monitoring.history import TimeSeries
 from lightning_sgd.callbacks._monitoring.look_schedule import Sizes
 from lightning_sgd.callbacks._monitoring.module_state import random_states_kept
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
+from lightning_sgd.functional.classification import expect_layout
 from lightning_sgd.functional.evaluation_mode import evaluating
 from lightning_sgd.functional.noise.titration import (
     SIGMAS,
@@ -85,7 +86,7 @@ class TitrationMonitor(Monitor):
         num_probes: Number of samples.
         probes: Whether the samples are from the validation data, or noise images in their shape, for inputs in
             [0, 1].
-        logits_fn: Function of module and inputs that returns logits of shape (n, K), or a single logit; by default
+        logits_fn: Function of module and inputs that returns logits for each sample, token or pixel; by default
             the module itself.
         batch_size: Inputs per forward pass.
         seed: Random seed for the samples and the noise.
@@ -94,6 +95,7 @@ class TitrationMonitor(Monitor):
         max_overhead: Time budget as a fraction of the training time; null measures in full at every interval.
         save_figure: Save a figure to the log directory and to loggers that support figures. Requires the ``report``
             extra.
+        class_dim: Class dimension of per-token or per-pixel logits, 1 or -1; inferred from the shapes by default.
 
     Raises:
         ValueError: If an argument is out of range, or the module does not return logits.
@@ -131,8 +133,11 @@ class TitrationMonitor(Monitor):
         every_n_epochs: int | None = None,
         max_overhead: float | None = 0.02,
         save_figure: bool = True,
+        class_dim: int | None = None,
     ) -> None:
         super().__init__(every_n_steps, every_n_epochs, max_overhead)
+        expect_layout(class_dim)
+        self.class_dim = class_dim
         self.settings = TitrationSettings(
             tuple(sigmas), gamma, temperature, repeats, batch_size, seed
         )
@@ -185,6 +190,7 @@ class TitrationMonitor(Monitor):
                 self.settings,
                 *ranks,
                 progress=lambda passes: self.progress(passes, len(passes)),
+                class_dim=self.class_dim,
             )
         # Rows of other ranks are zero.
         for part in (found.classes, found.confidences):

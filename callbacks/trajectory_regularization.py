@@ -30,7 +30,8 @@ from lightning_sgd.functional.optim.tra import (
     pull_strength,
     regularized_gradients,
 )
-from lightning_sgd.optimizers._frozen import drop_frozen_gradients
+from lightning_sgd.optimizers._anchor_check import AnchorCheck
+from lightning_sgd.optimizers._frozen import drop_stale_gradients, note_applied_gradients
 from lightning_sgd.optimizers._stages import StagedOptimizer, check_stages
 from lightning_sgd.optimizers._tensors import refuse_sharded, refuse_sparse
 
@@ -165,7 +166,7 @@ class TrajectoryRegularization(Callback):
             if loop.optimizer is optimizer:
                 for group in optimizer.param_groups:
                     refuse_sparse(group["params"], "TrajectoryRegularization")
-                drop_frozen_gradients(optimizer)
+                drop_stale_gradients(optimizer)
                 loop.add_pull()
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -202,6 +203,7 @@ class TrajectoryRegularization(Callback):
 
     def _after_step(self, loop: InnerLoop, *_: Any) -> None:
         restore_lr(loop.optimizer)
+        note_applied_gradients(loop.optimizer)
         loop.advance(self.inner_steps)
 
     def _release(self) -> None:
@@ -239,6 +241,7 @@ class InnerLoop:
         self.strengths: list[float] = []
         self.anchors: list[Tensor | None] = []
         self.anchored_in: list[int] = []  # the number of the stage at whose start each was set
+        self._check = AnchorCheck()
         self._adopt_new_groups()
 
     @property
@@ -254,6 +257,7 @@ class InnerLoop:
         # Anchors are where the parameters are, so there is no pull.
         if self.position == 0:
             return
+        self._check.before_pull()
         anchors, lrs = iter(self.anchors), scheduled_lrs(self.optimizer)
         for group, lambda_w, lr in zip(
             self.optimizer.param_groups, self.strengths, lrs, strict=True
@@ -281,6 +285,8 @@ class InnerLoop:
         self.num_steps += 1
         self.position = next_position(self.position, inner_steps)
         self.number += self.position == 0
+        if any(self.strengths):
+            self._check.after_step(self.params, self.anchors)
 
     def restart(self) -> None:
         """Start a new stage at the next step."""

@@ -161,6 +161,10 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         self._rounds: list[OuterRounds] = []
         self._peak_bytes = PeakBytes()
 
+    @property
+    def _replaces_all_reduce(self) -> bool:
+        return self.num_ranks > 1 and any(r.num_steps < self.warmup_steps for r in self.replicas)
+
     def describe(self) -> str:
         """Describe when models are averaged."""
         begin = describe_warm_up(self.warmup_steps)

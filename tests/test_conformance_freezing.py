@@ -115,15 +115,55 @@ def test_trajectory_regularization_does_not_pull_a_stale_gradient(tmp_path):
     trainer(tmp_path, callbacks=callbacks).fit(KeepsGradients(sgd), batches(), batches())
 
 
-@pytest.mark.parametrize("name", ["ByzantineStrategy", "StochasticSignStrategy"])
-def test_a_layer_that_is_frozen_between_micro_batches(tmp_path, name):
-    class Module(NormalizedRegression):
-        def on_train_batch_start(self, batch, batch_idx):
-            self.net[0].requires_grad_(batch_idx == 0)
+@each("optimizer")
+@pytest.mark.parametrize("at", [0, 3])
+@pytest.mark.parametrize("in_place", [False, True])
+def test_optimizers_apply_assigned_gradients(name, at, in_place):
+    if name == "MLBFGS":
+        pytest.skip("its blocks hold only parameters with `requires_grad=True`")
+    net, master = network(), network()
+    optimizers = [build(name, model.parameters()) for model in (net, master)]
+    for step, batch in enumerate(batches()):
+        master.requires_grad_(step < at)
+        net.zero_grad()
+        loss_of(net, batch).backward()
+        for source, param in zip(net.parameters(), master.parameters(), strict=True):
+            param.grad = param.grad.copy_(source.grad) if in_place and step else source.grad.clone()
+        for optimizer in optimizers:
+            optimizer.step()
+    assert torch.equal(flat(master), flat(net))
 
-    module, strategy = Module(sgd), build(name, workers="micro_batch")
-    before = flat(module.net[0])
-    running = trainer(tmp_path, strategy=strategy, accumulate_grad_batches=7, max_epochs=1)
-    with pytest.warns(UserWarning, match="Discarded the gradient of a frozen parameter"):
-        running.fit(module, batches())
-    assert torch.equal(flat(module.net[0]), before)
+
+class FrozenForTheStep(NormalizedRegression):
+    """Freezes a layer between backward and step, like a discriminator while the generator's loss is computed."""
+
+    def on_train_batch_start(self, batch, batch_idx):
+        self.net[0].requires_grad_(True)
+
+    def backward(self, loss):
+        loss.backward()
+        self.net[0].requires_grad_(False)
+
+
+@pytest.mark.parametrize("name", ["LocalSGDStrategy", "TrajectoryRegularization"])
+def test_a_fresh_gradient_is_applied(tmp_path, name):
+    modules = FrozenForTheStep(sgd), NormalizedRegression(sgd)
+    for module in modules:
+        plugin = {"strategy" if "Strategy" in name else "callbacks": build(name)}
+        trainer(tmp_path, **plugin).fit(module, batches())
+    assert torch.equal(*map(flat, modules))
+
+
+@pytest.mark.parametrize("name", ["ByzantineStrategy", "StochasticSignStrategy"])
+def test_a_layer_that_is_frozen_between_micro_batches_finishes_that_step(tmp_path, name):
+    class Module(KeepsGradients):
+        def on_train_batch_start(self, batch, batch_idx):
+            self.net[0].requires_grad_((self.current_epoch, batch_idx) <= (1, 0))
+
+        def on_train_epoch_end(self):
+            points.append(flat(self.net[0]))
+
+    points, strategy = [], build(name, workers="micro_batch")
+    running = trainer(tmp_path, strategy=strategy, accumulate_grad_batches=7, max_epochs=3)
+    running.fit(Module(sgd), batches(), batches())
+    assert torch.equal(points[1], points[2])

@@ -19,7 +19,6 @@ from lightning_sgd._preflight import preflight
 from lightning_sgd._run_log import announce, is_log_due, log_metrics, logger_names
 from lightning_sgd._training_length import num_training_epochs, num_training_steps, run_progress
 from lightning_sgd._validation import (
-    expect,
     expect_lightning,
     warn_no_effect,
 )
@@ -32,6 +31,7 @@ from lightning_sgd.callbacks.priority_sampling.rescore import refreshed_scores
 from lightning_sgd.callbacks.priority_sampling.run import PriorityRun
 from lightning_sgd.callbacks.priority_sampling.settings import (
     check_settings,
+    expect_equal_sizes,
     load_losses,
     refuse_unsupported,
     warn_of_settings,
@@ -276,15 +276,7 @@ class PrioritySampling(Callback):
                 "PrioritySampling: inactive, because an earlier instance is in `callbacks`."
             )
             return
-        sampler = self._running.sampler
-        sizes = [int(size) for (size,) in gather_numbers(trainer, [sampler.num_in_dataset])]
-        expect(
-            len(set(sizes)) == 1,
-            "dataset",
-            "the same on all ranks",
-            sizes,
-            "Priority sampling splits one data set among all ranks.",
-        )
+        expect_equal_sizes(trainer, self._running.sampler.num_in_dataset)
         self._check_data(trainer)
         self._warn_of_run_length(trainer)
         announce(trainer, "PrioritySampling", "start", self._announcement(trainer, pl_module))
@@ -418,12 +410,16 @@ class PrioritySampling(Callback):
         if self._is_data_checked:
             return
         self._is_data_checked, run = True, self._running
+        expect_equal_sizes(trainer, run.sampler.num_in_dataset)
         before, run.fingerprint = run.fingerprint, fingerprint_of(trainer.train_dataloader)
         # Rank 0 decides, because checkpoints hold its fingerprint and all ranks must keep equal scores.
         if not gather_numbers(trainer, [float(differ(before, run.fingerprint))])[0][0]:
             return
-        path, remedy = self.irreducible_losses, "Keep the data fixed, or use another `score`."
-        expect(path is None, "irreducible_losses", "unset when the data changes", path, remedy)
+        if self.irreducible_losses is not None:
+            rank_zero_warn(
+                "PrioritySampling keeps `irreducible_losses` although the samples differ. They are valid only if just "
+                "the preprocessing changed; otherwise recompute them."
+            )
         run.forget()
         rank_zero_warn(
             "PrioritySampling starts with new scores, because the samples differ from those it has scored. If only "

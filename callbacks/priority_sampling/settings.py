@@ -13,6 +13,7 @@ from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signatu
 from torch import Tensor
 
 from lightning_sgd._batches import packed_lengths, tensors_in, value_at
+from lightning_sgd._distributed import gather_numbers
 from lightning_sgd._validation import (
     Words,
     expect,
@@ -166,3 +167,10 @@ def load_losses(path: str, num_samples: int) -> Tensor:
     )
     table: Tensor = losses.float()
     return table
+
+
+def expect_equal_sizes(trainer: Trainer, num_samples: int) -> None:
+    """Raise on all ranks if their data sets differ in length, before they run different numbers of steps."""
+    sizes = [int(size) for (size,) in gather_numbers(trainer, [num_samples])]
+    remedy = "Priority sampling splits one data set among all ranks."
+    expect(len(set(sizes)) == 1, "dataset", "the same on all ranks", sizes, remedy)

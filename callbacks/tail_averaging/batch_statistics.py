@@ -8,12 +8,14 @@ from typing import Any, Literal, TypeAlias
 
 import torch
 from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch.trainer.states import TrainerFn
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import DataLoader
 
 from lightning_sgd.callbacks._monitoring.extra_batches import (
     forward_pass,
+    obstacle_to_extra_batches,
     side_effect_free,
     spread_batches,
 )
@@ -25,21 +27,89 @@ BatchNormPolicy: TypeAlias = Literal["recalibrate", "average", "keep"]
 STATISTICS = ("running_mean", "running_var")
 
 
-def describe_statistics(policy: BatchNormPolicy, num_batches: int, obstacle: str | None) -> str:
-    """Say where the statistics of an average come from.
+class AverageStatistics:
+    """The batch norm statistics that belong to averaged weights.
 
-    Args:
-        policy: What the user chose.
-        num_batches: Batches for ``recalibrate``.
-        obstacle: Why there cannot be any, if there cannot.
+    Attributes:
+        values: Recalibrated means and variances by name.
+        num_updates: Number of models in the average for which they were estimated.
     """
-    if obstacle is not None:
-        return f"averaged, too, because {obstacle}"
-    return {
-        "recalibrate": f"recomputed from up to {num_batches} extra batches",
-        "average": "averaged, too",
-        "keep": "those of the last step",
-    }[policy]
+
+    def __init__(self) -> None:
+        self._policy: BatchNormPolicy = "keep"
+        self._num_batches = 0
+        self._norms: list[str] = []
+        self._obstacle: str | None = None
+        self.reset()
+
+    def reset(self) -> None:
+        """Discard the estimates."""
+        self.values: dict[str, Tensor] = {}
+        self.num_updates = 0
+        self._frozen: list[str] = []  # as of the last batch
+
+    def attach(self, trainer: Trainer, policy: BatchNormPolicy, num_batches: int) -> None:
+        """Begin a run; statistics are averaged instead of recalibrated if it cannot provide extra batches."""
+        module = trainer.lightning_module
+        self._norms, self._num_batches, self._obstacle = (
+            list(batch_norms(module)),
+            num_batches,
+            None,
+        )
+        if policy == "recalibrate" and self._norms:
+            self._obstacle = obstacle_to_extra_batches(trainer, module, None)
+        self._policy = policy if self._obstacle is None else "average"
+
+    def follow_freezing(self, module: nn.Module) -> list[Tensor]:
+        """Note which layers are frozen, and return the buffers to average with the weights."""
+        frozen = [name for name in self._norms if is_frozen(module.get_submodule(name))]
+        if frozen != self._frozen:
+            self.reset()
+            self._frozen = frozen
+        return list(statistics_of(module, frozen).values()) if self._policy == "average" else []
+
+    def is_due(self, trainer: Trainer, num_updates: int) -> bool:
+        """Return whether the estimates are out of date and can be recomputed now."""
+        return (
+            self._policy == "recalibrate"
+            and self.num_updates != num_updates
+            and trainer.state.fn == TrainerFn.FITTING
+            and not trainer.interrupted  # other ranks may not come
+            and trainer.train_dataloader is not None
+            and bool(batch_norms(trainer.lightning_module, self._frozen))
+        )
+
+    def refresh(self, trainer: Trainer, num_updates: int) -> None:
+        """Recompute the estimates if due, on all ranks and with the average in place."""
+        if self.is_due(trainer, num_updates):
+            module = trainer.lightning_module
+            self.values = estimate_statistics(trainer, module, self._num_batches, self._frozen)
+            self.num_updates = num_updates
+
+    def describe(self, module: nn.Module) -> str:
+        """Return the clause of the start message that says where the statistics come from, if there are any."""
+        if all(map(is_frozen, batch_norms(module).values())):
+            return ""
+        how = {
+            "recalibrate": f"recomputed from up to {self._num_batches} extra batches",
+            "average": "averaged, too",
+            "keep": "those of the last step",
+        }[self._policy]
+        reason = "" if self._obstacle is None else f", because {self._obstacle}"
+        return f"; batch statistics {how}{reason}"
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the estimates, and what they hold for."""
+        return {
+            "statistics": self.values,
+            "statistics_of": self.num_updates,
+            "frozen_norms": self._frozen,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore :meth:`state_dict`."""
+        self.values, self.num_updates = dict(state["statistics"]), state["statistics_of"]
+        self._frozen = list(state.get("frozen_norms", ()))
 
 
 def batch_norms(module: nn.Module, frozen: Collection[str] = ()) -> dict[str, _BatchNorm]:

@@ -27,7 +27,6 @@ from lightning_sgd._validation import (
     expect_whole,
     warn_no_effect,
 )
-from lightning_sgd.callbacks._monitoring.extra_batches import obstacle_to_extra_batches
 from lightning_sgd.callbacks._monitoring.worker_results import WorkerResults
 from lightning_sgd.callbacks.tail_averaging.averaged_weights import (
     AveragedWeights,
@@ -35,17 +34,21 @@ from lightning_sgd.callbacks.tail_averaging.averaged_weights import (
     named_tensors,
 )
 from lightning_sgd.callbacks.tail_averaging.batch_statistics import (
+    AverageStatistics,
     BatchNormPolicy,
-    batch_norms,
-    describe_statistics,
-    estimate_statistics,
-    is_frozen,
-    statistics_of,
 )
 from lightning_sgd.callbacks.tail_averaging.checkpoints import averages_in
+from lightning_sgd.callbacks.tail_averaging.messages import (
+    count_models,
+    describe_average,
+    describe_result,
+)
 from lightning_sgd.callbacks.tail_averaging.requirements import refuse_other_averages
 from lightning_sgd.callbacks.tail_averaging.swapped_tensors import SwappedTensors
-from lightning_sgd.callbacks.tail_averaging.weights_only import WeightsOnlyCheckpoints
+from lightning_sgd.callbacks.tail_averaging.weights_only import (
+    WeightsOnlyCheckpoints,
+    warn_when_saved_without,
+)
 from lightning_sgd.functional.optim.averaging import AverageKind
 
 Entry: TypeAlias = Literal["validate", "test", "predict"]
@@ -134,21 +137,18 @@ class TailAveraging(Callback):
         self.decay, self.batch_norm, self.num_batches = decay, batch_norm, num_batches
         self.use_for = entries
         self._weights = AveragedWeights(kind, decay)
+        self._statistics = AverageStatistics()
         self._swapped = SwappedTensors()
         self._worker_results = WorkerResults()
         self._weights_only = WeightsOnlyCheckpoints()
         self._is_resumed = False
         self._is_held = False  # inside `in_place`
-        self._norms: list[str] = []
         self._was_trainable: dict[int, bool] = {}  # by `id`, at the last step of its optimizer
-        self._obstacle: str | None = None
         self._reset()
 
     def _reset(self) -> None:
         self._weights.reset()
-        self._statistics: dict[str, Tensor] = {}
-        self._statistics_of = 0  # the number of averaged models for which they hold
-        self._frozen_norms: list[str] = []  # as of the last batch
+        self._statistics.reset()
         self._first_step, self._last_update, self._last_step = 0, 0, 0
         self._has_diverged = False  # whether ranks have averages of their own
 
@@ -182,7 +182,10 @@ class TailAveraging(Callback):
         """
         if not self.num_averaged:
             warn_no_effect("`in_place` has no effect: averaging has not started. Lower `start`.")
-        tensors, values = named_tensors(pl_module), {**self._weights.values(), **self._statistics}
+        tensors, values = (
+            named_tensors(pl_module),
+            {**self._weights.values(), **self._statistics.values},
+        )
         missing = [name for name in values if name not in tensors]
         got = Words(f"one without {missing[:3]}")
         expect(
@@ -234,13 +237,11 @@ class TailAveraging(Callback):
             self._first_step = first
         # Before anybody shares it with other ranks.
         self._weights.attach(pl_module)
-        self._norms, self._was_trainable = list(batch_norms(pl_module)), {}
+        self._statistics.attach(trainer, self.batch_norm, self.num_batches)
+        self._was_trainable = {}
         if "validate" in self.use_for:
             self._weights_only.attach(trainer, partial(self._values_to_save, trainer, pl_module))
-        self._obstacle = None
-        if self.batch_norm == "recalibrate" and self._norms:
-            self._obstacle = obstacle_to_extra_batches(trainer, pl_module, None)
-        announce(trainer, "TailAveraging", "start", f"{self._introduction(trainer, pl_module)}.")
+        announce(trainer, "TailAveraging", "start", self._introduction(pl_module))
 
     def on_before_optimizer_step(
         self, trainer: Trainer, pl_module: LightningModule, optimizer: Optimizer
@@ -276,11 +277,15 @@ class TailAveraging(Callback):
                 self._weights.share(trainer.world_size)
                 self._has_diverged = False
             self._recalibrate(trainer, pl_module)
-        announce(trainer, "TailAveraging", "end", f"{self._conclusion(trainer)}.")
+        first = self._first_step + self.every_n_steps
+        result = describe_result(self._weights, first, trainer.global_step)
+        announce(trainer, "TailAveraging", "end", result)
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Leave the average to the process that started this one, where Lightning forked."""
         self._weights_only.detach()
+        if "validate" in self.use_for:
+            warn_when_saved_without(trainer, self._weights)
         # Also without an average, which supersedes that of an earlier run.
         if trainer.local_rank == 0:
             self._worker_results.leave(self.state_dict())
@@ -352,9 +357,7 @@ class TailAveraging(Callback):
         self._restore(self._worker_results.take())
         return {
             **self._weights.state_dict(),
-            "statistics": self._statistics,
-            "statistics_of": self._statistics_of,
-            "frozen_norms": self._frozen_norms,
+            **self._statistics.state_dict(),
             "start": self._first_step,
             "last_update": self._last_update,
             "has_diverged": self._has_diverged,
@@ -365,9 +368,7 @@ class TailAveraging(Callback):
         self._worker_results.take()  # superseded
         self._is_resumed = True
         self._weights.load_state_dict(state_dict)
-        self._statistics = dict(state_dict["statistics"])
-        self._statistics_of = state_dict["statistics_of"]
-        self._frozen_norms = list(state_dict.get("frozen_norms", ()))
+        self._statistics.load_state_dict(state_dict)
         self._first_step, self._last_update = state_dict["start"], state_dict["last_update"]
         self._last_step = 0  # a training without a checkpoint does not go on from here
         self._has_diverged = state_dict["has_diverged"]
@@ -385,9 +386,6 @@ class TailAveraging(Callback):
 
     def _follow_freezing(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Select what is averaged: the parameters that are being trained, and possibly batch norm statistics."""
-        frozen = [name for name in self._norms if is_frozen(pl_module.get_submodule(name))]
-        if frozen != self._frozen_norms:
-            self._frozen_norms, self._statistics, self._statistics_of = frozen, {}, 0
         groups = (group for optimizer in trainer.optimizers for group in optimizer.param_groups)
         trained = [
             param
@@ -395,10 +393,9 @@ class TailAveraging(Callback):
             for param in group["params"]
             if param.requires_grad or self._was_trainable.get(id(param), param in self._weights)
         ]
-        if self.batch_norm == "average" or self._obstacle is not None:
-            trained += statistics_of(pl_module, frozen).values()
+        trained += self._statistics.follow_freezing(pl_module)
         if self._weights.select(pl_module, trained):
-            self._statistics_of = 0
+            self._statistics.num_updates = 0
 
     def _evaluate(self, entry: Entry, trainer: Trainer, pl_module: LightningModule) -> None:
         is_fit = trainer.state.fn == TrainerFn.FITTING
@@ -415,8 +412,8 @@ class TailAveraging(Callback):
         self._put_in_place(trainer, pl_module)
         if not is_fit:
             rank_zero_info(
-                f"TailAveraging: the weights are the average of {_count(self._weights.num_updates)}. Remove '{entry}' "
-                "from `use_for` to use the last weights."
+                f"TailAveraging: the weights are the average of {count_models(self._weights.num_updates)}. Remove "
+                f"'{entry}' from `use_for` to use the last weights."
             )
 
     def _end_evaluation(self) -> None:
@@ -437,11 +434,11 @@ class TailAveraging(Callback):
         if trainer.interrupted:  # other ranks may not come
             return {}
         self._recalibrate(trainer, pl_module)
-        return {**self._common_average(trainer, pl_module), **self._statistics}
+        return {**self._common_average(trainer, pl_module), **self._statistics.values}
 
     def _recalibrate(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Bring the statistics up to date outside of an evaluation."""
-        if self._swapped.own or not self._must_recalibrate(trainer):
+        if self._swapped.own or not self._statistics.is_due(trainer, self._weights.num_updates):
             return
         strategy = trainer.strategy
         with strategy.private_weights() if isinstance(strategy, SharesWeights) else nullcontext():
@@ -454,59 +451,12 @@ class TailAveraging(Callback):
         """Swap in the average and its statistics."""
         tensors = named_tensors(pl_module)
         self._swapped.swap_in(tensors, self._common_average(trainer, pl_module))
-        if self._must_recalibrate(trainer):
-            self._statistics = estimate_statistics(
-                trainer, pl_module, self.num_batches, self._frozen_norms
-            )
-            self._statistics_of = self._weights.num_updates
-        self._swapped.swap_in(tensors, self._statistics)
+        self._statistics.refresh(trainer, self._weights.num_updates)
+        self._swapped.swap_in(tensors, self._statistics.values)
 
-    def _must_recalibrate(self, trainer: Trainer) -> bool:
-        is_possible = (
-            trainer.state.fn == TrainerFn.FITTING
-            and not trainer.interrupted  # other ranks may not come
-            and trainer.train_dataloader is not None  # as in the first validation after a resume
-        )
-        is_old = self._statistics_of != self._weights.num_updates
-        wanted = self.batch_norm == "recalibrate" and self._obstacle is None
-        norms = batch_norms(trainer.lightning_module, self._frozen_norms)
-        return wanted and is_old and is_possible and bool(norms)
-
-    # Messages.
-
-    def _introduction(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        every = "step" if self.every_n_steps == 1 else f"{self.every_n_steps} steps"
-        since = f"after every {every} from step {self._first_step + 1} on"
+    def _introduction(self, pl_module: LightningModule) -> str:
+        since = f"from step {self._first_step + 1} on"
         if self._counts_batches(pl_module):
-            since = f"after every {every} in the last {1 - self.start:.0%} of the batches"
-        what = {
-            "tail": f"mean of the weights {since}",
-            "anytime": f"mean of the weights after every {every} of the last half or more",
-            "ema": f"exponential average of the weights {since}, decay {self.decay:g}",
-        }[self.kind]
-        used = f"used for {', '.join(self.use_for)}" if self.use_for else "not used for evaluation"
-        statistics = ""
-        if not all(map(is_frozen, batch_norms(pl_module).values())):
-            how = describe_statistics(self.batch_norm, self.num_batches, self._obstacle)
-            statistics = f"; batch statistics {how}"
-        return f"{what}; {used}{statistics}"
-
-    def _conclusion(self, trainer: Trainer) -> str:
-        if not self._weights.num_updates:
-            first = self._first_step + self.every_n_steps
-            return (
-                f"no average: the run ended at step {trainer.global_step}, before averaging began at step "
-                f"{first}. Set `start` or `every_n_steps` to a smaller number"
-            )
-        num_updates = self._weights.num_updates
-        what = f"average of {_count(num_updates)}"
-        if not all(value.isfinite().all() for value in self._weights.values().values()):
-            return f"{what}, which is not finite: training diverged. Lower the learning rate or check the data"
-        if self.kind == "ema" and (weight := self.decay ** (num_updates - 1)) > 0.5:
-            what += f", {weight:.0%} of it the first one (lower `decay` for a run this short)"
-        where = "the module holds the last weights. Use `in_place(module)`, or `average_of(path)` on a full checkpoint"
-        return f"{what}; {where}"
-
-
-def _count(num_models: int) -> str:
-    return "1 model" if num_models == 1 else f"{num_models} models"
+            since = f"in the last {1 - self.start:.0%} of the batches"
+        what = describe_average(self._weights, self.every_n_steps, since, self.use_for)
+        return f"{what}{self._statistics.describe(pl_module)}."

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from lightning.pytorch import Trainer
@@ -10,6 +11,7 @@ from torch import Tensor
 
 from lightning_sgd._validation import warn_at_user_line
 from lightning_sgd.callbacks._training.patched_attributes import PatchedAttributes
+from lightning_sgd.callbacks.tail_averaging.averaged_weights import AveragedWeights
 
 
 class WeightsOnlyCheckpoints:
@@ -37,6 +39,31 @@ class WeightsOnlyCheckpoints:
     def __getstate__(self) -> dict[str, Any]:
         """Leave the trainer out of copies."""
         return {"_patches": PatchedAttributes()}
+
+
+def warn_when_saved_without(trainer: Trainer, weights: AveragedWeights) -> None:
+    """Warn if a weights-only checkpoint after ``fit`` lacks the average."""
+    connector = trainer._checkpoint_connector
+    # It stays on the trainer, so it must be picklable.
+    vars(connector).setdefault("dump_checkpoint", partial(_dump_and_compare, connector, weights))
+
+
+def _dump_and_compare(
+    connector: Any, weights: AveragedWeights, weights_only: bool | None = None
+) -> Any:
+    checkpoint, trainer = (
+        type(connector).dump_checkpoint(connector, weights_only),
+        connector.trainer,
+    )
+    if weights_only and trainer.state.finished and weights.is_of(trainer.lightning_module):
+        state = checkpoint.get("state_dict", {})
+        pairs = ((state[name], value) for name, value in weights.values().items() if name in state)
+        if not all(saved.equal(value.to(saved)) for saved, value in pairs):
+            warn_at_user_line(
+                "This weights-only checkpoint holds the module's weights, not the average that TailAveraging "
+                "validated. To save the average, save inside `with callback.in_place(module):`."
+            )
+    return checkpoint
 
 
 def _replace(state: dict[str, Any], values: Mapping[str, Tensor]) -> None:

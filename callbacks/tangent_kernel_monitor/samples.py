@@ -62,14 +62,14 @@ class Problem:
         model: Maps inputs to outputs.
         inputs: Those of all loaded samples.
         targets: Those of the samples that are used, which are the first ones.
-        binary: The labels, if each output is the logit of two classes.
+        layout: The labels, if the outputs must be converted to logits with the classes last.
         max_batch_size: Most samples whose activations fit in one pass.
     """
 
     model: ModelCall
     inputs: Tensor
     targets: Tensor
-    binary: Labels | None = None
+    layout: Labels | None = None
     max_batch_size: int = 1
 
     @property
@@ -84,7 +84,7 @@ class Problem:
     def outputs(self, rows: Tensor) -> Tensor:
         """Return the network's outputs for some samples."""
         outputs = self.model.for_rows(rows, len(self.inputs))(self.inputs[rows])
-        return outputs if self.binary is None else self.binary.logits(outputs).movedim(1, -1)
+        return outputs if self.layout is None else self.layout.logits(outputs).movedim(1, -1)
 
     def kernel(
         self, batch_size: int, scales: dict[str, float] | None = None
@@ -105,6 +105,7 @@ def pose_problem(
     keys: tuple[str | int | None, str | int | None],
     forward_fn: ForwardFunction | None,
     loss: LossName | None,
+    class_dim: int | None = None,
 ) -> Problem:
     """Read a batch, and drop the samples that would take too much memory, all of them if necessary.
 
@@ -118,10 +119,13 @@ def pose_problem(
     num_outputs = single.outputs.numel()
     targets = targets[: MAX_OUTPUTS // num_outputs]
     max_batch_size = max(1, MAX_PASS_BYTES // max(1, single.activation_bytes))
-    labels = read_labels((len(targets), *single.outputs.shape[1:]), targets, class_dim=-1)
-    if loss != "mse" and labels is not None and labels.class_dim is None:
-        return Problem(model, inputs, labels.classes, labels, max_batch_size)
-    return Problem(model, inputs, targets, None, max_batch_size)
+    shape = (len(targets), *single.outputs.shape[1:])
+    labels = None if loss == "mse" else read_labels(shape, targets, class_dim, default_dim=-1)
+    if labels is None or not (labels.class_dim is None or labels.class_dim == class_dim):
+        return Problem(model, inputs, targets, None, max_batch_size)
+    soft = labels.probabilities
+    targets = labels.classes if soft is None else soft.movedim(1, -1)
+    return Problem(model, inputs, targets, labels, max_batch_size)
 
 
 def _at_least_float32(leaf: Any) -> Any:

@@ -44,6 +44,7 @@ from lightning_sgd.callbacks.tangent_kernel_monitor.samples import (
     obstacle_to_samples,
     pose_problem,
 )
+from lightning_sgd.functional.classification import expect_layout
 from lightning_sgd.functional.tangent_kernel.error_curve import ErrorCurve
 from lightning_sgd.functional.tangent_kernel.kernel_change import KernelSketch
 from lightning_sgd.functional.tangent_kernel.losses import LossName, remaining, residual_of
@@ -116,6 +117,7 @@ class TangentKernelMonitor(Monitor):
         max_overhead: Time budget as a fraction of the training time; null measures in full at every interval.
         save_figure: Save a figure to the log directory and to loggers that support figures. Requires the ``report``
             extra.
+        class_dim: Class dimension of per-token or per-pixel logits, 1 or -1; inferred from the shapes by default.
 
     Raises:
         ValueError: If an argument is out of range, parameters are sharded, or outputs and targets do not fit.
@@ -164,8 +166,11 @@ class TangentKernelMonitor(Monitor):
         every_n_epochs: int | None = None,
         max_overhead: float | None = 0.02,
         save_figure: bool = True,
+        class_dim: int | None = None,
     ) -> None:
         super().__init__(every_n_steps, every_n_epochs, max_overhead)
+        expect_layout(class_dim)
+        self.class_dim = class_dim
         expect_whole(num_samples, 1, "num_samples", "The default is 1024.")
         expect_whole(num_products, 2, "num_products", "The default is 20.")
         expect_whole(batch_size, 1, "batch_size", "The default is 256.")
@@ -215,7 +220,9 @@ class TangentKernelMonitor(Monitor):
             torch.compiler.set_stance("force_eager"),  # compiled parts have no second derivative
         ):
             batch = load_batch(trainer, self.num_samples, self.seed)
-            problem = pose_problem(pl_module, batch, self.keys, self.forward_fn, self.loss)
+            problem = pose_problem(
+                pl_module, batch, self.keys, self.forward_fn, self.loss, self.class_dim
+            )
             seconds = self._choose_samples(trainer, problem) if self._num_used is None else 0.0
             if not self._num_used:
                 return {}

@@ -18,10 +18,10 @@ from lightning_sgd.callbacks._monitoring.module_state import random_states_kept
 from lightning_sgd.callbacks.weight_rescaling.normalized_layers import (
     NormalizedLayer,
     Output,
-    find_dependent,
     match_layers,
     record_outputs,
 )
+from lightning_sgd.callbacks.weight_rescaling.scale_invariance import find_dependent
 from lightning_sgd.functional.optim.weight_rescaling import Granularity
 
 
@@ -51,7 +51,7 @@ def find_layers(
         ValueError: If filters are to get norms of their own, and are normalised together.
     """
 
-    def evaluate(change: Callable[[], None]) -> list[Output]:
+    def evaluate(change: Callable[[], object]) -> list[Output]:
         with (
             random_states_kept(),
             side_effect_free(module, train_mode=False),
@@ -70,12 +70,11 @@ def find_layers(
     layers = [layer for layer in candidates if not layer.is_frozen]
     if granularity == "filter":
         _refuse_common_norms([layer.name for layer in layers if not layer.has_filters_in(outputs)])
-    dependent = find_dependent(layers, granularity, outputs, evaluate)
+    dependent = find_dependent(module, layers, granularity, outputs, evaluate)
     if dependent:
         warn_at_user_line(
             f"WeightRescaling skips {', '.join(layer.name for layer in dependent)}: the weight is not "
-            "scale-invariant, because the layer's output is also used outside the normalisation, or the loss "
-            "penalizes the weight."
+            "scale-invariant, because the layer's output is also used outside the normalisation."
         )
     own = [[layer.names, layer.norm_names] for layer in candidates if layer not in dependent]
     # Batches differ between ranks, and with them what a module may compute; norms must stay equal.

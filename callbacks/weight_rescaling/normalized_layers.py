@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import math
-import random
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from itertools import accumulate
 from typing import Any, NamedTuple, TypeAlias
 
 import torch
@@ -16,14 +14,14 @@ from torch.nn.modules.conv import _ConvTransposeNd
 
 from lightning_sgd._batches import tensors_in
 from lightning_sgd.functional.layers import is_linear_or_convolution, is_transposed_linear
-from lightning_sgd.functional.optim.weight_rescaling import Granularity, scale_, scale_variances_
+from lightning_sgd.functional.optim.weight_rescaling import scale_, scale_variances_
 from lightning_sgd.optimizers.param_groups import NORMS, WRAPPERS
 
 Names: TypeAlias = tuple[list[str], list[str]]
 """Layers that share a weight, and the normalisations that follow them."""
 
-TOLERANCE = 1e-3
-"""Largest relative change of an output that still counts as none."""
+LOSS = "<loss>"
+"""Stands for the module name in the record of what the step returned."""
 SAMPLE_SIZE = 1024
 """Elements of an output that are compared."""
 _MARK = "_lightning_sgd_layer"
@@ -203,7 +201,7 @@ def record_outputs(module: nn.Module, run: Callable[[], object]) -> list[Output]
     handles = [part.register_forward_hook(partial(record, clean(name))) for name, part in parts]
     try:
         # The loss too: the step may use a layer's output without passing it to another module.
-        record("", module, (), run())
+        record(LOSS, module, (), run())
     finally:
         for handle in handles:
             handle.remove()
@@ -223,74 +221,6 @@ def match_layers(module: nn.Module, outputs: Iterable[Output]) -> list[Names]:
                 if new not in names:
                     names.append(new)
     return list(found.values())
-
-
-def find_dependent(
-    layers: Sequence[NormalizedLayer],
-    granularity: Granularity,
-    before: list[Output],
-    evaluate: Callable[[Callable[[], None]], list[Output]],
-) -> list[NormalizedLayer]:
-    """Return the layers whose scale does matter, because their output is used without the normalisation, too.
-
-    All are scaled at once. Where that changes an output the culprits are searched for by halves.
-
-    Args:
-        layers: What to examine.
-        granularity: Whether layers or filters get factors of their own.
-        before: The outputs of the module as it is.
-        evaluate: Makes a forward pass as in evaluation, after a change of the module that it undoes afterwards.
-    """
-
-    def search(part: Sequence[NormalizedLayer]) -> list[NormalizedLayer]:
-        after = evaluate(partial(_scale_at_random_, part, granularity))
-        if not _differ(before, after, {name for layer in part for name in layer.names}):
-            return []
-        if len(part) == 1:
-            return list(part)
-        half = len(part) // 2
-        return [*search(part[:half]), *search(part[half:])]
-
-    return search(layers) if layers else []
-
-
-def _scale_at_random_(layers: Sequence[NormalizedLayer], granularity: Granularity) -> None:
-    draw = random.Random(0)  # noqa: S311 - the same on all ranks
-    scales = []
-    for layer in layers:
-        num = len(layer.weight) if granularity == "filter" else 1
-        # Powers of two: nothing is rounded, so that half precision shows no change that is none.
-        # Neighboring filters differ, or the test could be one of the whole layer.
-        exponents = accumulate(
-            (draw.randint(1, 2) for _ in range(num - 1)), initial=draw.randint(0, 2)
-        )
-        factors = torch.tensor([2.0 ** (1 + exponent % 3) for exponent in exponents])
-        factors = factors.to(layer.weight.device, layer.weight.dtype)
-        scales.append(factors if granularity == "filter" else factors[0])
-    scale_([layer.weight for layer in layers], scales)
-    scale_with_weights_(layers, scales)
-
-
-def _differ(before: list[Output], after: list[Output], scaled: set[str]) -> bool:
-    """Return whether an output has changed that is not that of a scaled layer itself."""
-    if [output.module for output in before] != [output.module for output in after]:
-        return True
-    return any(
-        _has_changed(one.sample, other.sample)
-        for one, other in zip(before, after, strict=True)
-        if one.layer not in scaled
-    )
-
-
-def _has_changed(before: Tensor, after: Tensor) -> bool:
-    # Infinities, as masks have them, give no difference.
-    change = torch.linalg.vector_norm(torch.nan_to_num(after.float() - before.float()))
-    tolerance = max(TOLERANCE, 4 * torch.finfo(before.dtype).eps)
-    # Nor may masked elements set the scale; some masks use the smallest finite number.
-    size = torch.linalg.vector_norm(
-        before[before.abs() < torch.finfo(before.dtype).max / 2].float()
-    )
-    return bool(change > tolerance * size)
 
 
 def _sample(tensor: Tensor) -> Tensor:

@@ -77,9 +77,9 @@ def scan(config: str, ckpt_path: str, reference: Sequence[str] = ()) -> None:
         trainer = [f"--trainer.{name}={value}" for name, value in TRAINER.items()]
         built = Preview("fit", "--config", config, "--seed_everything=false", *trainer)
         try:
-            classifier, images = _classifier_and_noise(built)
+            classifier, images, class_dim = _classifier_and_noise(built)
             with out.status(f"Scanning {1 + len(clean)} models"):
-                found = _scan(built.model, classifier, images, file, clean)
+                found = _scan(built.model, classifier, images, file, clean, class_dim)
             where = save_scan(found, Path(file.name) if is_remote(ckpt_path) else file)
         except ReportError as error:
             raise UsageError(str(error)) from error
@@ -159,6 +159,7 @@ def _scan(
     images: Tensor,
     file: Path,
     clean: Sequence[Path],
+    class_dim: int | None,
 ) -> Scan:
     settings = TitrationSettings(SIGMAS)
     curves = []
@@ -166,10 +167,12 @@ def _scan(
     with evaluating(module), torch.no_grad():
         for each in clean:
             _load(module, each)
-            curves.append(titration_curve(classifier, images, [STRONG]))
+            curves.append(titration_curve(classifier, images, [STRONG], class_dim=class_dim))
         _load(module, file)
-        curve = titration_curve(classifier, images, [STRONG])
-        predicted = noisy_predictions(classifier, images, input_scale(images), settings)
+        curve = titration_curve(classifier, images, [STRONG], class_dim=class_dim)
+        predicted = noisy_predictions(
+            classifier, images, input_scale(images), settings, class_dim=class_dim
+        )
     screen = backdoor_screen(curve, curves) if curves else None
     shares, low, high = predicted.class_intervals(settings)
     level = SIGMAS.index(STRONG)
@@ -190,15 +193,16 @@ def _scan(
     )
 
 
-def _classifier_and_noise(built: CommandLine) -> tuple[ModelCall, Tensor]:
-    """Return the model, called as a TitrationMonitor in the config would call it, and noise images for it."""
+def _classifier_and_noise(built: CommandLine) -> tuple[ModelCall, Tensor, int | None]:
+    """Return the model, noise images and the class dimension, following a TitrationMonitor in the config."""
     callbacks = built.trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
     monitors = [each for each in callbacks if isinstance(each, TitrationMonitor)]
     logits_fn = next((each.logits_fn for each in monitors if each.logits_fn), None)
+    class_dim = next((each.class_dim for each in monitors if each.class_dim), None)
     with evaluating(built.model), torch.no_grad():
         model, samples = classifier_for(built.model, _first_batch(built), logits_fn)
     rows = torch.arange(NUM_IMAGES) % len(samples)
-    return model.for_rows(rows, len(samples)), _noise_like(samples)
+    return model.for_rows(rows, len(samples)), _noise_like(samples), class_dim
 
 
 def _load(module: LightningModule, file: Path) -> None:

@@ -88,14 +88,16 @@ def read_labels(
     targets: Tensor,
     class_dim: int | None = None,
     ignore_index: int = IGNORE_INDEX,
+    default_dim: int = 1,
 ) -> Labels | None:
     """Match targets to outputs, or return ``None`` if they are not class labels for outputs of this shape.
 
     Args:
         shape: Shape of the outputs: (n,), (n, K, ...) or (n, ..., K), where K may be 1.
         targets: Class indices, with any dimensions of size 1, or class probabilities in the shape of the outputs.
-        class_dim: The class dimension to prefer if both 1 and -1 fit. ``None`` prefers 1, with a warning.
+        class_dim: The class dimension to prefer if both 1 and -1 fit. ``None`` warns in that case.
         ignore_index: A label to ignore in addition to -100.
+        default_dim: The dimension to prefer without ``class_dim``.
 
     Example:
         >>> read_labels((1, 2, 5), torch.tensor([[4, 255]]), ignore_index=255)
@@ -104,13 +106,13 @@ def read_labels(
     shape = tuple(shape)
     if len(shape) < 2:
         return binary_labels(shape, targets, ignore_index)
-    dims = sorted({1, len(shape) - 1}, reverse=class_dim == -1)
+    dims = sorted({1, len(shape) - 1}, reverse=(class_dim or default_dim) == -1)
     readings = (_read_along(dim, shape, targets, ignore_index) for dim in dims)
     found = [labels for labels in readings if labels is not None]
     if class_dim is None and len({labels.class_dim for labels in found}) > 1:
         warn_at_user_line(
-            f"The class dimension of outputs of shape {shape} is ambiguous; assuming dimension 1. Set `class_dim` to "
-            "-1 for (batch, tokens, classes), or to 1 for (batch, classes, ...)."
+            f"The class dimension of outputs of shape {shape} is ambiguous; assuming dimension {default_dim}. Set "
+            "`class_dim` to -1 for (batch, tokens, classes), or to 1 for (batch, classes, ...)."
         )
     return found[0] if found else None
 
@@ -176,7 +178,7 @@ def _describe(shape: Sequence[int], targets: Tensor) -> str:
     return f"{targets.dtype} values{values} of shape {tuple(targets.shape)} for outputs of shape {tuple(shape)}"
 
 
-def expect_layout(class_dim: int | None, ignore_index: int) -> None:
+def expect_layout(class_dim: int | None, ignore_index: int = IGNORE_INDEX) -> None:
     """Validate the arguments that users pass on to :func:`read_labels`."""
     expect(class_dim in (None, 1, -1), "class_dim", "1 or -1", class_dim, "Omit it to infer it.")
     remedy = f"The default is {IGNORE_INDEX}."

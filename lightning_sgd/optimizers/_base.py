@@ -22,7 +22,7 @@ from lightning_sgd._validation import (
     warn_no_effect,
 )
 from lightning_sgd.optimizers._foreign_states import Relative, translate
-from lightning_sgd.optimizers._frozen import drop_frozen_gradients
+from lightning_sgd.optimizers._frozen import drop_stale_gradients, note_applied_gradients
 from lightning_sgd.optimizers._shards import placed_like
 from lightning_sgd.optimizers._tensors import TensorType, refuse_complex, refuse_sparse
 
@@ -152,7 +152,7 @@ class GroupwiseOptimizer(Optimizer):
             # As in torch's optimizers: the caller may have switched gradients off around the step.
             with torch.enable_grad():
                 loss = closure()
-        drop_frozen_gradients(self)
+        drop_stale_gradients(self)
         # All groups are asked before any is changed: who catches the error has the parameters of before.
         for group in self.param_groups:
             refuse_sparse(group["params"], type(self).__name__)
@@ -161,6 +161,7 @@ class GroupwiseOptimizer(Optimizer):
             # Decided by group, because `differentiable` is a setting of a group like any other.
             with torch.set_grad_enabled(group.get("differentiable", False)):
                 self.step_group(group)
+        note_applied_gradients(self)
         return loss
 
     def select_kernel(

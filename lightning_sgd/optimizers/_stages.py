@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections import defaultdict
+from functools import cached_property
 from itertools import chain
 from typing import NamedTuple
 
@@ -25,6 +27,7 @@ from lightning_sgd.functional.optim.tra import (
     pull_strength,
     regularized_gradients,
 )
+from lightning_sgd.optimizers._anchor_check import AnchorCheck
 from lightning_sgd.optimizers._base import (
     GroupwiseOptimizer,
     ParamGroup,
@@ -84,6 +87,7 @@ class StagedOptimizer(GroupwiseOptimizer):
     def finish_loading(self, loaded: StateDict) -> None:
         """Convert the loaded state to the form that ``step`` expects."""
         super().finish_loading(loaded)
+        self._anchor_checks.clear()
         for param in chain.from_iterable(group["params"] for group in self.param_groups):
             state = self.state.get(param, {})
             if "step" in state:
@@ -102,6 +106,9 @@ class StagedOptimizer(GroupwiseOptimizer):
     def step_group(self, group: ParamGroup) -> None:
         """Update one parameter group."""
         refuse_capture(type(self).__name__)
+        is_checked = group["lambda_w"] and not torch.compiler.is_compiling()
+        if is_checked and group["position"]:
+            self._anchor_checks[id(group)].before_pull()
         largest = ("max_exp_avg_sq",) if group.get("amsgrad") else ()
         by_type = tensors_by_type(self, group, "anchor", *self.state_names, *largest)
         for kind, (owners, lists) in by_type.items():
@@ -122,6 +129,14 @@ class StagedOptimizer(GroupwiseOptimizer):
             # A group without gradients has made no step, so its stage does not advance either.
             group["position"] = next_position(group["position"], group["inner_steps"])
             group["stage"] += group["position"] == 0
+        if is_checked:
+            held = [self.state.get(param, {}).get("anchor") for param in group["params"]]
+            self._anchor_checks[id(group)].after_step(group["params"], held)
+
+    @cached_property
+    def _anchor_checks(self) -> dict[int, AnchorCheck]:
+        """By ``id`` of the group. Created on use, because torch does not pickle an optimizer's attributes."""
+        return defaultdict(AnchorCheck)
 
     def _move_anchors(self, group: ParamGroup, owners: list[Tensor], lists: Lists) -> None:
         """Set the anchors that this stage does not have yet."""

@@ -18,11 +18,6 @@ from lightning_sgd._validation import expect_one_of
 from lightning_sgd.strategies._base import checkpoint_format as checkpoints
 from lightning_sgd.strategies._base.agreement import agree_on_weights
 from lightning_sgd.strategies._base.common_model import AgreedBuffers, BufferRule
-from lightning_sgd.strategies._base.gradient_hooks import (
-    GradientVersions,
-    user_hooks,
-    warn_of_local_gradients,
-)
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.saved_weights import SavedWeights
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod, UnwrappedStrategy
@@ -53,9 +48,6 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
 
     exchanged = "gradients"
 
-    _replaces_all_reduce = False
-    """Whether the combined gradient stands for DDP's mean, which user code may expect right after backward."""
-
     def __init__(
         self,
         *,
@@ -78,7 +70,6 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
         )
         expect_one_of(buffers, BufferRule, "buffers", remedy)
         self.buffer_rule = buffers
-        self._versions: GradientVersions | None = None
 
     # Hooks of a subclass.
 
@@ -129,29 +120,7 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
     def _named_buffers(self) -> dict[str, Tensor]:
         return dict(self._module.named_buffers())
 
-    def on_train_start(self) -> None:
-        """Warn about code that sees local gradients where DDP has averaged them, and write the start message."""
-        self._versions = None
-        if self._replaces_all_reduce and not self.is_alone and self.is_global_zero:
-            if hooks := user_hooks(self._trainer, ["on_after_backward"]):
-                warn_of_local_gradients(f"in {', '.join(hooks)}", type(self).__name__)
-            if not self._module.automatic_optimization:
-                self._versions = GradientVersions()
-        super().on_train_start()
-
     # Training.
-
-    def post_backward(self, closure_loss: Tensor) -> None:
-        """Note the gradients, to detect edits before the step under manual optimization."""
-        super().post_backward(closure_loss)
-        if self._versions is not None:
-            self._versions.record(x for replica in self.replicas for x in replica.tensors)
-
-    def before_step(self, replica: Replica) -> None:
-        """Warn once if gradients were edited before they are combined."""
-        if self._versions is not None and self._versions.pop_edited(replica.tensors):
-            self._versions = None
-            warn_of_local_gradients("where `training_step` modifies them", type(self).__name__)
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Return the loss, or a constant if there is none, so that this rank steps together with the others."""

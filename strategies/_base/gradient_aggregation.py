@@ -11,7 +11,6 @@ from lightning.pytorch.callbacks import GradientAccumulationScheduler
 from torch import Tensor
 
 from lightning_sgd._validation import expect, expect_one_of, warn_no_effect
-from lightning_sgd.optimizers._frozen import drop_frozen_gradients
 from lightning_sgd.strategies._base.common_model import BufferRule
 from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
 from lightning_sgd.strategies._base.replica import GradientReplica, Replica
@@ -198,7 +197,6 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
     @torch.no_grad()
     def before_step(self, replica: Replica) -> None:
         """Combine the gradients after the closure, and before the precision plugin unscales and clips them."""
-        super().before_step(replica)
         replica = self._replicas[replica.index]
         if self.workers == "rank":
             is_absent = 0 < self._num_backwards == self._num_skipped
@@ -235,8 +233,6 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
             # Lightning divides by the full number of micro-batches, also in an incomplete group.
             factor *= gradients.num_packed / self._accumulation
         gradients.unpack(result, used, factor)
-        # A layer that was frozen after the first micro-batch still has its columns.
-        drop_frozen_gradients(replica.optimizer)
 
     def _loss_scale(self) -> float:
         return float(self.precision_plugin.scaler.get_scale()) if self.has_scaler else 1.0  # type: ignore[attr-defined]  # of MixedPrecision

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Iterable
 
 from lightning.pytorch import Trainer
 from torch import Tensor
 
 from lightning_sgd._validation import warn_at_user_line
+from lightning_sgd.optimizers._versions import Version
 
 STEP_HOOKS = ("on_before_optimizer_step", "configure_gradient_clipping")
 """Hooks that run between the exchange of gradients and the update."""
@@ -29,34 +29,36 @@ def user_hooks(trainer: Trainer, names: Iterable[str]) -> list[str]:
     ]
 
 
-def warn_of_local_gradients(where: str, strategy: str) -> None:
-    """Warn that code which gets averaged gradients under DDP runs before they are combined."""
-    warn_at_user_line(
-        f"Gradients are still local to each worker {where}: unlike DDP, {strategy} combines them in the optimizer "
-        "step. To clip or log the combined gradient, use `on_before_optimizer_step`."
-    )
+class LocalGradientCheck:
+    """Warns about code that gets averaged gradients under DDP, but here runs before they are combined."""
 
+    def __init__(self, trainer: Trainer) -> None:
+        self._strategy = type(trainer.strategy).__name__
+        self._is_watching = not trainer.lightning_module.automatic_optimization
+        self._seen: dict[Tensor, Version] = {}
+        if hooks := user_hooks(trainer, ["on_after_backward"]):
+            self._warn(f"in {', '.join(hooks)}")
 
-class GradientVersions:
-    """Detects edits of gradients by their version counters, without reading them or keeping them alive."""
+    def after_backward(self, params: Iterable[Tensor]) -> None:
+        """Note the gradients, which ``training_step`` can edit under manual optimization."""
+        if self._is_watching:
+            self._seen = {p: Version(p.grad) for p in params if p.grad is not None}
 
-    def __init__(self) -> None:
-        self._seen: dict[Tensor, tuple[weakref.ref[Tensor], int]] = {}
+    def before_step(self, params: Iterable[Tensor]) -> None:
+        """Warn once if any of these gradients was modified or replaced since the backward pass."""
+        if not self._is_watching:
+            return
+        seen = [(param.grad, self._seen.pop(param)) for param in params if param in self._seen]
+        if any(grad is not None and not version.matches(grad) for grad, version in seen):
+            self._is_watching = False
+            self._warn("where `training_step` modifies them")
 
-    def record(self, params: Iterable[Tensor]) -> None:
-        """Note the current gradients."""
-        self._seen = {
-            p: (weakref.ref(p.grad), p.grad._version) for p in params if p.grad is not None
-        }
-
-    def pop_edited(self, params: Iterable[Tensor]) -> bool:
-        """Return whether any of these gradients was modified or replaced since :meth:`record`, and forget them."""
-        seen = [(param.grad, *self._seen.pop(param)) for param in params if param in self._seen]
-        return any(
-            grad is not None and (grad is not before() or grad._version != version)
-            for grad, before, version in seen
+    def _warn(self, where: str) -> None:
+        warn_at_user_line(
+            f"Gradients are still local to each worker {where}: unlike DDP, {self._strategy} combines them in the "
+            "optimizer step. To clip or log the combined gradient, use `on_before_optimizer_step`."
         )
 
     def __getstate__(self) -> dict[str, object]:
         """Leave out the weak references, which cannot be pickled."""
-        return {"_seen": {}}
+        return {**vars(self), "_seen": {}}

@@ -60,7 +60,7 @@ class Replica:
 
     def update(self) -> None:
         """Follow parameters that were frozen, unfrozen or added to the optimizer."""
-        # Optimizers also step plain tensors whose gradient was assigned.
+        # Optimizers step whatever has a gradient, even if it was assigned or its parameter frozen since.
         tensors = [p for p in self.listed if p.requires_grad or p.grad is not None]
         if not same_tensors(tensors, self.tensors):
             before, self.tensors = self.tensors, tensors

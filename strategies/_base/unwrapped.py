@@ -63,7 +63,7 @@ from lightning_sgd._validation import (
     warn_no_effect,
 )
 from lightning_sgd.functional.distributed.traffic import Traffic, all_reduce_traffic
-from lightning_sgd.optimizers._frozen import drop_frozen_gradients
+from lightning_sgd.optimizers._frozen import drop_stale_gradients, note_applied_gradients
 from lightning_sgd.strategies._base.agreement import (
     broadcast_weights,
     verify_equal_layouts,
@@ -71,6 +71,7 @@ from lightning_sgd.strategies._base.agreement import (
 )
 from lightning_sgd.strategies._base.checkpoint_files import agree_on_loading
 from lightning_sgd.strategies._base.common_model import CommonModel
+from lightning_sgd.strategies._base.gradient_hooks import LocalGradientCheck
 from lightning_sgd.strategies._base.launcher import ProgressLauncher
 from lightning_sgd.strategies._base.preemption import SharedStop
 from lightning_sgd.strategies._base.rank_checkpoints import RankCheckpoints
@@ -136,6 +137,7 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
         remedy = "Use 1 to check after every batch, or 0 to disable the check."
         expect_whole(sigterm_every_n_batches, 0, "sigterm_every_n_batches", remedy)
         self.initial_weights = initial_weights
+        self._local_gradients: LocalGradientCheck | None = None
         self.sigterm_every_n_batches = sigterm_every_n_batches
         self.exchange = None
         self.common_model: CommonModel | None = None
@@ -273,6 +275,8 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
         self._gradient_bytes = 0
         if self.exchange is not None:
             self.shared_stop = self.make_shared_stop(self.exchange)
+        is_checked = self._replaces_all_reduce and self.is_global_zero
+        self._local_gradients = LocalGradientCheck(self._trainer) if is_checked else None
         announce(self._trainer, type(self).__name__, "start", f"{self._introduction()}.")
 
     @cached_property
@@ -296,6 +300,17 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
 
     # Training.
 
+    @property
+    def _replaces_all_reduce(self) -> bool:
+        """Whether the next step combines gradients in place of DDP, whose mean user code may expect after backward."""
+        return False
+
+    def post_backward(self, closure_loss: Tensor) -> None:
+        """Note the gradients, to detect edits before they are combined."""
+        super().post_backward(closure_loss)
+        if self._local_gradients is not None and self._replaces_all_reduce:
+            self._local_gradients.after_backward(x for r in self.replicas for x in r.tensors)
+
     def optimizer_step(
         self,
         optimizer: Optimizer,
@@ -314,14 +329,17 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
                 refuse_second_gradient(optimizer)
             result = closure()
             replica.loss = result.detach() if isinstance(result, Tensor) else None
-            drop_frozen_gradients(optimizer)
+            drop_stale_gradients(optimizer)
             self._update_replica(replica)
+            if self._local_gradients is not None:
+                self._local_gradients.before_step(replica.tensors)
             self.before_step(replica)
             return result
 
         output = super().optimizer_step(optimizer, closure_then_exchange, model, **kwargs)
         replica.step()
         self.after_step(replica)
+        note_applied_gradients(optimizer)
         if self.exchange is not None:
             self._gradient_bytes += replica.num_bytes
             self._log(self.exchange.traffic)

@@ -130,8 +130,6 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
 
     own_keys = ("momenta",)
 
-    _replaces_all_reduce = True
-
     metric_keys: ClassVar[tuple[str, ...]] = (
         "comm/bytes_per_step",
         "comm/messages_per_step",
@@ -197,6 +195,10 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
         self.audit: ShardAudit | None = None
         self.simulated_attack: SimulatedAttack | None = None
         self._has_warned = False
+
+    @property
+    def _replaces_all_reduce(self) -> bool:
+        return not self.is_alone
 
     def describe(self) -> str:
         """Describe the rule, and whose gradients it combines."""

@@ -278,9 +278,8 @@ class HogwildStrategy(EqualReplicasStrategy):
                 self.exchange.rank + 1
             ):  # all have read, then each rank before this one has written
                 self.exchange.meet(Purpose.GRADIENTS, replica.num_steps)
-        if (
-            self.shared is not None
-        ):  # after waiting, to see state that earlier ranks have initialized
+        # After waiting, to see state that earlier ranks have initialized.
+        if self.shared is not None:
             self.shared.initial_states.adopt()
 
     def _filter(self, replica: Replica, update_filter: int | float) -> None:
@@ -308,7 +307,8 @@ class HogwildStrategy(EqualReplicasStrategy):
         # After the step, because hooks may still repair a gradient before it. A GradScaler skips such steps.
         if self.has_scaler:
             return
-        broken = next((p for p in replica.tensors if not _is_finite(p.grad)), None)
+        in_full = replica.loss is not None and not all_finite(replica.loss)
+        broken = next((p for p in replica.tensors if not _is_finite(p.grad, in_full)), None)
         if broken is None or board.nonfinite_steps.any():
             return
         board.nonfinite_steps[self.global_rank] = replica.num_steps
@@ -441,9 +441,12 @@ class HogwildStrategy(EqualReplicasStrategy):
         super().teardown()
 
 
-def _is_finite(gradient: torch.Tensor | None) -> bool:
+def _is_finite(gradient: torch.Tensor | None, in_full: bool) -> bool:
     if gradient is None:
         return True
+    if not (in_full or gradient.is_sparse) and gradient.ndim > 1 and gradient.numel() > 2**16:
+        # A weight's gradient is a sum of outer products, so a non-finite factor fills a whole row or column.
+        return all_finite(real(gradient[0])) and all_finite(real(gradient[:, 0]))
     return all_finite(real(gradient._values() if gradient.is_sparse else gradient))
 
 

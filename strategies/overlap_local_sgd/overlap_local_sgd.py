@@ -211,6 +211,10 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         self._peak_bytes = PeakBytes()
         self._scheduled_lrs: dict[int, list[Any]] = {}
 
+    @property
+    def _replaces_all_reduce(self) -> bool:
+        return self.num_ranks > 1 and any(r.num_steps < self.warmup_steps for r in self.replicas)
+
     def describe(self) -> str:
         """Describe when models are pulled back, and how that changes the learning rate."""
         waits = "" if self.in_background else ", without overlap"

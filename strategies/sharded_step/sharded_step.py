@@ -101,8 +101,6 @@ class ShardedStepStrategy(EqualReplicasStrategy):
 
     own_keys = ("slice",)
 
-    _replaces_all_reduce = True
-
     against_sync_batchnorm = "It exchanges statistics in the forward pass; use GroupNorm."
 
     metric_keys: ClassVar[tuple[str, ...]] = (
@@ -133,6 +131,10 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         self.full_gradients = full_gradients
         self._gathers = False
         self._replicas: Sequence[Replica] = []
+
+    @property
+    def _replaces_all_reduce(self) -> bool:
+        return not self.is_alone
 
     def describe(self) -> str:
         """Describe how the optimizer step is sharded."""
@@ -221,7 +223,6 @@ class ShardedStepStrategy(EqualReplicasStrategy):
 
     def before_step(self, replica: Replica) -> None:
         """Average the gradients, and let the optimizer step this rank's slices."""
-        super().before_step(replica)
         if not isinstance(replica, SlicedReplica):
             return
         if self._gathers:

@@ -338,7 +338,8 @@ def test_another_module_is_tested_as_it_is(tmp_path):
 def test_a_checkpoint_is_evaluated_with_its_average(tmp_path):
     _, _, running = fit(tmp_path, TailAveraging(9))
     running.save_checkpoint(tmp_path / "with.ckpt")
-    running.save_checkpoint(tmp_path / "without.ckpt", weights_only=True)
+    with pytest.warns(UserWarning, match="not the average"):
+        running.save_checkpoint(tmp_path / "without.ckpt", weights_only=True)
     later = trainer(tmp_path, callbacks=[TailAveraging(2)])  # other settings than in training
     module = Evaluated()
     with pytest.warns(UserWarning, match="callbacks used to create the checkpoint"):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import pickle
 from functools import partial
 
 import pytest
@@ -73,7 +74,19 @@ def test_a_weights_only_checkpoint_has_the_validated_loss(tmp_path, strategy):
     running.fit(module := Validated(), batches(), batches())
     assert loss(module) != reported(running)
     assert loss(Validated.load_from_checkpoint(saving.best_model_path)) == reported(running)
-    assert "dump_checkpoint" not in vars(running._checkpoint_connector)
+
+
+def test_saving_weights_after_fit_warns_unless_they_are_the_average(tmp_path):
+    module, average, file = Validated(), TailAveraging(2), tmp_path / "weights.ckpt"
+    running = trainer(tmp_path, callbacks=[average])
+    running.fit(module, batches(), batches())
+    with pytest.warns(UserWarning, match="not the average that TailAveraging validated"):
+        running.save_checkpoint(file, weights_only=True)
+    assert loss(Validated.load_from_checkpoint(file)) == loss(module)
+    with average.in_place(module):
+        running.save_checkpoint(file, weights_only=True)
+    assert loss(Validated.load_from_checkpoint(file)) == reported(running)
+    assert pickle.dumps(running)  # as a spawning strategy does
 
 
 def test_renamed_entries_do_not_pass_for_the_average(tmp_path):

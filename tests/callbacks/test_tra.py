@@ -222,6 +222,7 @@ class _Groups(LightningModule):
 
 
 @pytest.mark.parametrize("own", [None, 0.25])
+@pytest.mark.filterwarnings("ignore:The weights were replaced")  # on purpose, to measure the pull
 def test_every_group_has_its_own_strength(tmp_path, own):
     # From a deviation of 1 a step at position k leaves 1 − 2λ_w/(k + 1), with λ_w a tenth of the group's step size.
     def make(groups):

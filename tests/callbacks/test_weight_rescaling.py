@@ -792,3 +792,17 @@ def test_averaging_different_norms_warns(tmp_path, average):
     with pytest.warns(UserWarning, match="averages weights of different norms"):
         fit(tmp_path, sgd, WeightRescaling(), average(), max_steps=2)
     fit(tmp_path, sgd, WeightRescaling(every_n_steps=1), average(), max_steps=2)
+
+
+@pytest.mark.parametrize("granularity", ["layer", "filter"])
+def test_a_layer_with_an_l2_penalty_is_rescaled(tmp_path, granularity):
+    class Penalized(NormalizedRegression):
+        def training_step(self, batch, batch_idx):
+            return loss_of(self.net, batch) + sum(p.square().sum() for p in self.parameters())
+
+    callback = WeightRescaling(3.0, granularity=granularity, layers=["net.0"])
+    layer = fit(tmp_path, partial(sgd, lr=0.0), callback, module=Penalized).net[0]
+    norms = layer.weight.norm(dim=1 if granularity == "filter" else None)
+    torch.testing.assert_close(norms, torch.full_like(norms, 3.0))
+    assert not layer._forward_hooks
+    assert not layer._forward_pre_hooks

@@ -108,9 +108,17 @@ class OneLogit(DigitsClassifier):
         return -super().forward(images)[:, 7]
 
 
+class OneLogitPerPixel(OneLogit):
+    def forward(self, images):
+        return super().forward(images).reshape(-1, 1, 1, 1).expand(-1, 1, 2, 2)
+
+
 @pytest.mark.slow
-def test_a_single_logit_is_two_classes(folder, command, capsys):
-    config = CONFIG.replace("lightning_sgd.DigitsClassifier", f"{__name__}.OneLogit")
+@pytest.mark.parametrize("model", ["OneLogit", "OneLogitPerPixel"])
+def test_a_single_logit_is_two_classes(folder, command, capsys, model):
+    config = CONFIG.replace("lightning_sgd.DigitsClassifier", f"{__name__}.{model}")
+    monitor = "{class_path: lightning_sgd.TitrationMonitor, init_args: {class_dim: 1}}"
+    config += f"\ntrainer.callbacks: [{monitor}]\n"
     (folder / "model.yaml").write_text(config)
     command("scan", "--config", "model.yaml", "--ckpt_path", "run/checkpoints/best.ckpt")
     said = " ".join(capsys.readouterr().out.split())

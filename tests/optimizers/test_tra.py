@@ -131,6 +131,7 @@ def test_falling_steps_alone_are_a_schedule(implementation):
 
 @pytest.mark.parametrize("decay", ["harmonic", "none"])
 @pytest.mark.parametrize("lr", [0.1, 0.8])
+@pytest.mark.filterwarnings("ignore:The weights were replaced")  # on purpose, to measure the pull
 def test_the_pull_contracts_alike_for_every_step_size(implementation, decay, lr):
     # With g = 0 and no momentum one step leaves 1 − 2λ_w/(k + 1) of the deviation, whatever the step size.
     w = torch.nn.Parameter(torch.tensor([1.0, 2.0], dtype=torch.float64))

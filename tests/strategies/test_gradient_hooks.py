@@ -26,12 +26,22 @@ from support.sharded_step_training import (
 from support.sharding import torchrun
 from support.training import batches, trainer
 
-from lightning_sgd import ByzantineStrategy, ShardedStepStrategy, TailAveraging
+from lightning_sgd import (
+    ByzantineStrategy,
+    LocalSGDStrategy,
+    OverlapLocalSGDStrategy,
+    ShardedStepStrategy,
+    TailAveraging,
+)
 
 LIMIT = 0.3
 clip = partial(torch.nn.utils.clip_grad_norm_, max_norm=LIMIT)
 sgd, fused = OPTIMIZERS["SGD"], OPTIMIZERS["AdamW"]
 STRATEGIES = {"sharded": ShardedStepStrategy, "byzantine": partial(ByzantineStrategy, "mean")}
+WARM_UPS = {
+    "local": partial(LocalSGDStrategy, period=1, warmup_steps=1),
+    "overlap": partial(OverlapLocalSGDStrategy, period=1, warmup_steps=1),
+}
 
 
 class BeforeStep(Scaled):
@@ -84,8 +94,10 @@ def everything(folder, port, rank):
         for name, strategy in STRATEGIES.items():
             for module in (BeforeStep, ByOptimizer, Manual):
                 found[name, module.__name__] = run(module(sgd), strategy)
+        for name, strategy in (STRATEGIES | WARM_UPS).items():
             found[name, "on_after_backward"] = run(AfterBackward(sgd), strategy, 2)
             found[name, "training_step"] = run(Manual(sgd, clips_early=True), strategy, 2)
+        found["no warm-up"] = run(AfterBackward(sgd), partial(LocalSGDStrategy, period=1), 2)
         readers = [] if rank else [LambdaCallback(on_before_optimizer_step=read)]
         found["reader"] = run(Scaled(sgd), callbacks=readers, gradient_clip_val=LIMIT)
         found["ours"] = run(Scaled(sgd), callbacks=[TailAveraging()])
@@ -142,7 +154,7 @@ def test_only_user_hooks_cost_an_all_gather(found):
 
 
 @pytest.mark.ranks
-@pytest.mark.parametrize("strategy", STRATEGIES)
+@pytest.mark.parametrize("strategy", STRATEGIES | WARM_UPS)
 @pytest.mark.parametrize("where", ["on_after_backward", "training_step"])
 def test_clipping_a_local_gradient_warns_once(found, strategy, where):
     (message,) = (text for of_rank in found for text in of_rank[strategy, where]["said"])
@@ -153,3 +165,8 @@ def test_clipping_a_local_gradient_warns_once(found, strategy, where):
 def test_a_hook_that_gets_signs_warns(tmp_path):
     with pytest.warns(UserWarning, match="BeforeStep.on_before_optimizer_step, .* voted signs"):
         trainer(tmp_path, strategy="stochastic_sign", max_steps=1).fit(BeforeStep(sgd), batches())
+
+
+@pytest.mark.ranks
+def test_local_steps_may_clip_local_gradients(found):
+    assert not found[0]["no warm-up"]["said"]

@@ -26,6 +26,7 @@ from support.waiting import wait_until
 from torch.utils.data import DataLoader, Sampler, TensorDataset
 
 from lightning_sgd import DiminishingLR, HogwildStrategy
+from lightning_sgd.strategies.hogwild.hogwild import _is_finite
 from lightning_sgd.strategies.hogwild.optimizer_states import InitialStates
 
 
@@ -452,3 +453,12 @@ def test_only_the_origin_of_a_nan_reports_it(tmp_path):
     (closing,), (warning, _) = (torch.load(tmp_path / f"said.{rank}") for rank in (0, 1))
     assert "Rank 1 applied a non-finite gradient of `net.0.weight` in its step 4" in warning
     assert "Rank 1 corrupted the model" in closing
+
+
+@pytest.mark.parametrize("poisoned", [0, 1], ids=["input", "output gradient"])
+def test_one_row_and_column_reveal_a_nan_in_a_large_layer(poisoned):
+    layer, factors = torch.nn.Linear(300, 300), torch.zeros(2, 4, 300)
+    factors[poisoned, 2, 123] = torch.inf
+    layer(factors[0]).backward(factors[1])
+    assert not _is_finite(layer.weight.grad, in_full=False)
+    assert _is_finite(layer.weight.grad.nan_to_num(), in_full=False)

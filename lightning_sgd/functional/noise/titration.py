@@ -20,6 +20,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
+from functools import partial
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -31,11 +32,11 @@ from lightning_sgd._batches import ModelCall, logits_of
 from lightning_sgd._validation import expect, expect_whole, is_finite_at_least
 from lightning_sgd.functional.classification import (
     class_logits,
-    expect_labels,
-    read_labels,
+    expect_layout,
     warn_if_probabilities,
 )
 from lightning_sgd.functional.evaluation_mode import evaluating
+from lightning_sgd.functional.noise._positions import Positions, choose_positions
 
 Model: TypeAlias = Callable[[Tensor], Tensor]
 
@@ -154,6 +155,7 @@ def titration_curve(
     scale: float | Tensor | None = None,
     batch_size: int = 256,
     seed: int = 0,
+    class_dim: int | None = None,
 ) -> TitrationCurve:
     """Measure how the confident predictions of a classifier change as noise is added to its inputs.
 
@@ -161,17 +163,19 @@ def titration_curve(
     probe, without gradients.
 
     Args:
-        model: Returns logits of shape (n, K), or a single logit, for inputs of shape (n, …).
+        model: Returns a single logit or one per class, for each input, token or pixel. Up to 128 random tokens or
+            pixels per probe are evaluated.
         probes: Model inputs after normalization, shape (n, …); a few hundred are enough.
         sigmas: Noise levels, in units of ``scale`` [σ].
         gamma: Probability threshold above which a prediction counts as confident [γ].
         temperature: Softmax temperature [τ].
         repeats: Number of noise samples per probe [R].
-        reference: The classes that count as unchanged, shape (n,); by default the predictions without noise.
-            Probes labeled -100 are ignored.
+        reference: The classes that count as unchanged, shape (n, …); by default the predictions without noise.
+            Labels of -100 are ignored.
         scale: Noise standard deviation at level 1; by default that of the probes, per channel for images.
         batch_size: Inputs per forward pass; those of one probe stay together.
         seed: Random seed for the noise.
+        class_dim: Class dimension of per-token or per-pixel logits, 1 or -1; inferred from the shapes by default.
 
     Raises:
         ValueError: If an argument is out of range, or the model does not return logits.
@@ -187,15 +191,12 @@ def titration_curve(
     """
     settings = TitrationSettings(sigmas, gamma, temperature, repeats, batch_size, seed)
     expect_probes(probes)
+    expect_layout(class_dim)
     with evaluating(model), torch.no_grad():
         scale = input_scale(probes) if scale is None else scale
-        found = noisy_predictions(model, probes, scale, settings)
-    if reference is not None:
-        shape, remedy = (len(probes), found.num_classes), "Pass one class per probe."
-        labels = read_labels(shape, reference.to(found.classes))
-        labels = expect_labels(labels, "reference", shape, reference, remedy)
-        found.classes[:, 0], kept = labels.classes, labels.mask
-        found = NoisyPredictions(found.classes[kept], found.confidences[kept], found.num_classes)
+        found = noisy_predictions(
+            model, probes, scale, settings, class_dim=class_dim, reference=reference
+        )
     return found.curve(settings)
 
 
@@ -207,11 +208,13 @@ class NoisyPredictions:
         classes: Without noise, then by level and repeat, shape (n, 1 + S·R).
         confidences: Of the predictions with noise, shape (n, S·R).
         num_classes: Number of classes [K].
+        origins: The probe of each row, numbered without gaps, if a row is a token or pixel; on the CPU.
     """
 
     classes: Tensor
     confidences: Tensor
     num_classes: int
+    origins: Tensor | None = None
 
     def curve(self, settings: TitrationSettings) -> TitrationCurve:
         """Compute the curve, once all rows are there."""
@@ -251,9 +254,12 @@ class NoisyPredictions:
         levels = zip(predicted.unbind(dim=1), is_confident.unbind(dim=1), strict=True)
         counts = torch.stack([self._histograms(*level) for level in levels], dim=1)
         drawn = _resampled(counts.flatten(1), settings.seed).reshape(-1, *counts.shape[1:])
-        low, high = drawn.quantile(INTERVAL, dim=0)
-        num_draws = len(counts) * settings.repeats
-        return counts.sum(dim=0) / num_draws, low / num_draws, high / num_draws
+        sizes = self._origins().bincount().double()[:, None] * settings.repeats
+        low, high = (drawn / _resampled(sizes, settings.seed)[..., None]).quantile(INTERVAL, dim=0)
+        return counts.sum(dim=0) / sizes.sum(), low, high
+
+    def _origins(self) -> Tensor:
+        return torch.arange(len(self.classes)) if self.origins is None else self.origins
 
     def _by_draw(self, settings: TitrationSettings) -> tuple[Tensor, Tensor]:
         """Return classes and confidences under noise, shape (n, S, R)."""
@@ -261,9 +267,10 @@ class NoisyPredictions:
         return self.classes[:, 1:].cpu().reshape(shape), self.confidences.cpu().reshape(shape)
 
     def _histograms(self, predicted: Tensor, weights: Tensor) -> Tensor:
-        """Count classes by probe, shape (n, K)."""
-        counts = torch.zeros(len(predicted), self.num_classes, dtype=torch.float64)
-        return counts.scatter_add_(1, predicted, weights.double())
+        """Count classes by probe, shape (n, K): its tokens or pixels are dependent, and are resampled together."""
+        origins = self._origins()
+        counts = torch.zeros(len(origins.unique()), self.num_classes, dtype=torch.float64)
+        return counts.index_put_((origins[:, None], predicted), weights.double(), accumulate=True)
 
 
 def noisy_predictions(
@@ -274,21 +281,20 @@ def noisy_predictions(
     part: int = 0,
     num_parts: int = 1,
     progress: Callable[[range], Iterable[int]] = iter,
+    *,
+    class_dim: int | None = None,
+    reference: Tensor | None = None,
 ) -> NoisyPredictions:
     """Predict the classes of probes with noise, or one of several parts of that work.
 
     Which inputs share a forward pass does not depend on the number of parts: their sum has the same bits.
     """
     # Without noise all probes, in every part: all know the number of classes, and refuse a wrong model together.
-    numbers = torch.arange(len(probes))
-    passes = numbers.split(settings.batch_size)
-    clean = torch.cat([_logits(model, probes[each], each, len(probes)) for each in passes])
-    if clean.shape[1] == 1:
-        warn_if_probabilities(clean, "return the logit instead")
-    clean = class_logits(clean, 1)
-    num_noisy = len(settings.sigmas) * settings.repeats
-    classes = torch.zeros(len(probes), 1 + num_noisy, dtype=torch.int64, device=clean.device)
-    confidences = torch.zeros(len(probes), num_noisy, dtype=torch.float32, device=clean.device)
+    positions, clean, num_classes = _clean_classes(model, probes, settings, class_dim, reference)
+    unchanged = clean if positions.labels is None else positions.labels
+    numbers, num_noisy = torch.arange(len(probes)), len(settings.sigmas) * settings.repeats
+    classes = clean.new_zeros(*unchanged.shape, 1 + num_noisy, dtype=torch.int64)
+    confidences = clean.new_zeros(*unchanged.shape, num_noisy, dtype=torch.float32)
     # Small noise would vanish in the rounding of half precision.
     wide = probes.to(torch.promote_types(probes.dtype, torch.float32))
     sigmas = torch.tensor(settings.sigmas, dtype=wide.dtype, device=wide.device)
@@ -300,12 +306,42 @@ def noisy_predictions(
         noisy = wide[rows, None, None] + sigmas * noise[:, None]
         origins = numbers[rows].repeat_interleave(num_noisy)
         logits = _logits(model, noisy.flatten(0, 2).to(probes.dtype), origins, len(probes))
-        logits = class_logits(logits, 1).float() / settings.temperature
-        confidence, predicted = logits.softmax(dim=-1).max(dim=-1)
-        classes[rows, 0] = clean[rows].argmax(dim=-1)
-        classes[rows, 1:] = predicted.reshape(-1, num_noisy)
-        confidences[rows] = confidence.reshape(-1, num_noisy)
-    return NoisyPredictions(classes, confidences, clean.shape[-1])
+        logits = class_logits(positions.select(logits, origins), -1).float() / settings.temperature
+        confidence, predicted = logits.mT.softmax(dim=-1).max(dim=-1)
+        classes[rows, :, 0] = unchanged[rows]
+        classes[rows, :, 1:] = predicted.unflatten(0, (-1, num_noisy)).mT
+        confidences[rows] = confidence.unflatten(0, (-1, num_noisy)).mT
+    kept = positions.mask
+    _, origins = kept.nonzero()[:, 0].unique(return_inverse=True)
+    return NoisyPredictions(classes[kept], confidences[kept], num_classes, origins)
+
+
+def _clean_classes(
+    model: Model,
+    probes: Tensor,
+    settings: TitrationSettings,
+    class_dim: int | None,
+    reference: Tensor | None,
+) -> tuple[Positions, Tensor, int]:
+    """Return the positions to follow, their classes without noise, and the number of classes."""
+    mask = model.context.get("attention_mask") if isinstance(model, ModelCall) else None
+    choose = partial(
+        choose_positions, class_dim=class_dim, reference=reference, attention_mask=mask
+    )
+    positions, classes, binary = None, [], []
+    for rows in torch.arange(len(probes)).split(settings.batch_size):
+        logits = _logits(model, probes[rows], rows, len(probes))
+        positions = positions or choose(
+            probes.shape, (len(probes), *logits.shape[1:]), settings.seed
+        )
+        logits = positions.select(logits, rows)
+        classes.append(class_logits(logits, -1).argmax(dim=1))
+        if logits.shape[-1] == 1:
+            binary.append(logits)
+    if binary:
+        warn_if_probabilities(torch.cat(binary), "return the logit instead")
+    assert positions is not None
+    return positions, torch.cat(classes), max(2, logits.shape[-1])
 
 
 def input_noise(rows: slice, settings: TitrationSettings, shape: Sequence[int]) -> Tensor:
@@ -388,11 +424,11 @@ def _logits(model: Model, inputs: Tensor, origins: Tensor, num_probes: int) -> T
         model = model.for_rows(origins, num_probes)
     logits = logits_of(model(inputs))
     got = tuple(logits.shape) if isinstance(logits, Tensor) else type(logits).__name__
-    fits = isinstance(logits, Tensor) and logits.ndim <= 2
-    remedy = "Titration needs one prediction per input: pool over tokens or pixels, or select one."
-    expect(fits, "model", "a function that returns logits of shape (n, K)", got, remedy)
+    fits = isinstance(logits, Tensor) and (logits.ndim < 2 or len(logits) == len(inputs))
+    remedy = "Keep the batch as their first dimension."
+    expect(fits, "model", "a function that returns logits", got, remedy)
     assert isinstance(logits, Tensor)
-    return logits.reshape(len(inputs), -1)
+    return logits if logits.ndim > 1 else logits.reshape(len(inputs), -1)
 
 
 def _by_level(numbers: Tensor) -> tuple[float, ...]:

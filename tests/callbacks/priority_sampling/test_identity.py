@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import warnings
+from functools import partial
+
 import pytest
 import torch
 from support.priority_training import (
@@ -14,6 +17,9 @@ from support.priority_training import (
     loader,
     quiet,
 )
+from support.processes import run_ranks
+from support.rank_processes import free_port
+from support.sharding import torchrun
 from support.training import trainer
 from torch.overrides import _get_current_function_mode
 from torch.utils.data import DataLoader
@@ -180,3 +186,56 @@ def test_selection_from_batches_that_hold_lists(tmp_path, size):
         return module.seen, module.layer.weight
 
     torch.testing.assert_close(trained(Stacking(), collate), trained(Linear(), None))
+
+
+class Reloading(Linear):
+    """From the second epoch on, shifts the features and has ``num`` samples. Rank 1 reorders its rows."""
+
+    def __init__(self, shift, num=48):
+        super().__init__()
+        self.shift, self.num = shift, num
+
+    def train_dataloader(self):
+        self.data = Clusters(num=self.num if self.current_epoch else 48)
+        self.data.x += self.shift * self.current_epoch
+        return DataLoader(self.data, B)
+
+    def on_after_batch_transfer(self, batch, dataloader_idx):
+        return permuted(*batch) if self.global_rank else batch
+
+
+def reload(folder, module, callback, **settings):
+    trainer(folder, callbacks=[callback], reload_dataloaders_every_n_epochs=1, **settings).fit(
+        module
+    )
+    return callback.run.sampler.table
+
+
+def reload_on_a_rank(folder, port, rank):
+    run, tables = partial(reload, folder, devices=2, strategy="ddp"), []
+    with torchrun(rank, 2, port), warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "PrioritySampling starts with new scores")
+        for shifts in [(0, 0), (1, 1), (1, 0), (0, 1)]:
+            table = run(module := Reloading(shifts[rank]), callback := scoring())
+            tables.append((table.scores, table.measured_at))
+            assert (table.measured_at < 0).any() == shifts[0]  # rank 0 decides on a reset
+            if shifts[0] == shifts[1]:
+                assert_own_scores(callback, module.data, at_least=20)
+        with pytest.raises(ValueError, match=r"the same on all ranks, got \[48, 80\]"):
+            run(Reloading(0, 80 if rank else 48), scoring())
+    return tables
+
+
+@pytest.mark.ranks
+@pytest.mark.slow
+def test_ranks_trace_their_own_rows_and_reset_together(tmp_path):
+    tables = run_ranks(partial(reload_on_a_rank, tmp_path, free_port()), 2, tmp_path)
+    torch.testing.assert_close(*tables, rtol=0, atol=0, equal_nan=True)
+
+
+def test_new_preprocessing_does_not_stop_a_run_with_irreducible_losses(tmp_path):
+    torch.save(torch.zeros(48), tmp_path / "losses.pt")
+    callback = quiet(score="rho", irreducible_losses=str(tmp_path / "losses.pt"))
+    with pytest.warns(UserWarning, match="the samples differ") as caught:
+        reload(tmp_path, Reloading(1), callback)
+    assert any("keeps `irreducible_losses`" in str(w.message) for w in caught)

@@ -207,7 +207,7 @@ def test_noise_images_fill_the_range():
     [
         ({"probes": torch.ones(4, 3, dtype=torch.uint8)}, "`probes` to be floating-point"),
         ({"probes": torch.ones(4, 3)}, "`probes` to be inputs that differ"),
-        ({"model": lambda x: torch.stack([x, x], 1)}, "pool over tokens or pixels"),
+        ({"model": lambda x: torch.stack([x, x])}, "Keep the batch as their first"),
         ({"model": lambda x: [x]}, "`model` to be a function that returns logits"),
         ({"sigmas": []}, "`sigmas` to be numbers"),
         ({"sigmas": [-1.0]}, "`sigmas` to be numbers"),

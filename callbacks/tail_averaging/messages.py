@@ -1,0 +1,44 @@
+"""The start and closing messages of TailAveraging."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from lightning_sgd.callbacks.tail_averaging.averaged_weights import AveragedWeights
+
+
+def describe_average(
+    weights: AveragedWeights, every_n_steps: int, since: str, use_for: Sequence[str]
+) -> str:
+    """Say which weights are averaged, and what the average is used for."""
+    every = "step" if every_n_steps == 1 else f"{every_n_steps} steps"
+    what = {
+        "tail": f"mean of the weights after every {every} {since}",
+        "anytime": f"mean of the weights after every {every} of the last half or more",
+        "ema": f"exponential average of the weights after every {every} {since}, decay {weights.decay:g}",
+    }[weights.kind]
+    used = f"used for {', '.join(use_for)}" if use_for else "not used for evaluation"
+    return f"{what}; {used}"
+
+
+def describe_result(weights: AveragedWeights, first_step: int, last_step: int) -> str:
+    """Say what is in the average and how to get it, or why it is useless."""
+    if not weights.num_updates:
+        return (
+            f"no average: the run ended at step {last_step}, before averaging began at step {first_step}. Set "
+            "`start` or `every_n_steps` to a smaller number."
+        )
+    what = f"average of {count_models(weights.num_updates)}"
+    if not all(value.isfinite().all() for value in weights.values().values()):
+        return f"{what}, which is not finite: training diverged. Lower the learning rate or check the data."
+    if weights.kind == "ema" and (weight := weights.decay ** (weights.num_updates - 1)) > 0.5:
+        what += f", {weight:.0%} of it the first one (lower `decay` for a run this short)"
+    return (
+        f"{what}; the module holds the last weights. Save inside `in_place(module)`, or use `average_of(path)` on a "
+        "full checkpoint."
+    )
+
+
+def count_models(num_models: int) -> str:
+    """Return the number with its noun."""
+    return "1 model" if num_models == 1 else f"{num_models} models"
