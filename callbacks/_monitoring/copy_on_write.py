@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -13,6 +13,19 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 _UNDECLARED_WRITES = "running_mean", "running_var"
 """Arguments that batch normalization modifies although its schema does not say so."""
+
+
+@torch.no_grad()
+def restore_all(undo: Sequence[Callable[[], object]]) -> None:
+    """Call idempotent functions that restore state, and finish even if Ctrl-C interrupts them."""
+    try:
+        for restore in undo:
+            restore()
+    except BaseException:
+        # A checkpoint saved on this exception must not hold what the extra passes changed.
+        for restore in undo:
+            restore()
+        raise
 
 
 @contextmanager
@@ -34,8 +47,7 @@ def copy_on_write(tensors: Sequence[Tensor]) -> Iterator[None]:
         with watcher:
             yield
     finally:
-        for tensor, content in watcher.copies:
-            tensor.copy_(content)
+        restore_all([partial(tensor.copy_, content) for tensor, content in watcher.copies])
     if any(
         t._version != version and t.untyped_storage() in watcher.untouched
         for t, version in versions

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from lightning_sgd.callbacks._monitoring.copy_on_write import copy_on_write
+from lightning_sgd.callbacks._monitoring.copy_on_write import copy_on_write, restore_all
 
 Undo: TypeAlias = Callable[[], object]
 
@@ -83,9 +83,7 @@ def module_state_kept(module: nn.Module, loader: DataLoader[Any] | None = None) 
         with copy_on_write(list(watched.values())):
             yield
     finally:
-        with torch.no_grad():
-            for restore in undo:
-                restore()
+        restore_all(undo)
 
 
 def snapshot_bytes(module: nn.Module) -> int:

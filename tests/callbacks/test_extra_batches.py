@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 import torch
 from lightning.pytorch import LightningModule
+from support.callback_interruptions import FAILURE, Interruption
 from support.training import Regression, batches, trainer
 from torch import nn
 from torch.nn.functional import cross_entropy, mse_loss
@@ -339,6 +340,23 @@ def test_state_is_restored_after_an_exception(module):
     fresh = module()
     for _ in range(2):  # the second step shows what the first one has left behind
         assert torch.equal(made.training_step(DATA[:8], 0), fresh.training_step(DATA[:8], 0))
+
+
+def test_state_is_restored_whichever_operation_is_interrupted():
+    torch.manual_seed(0)
+    module = nn.Sequential(nn.Linear(3, 2).requires_grad_(False), nn.BatchNorm1d(2))
+    before, inputs = copy.deepcopy(module.state_dict()), torch.randn(4, 3)
+
+    def extra_pass(interruption):
+        with interruption, module_state_kept(module):
+            module[0].weight.mul_(2)
+            module(inputs)
+
+    extra_pass(whole := Interruption())
+    for at in range(1, whole.count + 1):
+        with pytest.raises(RuntimeError, match=FAILURE):
+            extra_pass(Interruption(at))
+        torch.testing.assert_close(module.state_dict(), before, rtol=0, atol=0)
 
 
 def test_a_module_with_an_iterator_is_not_measured(tmp_path, caplog):
