@@ -55,10 +55,15 @@ def printed(method, command, root, capsys, tmp_path):
 @pytest.mark.filterwarnings("ignore:Checkpoint directory .* is not empty:UserWarning")
 @pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning")
 @pytest.mark.filterwarnings("ignore:.*could not find the monitored key:UserWarning")
+@pytest.mark.filterwarnings("ignore:`max_steps=20` ends training in the middle of stage 0")
 @METHODS
 @pytest.mark.ranks
 def test_the_printed_example_resumes_in_the_middle_of_an_epoch(method, command, printed, tmp_path):
     base = ("fit", "--config", printed, "--trainer.logger", "false")
+    if method.key == "priority_sampling":  # or all 20 steps would be warm-up
+        config = yaml.safe_load(printed.read_text())
+        config["trainer"]["callbacks"][0]["init_args"]["warmup_epochs"] = 0
+        printed.write_text(yaml.safe_dump(config))
     keep = (
         "--trainer.callbacks+=lightning.pytorch.callbacks.ModelCheckpoint",
         "--trainer.callbacks.every_n_train_steps=10",
