@@ -6,12 +6,13 @@ from typing import Any, TypeVar
 
 from lightning.pytorch import LightningDataModule
 
+from lightning_sgd.data._hyperparameters import DistinctHyperparameters
 from lightning_sgd.data.resumable import ResumableDataLoader
 
 T = TypeVar("T")
 
 
-class ResumableDataModule(LightningDataModule):
+class ResumableDataModule(DistinctHyperparameters, LightningDataModule):
     """Checkpoint the position within the epoch, which Lightning loses if it sets up the dataloaders early."""
 
     def __init__(self) -> None:

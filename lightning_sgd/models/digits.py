@@ -13,6 +13,7 @@ from torchmetrics.classification import MulticlassAccuracy
 
 from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import expect, expect_one_of
+from lightning_sgd.data._hyperparameters import DistinctHyperparameters
 
 Batch: TypeAlias = Sequence[Tensor] | dict[str, Tensor]
 NUM_CLASSES = 10
@@ -22,7 +23,7 @@ Architecture: TypeAlias = Literal["mlp", "cnn"]
 
 
 @check_arguments
-class DigitsClassifier(LightningModule):
+class DigitsClassifier(DistinctHyperparameters, LightningModule):
     """A small network for 8×8 digits: an MLP, or a CNN that reaches over 97 % test accuracy.
 
     It takes batches ``(images, labels)`` or ``{"image": images, "label": labels}`` with images of 64 values each and

@@ -15,6 +15,7 @@ from lightning_sgd._validation import (
     expect_whole,
     warn_no_effect,
 )
+from lightning_sgd.data._hyperparameters import DistinctHyperparameters
 from lightning_sgd.data.teacher_student import Batch, TeacherStudentData
 from lightning_sgd.functional.teacher_student.initialization import (
     Init,
@@ -35,7 +36,7 @@ SHARED = ("dim", "num_teachers", "separation", "activation", "seed")
 
 
 @check_arguments
-class TeacherStudent(LightningModule):
+class TeacherStudent(DistinctHyperparameters, LightningModule):
     r"""A two-layer student network that recovers the neurons of a teacher from Gaussian inputs.
 
     The student is :math:`f(x) = \sum_j \|w_j\|\,\sigma(\langle w_j, x\rangle)` with more neurons than the teacher,

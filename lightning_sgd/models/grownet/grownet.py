@@ -13,6 +13,7 @@ from torch import Tensor
 from lightning_sgd._arguments import check_arguments
 from lightning_sgd._distributed import reduce_mean, reduce_sum
 from lightning_sgd._validation import Words, expect, warn_no_effect
+from lightning_sgd.data._hyperparameters import DistinctHyperparameters
 from lightning_sgd.functional.boosting import (
     BinaryLogistic,
     BoostingLoss,
@@ -33,7 +34,7 @@ from lightning_sgd.models.grownet.step_sizes import StepSizes
 
 
 @check_arguments
-class GrowNet(PhasedModule):
+class GrowNet(DistinctHyperparameters, PhasedModule):
     r"""Gradient boosting with shallow networks, which are fine-tuned jointly after each new one is added.
 
     The scores are :math:`F(x) = c_0 + \sum_k \alpha_k o_k(x)`. Stage k adds a learner that sees the inputs and the

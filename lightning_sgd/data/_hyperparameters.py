@@ -1,0 +1,31 @@
+"""Let a model and a data module have hyperparameters of the same name."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from lightning.pytorch import LightningModule
+from lightning.pytorch.core.mixins.hparams_mixin import HyperparametersMixin
+
+
+class DistinctHyperparameters(HyperparametersMixin):
+    """Avoid the error that Lightning raises when it logs a name with two values, such as two seeds."""
+
+    @property
+    def hparams_initial(self) -> Any:
+        """The hyperparameters to log. Those that clash start with ``data/`` or, failing that, ``model/``."""
+        own = super().hparams_initial
+        if isinstance(self, LightningModule):
+            prefix, other = "model", getattr(self._trainer, "datamodule", None)
+            if isinstance(other, DistinctHyperparameters):
+                return own
+        else:
+            prefix = "data"
+            other = getattr(getattr(self, "trainer", None), "lightning_module", None)
+        if other is None or not other._log_hyperparams:
+            return own
+        theirs = other.hparams_initial
+        for name in (own.keys() & theirs.keys()) - {"_class_path"}:  # which Lightning does not log
+            if type(theirs[name]) is not type(own[name]) or theirs[name] != own[name]:
+                own[f"{prefix}/{name}"] = own.pop(name)
+        return own
