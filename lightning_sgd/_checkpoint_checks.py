@@ -6,7 +6,8 @@ import difflib
 import zipfile
 import zlib
 from collections import Counter, deque
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from pickletools import genops
 from typing import IO, TYPE_CHECKING, NoReturn
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
 LEGACY_MAGIC = torch.serialization.MAGIC_NUMBER.to_bytes(10, "little")
 """Marks the format that ``torch.save`` wrote before PyTorch 1.6."""
+VERSION_KEY = b"pytorch-lightning_version"
 USE_CHECKPOINT = "Pass a file written by `ModelCheckpoint` or `Trainer.save_checkpoint`."
 
 
@@ -36,7 +38,7 @@ def check_checkpoint(path: str | Path, resumed: LightningModule | None = None) -
         return
     # Keys appear verbatim in a pickle, so there is no need to unpickle it.
     pickled = _read_metadata(str(path))
-    if b"pytorch-lightning_version" not in pickled:
+    if VERSION_KEY not in pickled:
         remedy = "Load plain weights with `module.load_state_dict(torch.load(file))` instead."
         reject(path, "which is a plain state dict or another object", remedy)
     if resumed is not None and b"optimizer_states" not in pickled and not _may_add_state(resumed):
@@ -78,10 +80,22 @@ class LoadedChecksums:
         with get_filesystem(path).open(str(path), "rb") as stream:
             if stream.read(2) != b"PK":
                 return
-            with _open_archive(str(path), stream) as archive:
+            with _reporting_damage(str(path)), _open_archive(stream) as archive:
                 records = archive.infolist()
                 unmatched = Counter((r.file_size, r.CRC) for r in records) - self._loaded
-                _verify(str(path), archive, [r for r in records if unmatched[r.file_size, r.CRC]])
+                _verify(archive, [r for r in records if unmatched[r.file_size, r.CRC]])
+
+
+class _DamagedError(Exception):
+    """The cause alone, so that checking a file for a suggestion does not search for another suggestion."""
+
+
+@contextmanager
+def _reporting_damage(path: str) -> Iterator[None]:
+    try:
+        yield
+    except _DamagedError as error:
+        reject(path, str(error), _suggest_previous(path))
 
 
 def _may_add_state(module: LightningModule) -> bool:
@@ -101,7 +115,7 @@ def _read_metadata(path: str) -> bytes:
             reject(
                 path, "which is a folder", f"Did you mean {newest}?" if newest else USE_CHECKPOINT
             )
-        with files.open(path, "rb") as stream:
+        with _reporting_damage(path), files.open(path, "rb") as stream:
             return _read_pickle(path, stream)
     except (FileNotFoundError, NotADirectoryError):
         reject(path, "which does not exist", _suggest_name(Path(path)), MissingInputError)
@@ -112,49 +126,50 @@ def _read_metadata(path: str) -> bytes:
 def _read_pickle(path: str, stream: IO[bytes]) -> bytes:
     head = stream.read(32)
     if not head:
-        reject(path, "which is empty", _suggest_previous(path))
+        raise _DamagedError("which is empty")
     if head.startswith(b"PK"):
-        with _open_archive(path, stream) as archive:
+        with _open_archive(stream) as archive:
             metadata = [r for r in archive.infolist() if "/data/" not in r.filename]
-            _verify(path, archive, metadata)
+            _verify(archive, metadata)
             for record in metadata:
                 if record.filename.endswith("/data.pkl"):
                     if not archive.has_checksums:
                         del record.CRC  # makes zipfile skip the comparison
                     return archive.read(record)
     elif LEGACY_MAGIC in head:
-        return _read_legacy_pickle(path, stream)
+        return _read_legacy_pickle(stream)
     reject(path, "which was not written by `torch.save`", USE_CHECKPOINT)
 
 
-def _read_legacy_pickle(path: str, stream: IO[bytes]) -> bytes:
+def _read_legacy_pickle(stream: IO[bytes]) -> bytes:
     stream.seek(0)
     try:
         for _ in ("magic number", "protocol", "system", "object"):
             deque(genops(stream), maxlen=0)
-    except ValueError:
-        reject(path, "which is truncated", _suggest_previous(path))
+    except ValueError as error:
+        raise _DamagedError("which is truncated") from error
     size = stream.tell()
     stream.seek(0)
     return stream.read(size)
 
 
-def _open_archive(path: str, stream: IO[bytes]) -> Archive:
+def _open_archive(stream: IO[bytes]) -> Archive:
     try:
         return Archive(stream)
-    except (zipfile.BadZipFile, NotImplementedError, ValueError):
-        reject(path, "which is truncated", _suggest_previous(path))
+    except (zipfile.BadZipFile, NotImplementedError, ValueError) as error:
+        raise _DamagedError("which is truncated") from error
 
 
-def _verify(path: str, archive: Archive, records: list[zipfile.ZipInfo]) -> None:
+def _verify(archive: Archive, records: list[zipfile.ZipInfo]) -> None:
     if archive.has_checksums and (name := archive.first_damaged(records)):
-        reject(path, f"where {name} is damaged", _suggest_previous(path))
+        raise _DamagedError(f"where {name} is damaged")
 
 
 def _suggest_name(path: Path) -> str:
     others = {other.stem: other for other in path.parent.glob("*.ckpt") if other != path}
-    near = difflib.get_close_matches(path.stem, others, n=1)
-    return f"Did you mean {others[near[0]]}?" if near else "Check the path."
+    near = (others[stem] for stem in difflib.get_close_matches(path.stem, others))
+    meant = next(filter(_is_usable, near), None)
+    return f"Did you mean {meant}?" if meant else "Check the path."
 
 
 def _suggest_previous(path: str) -> str:
@@ -165,7 +180,17 @@ def _suggest_previous(path: str) -> str:
 
 def _newest(folder: Path, before: Path | None = None) -> Path | None:
     with suppress(OSError):
-        times = {file: file.stat().st_mtime for file in folder.glob("*.ckpt") if file != before}
+        others = (file for file in folder.glob("*.ckpt") if file != before and file.is_file())
+        times = {file: file.stat().st_mtime for file in others}
         files = [file for file in times if before is None or times[file] <= before.stat().st_mtime]
-        return max(files, key=times.__getitem__, default=None)
+        return next(filter(_is_usable, sorted(files, key=times.__getitem__, reverse=True)), None)
     return None
+
+
+def _is_usable(file: Path) -> bool:
+    """Return whether a file passes the checks that read no tensors."""
+    with suppress(OSError, InputError, _DamagedError):
+        if file.is_file():  # opening a pipe would block
+            with file.open("rb") as stream:
+                return VERSION_KEY in _read_pickle(str(file), stream)
+    return False

@@ -36,6 +36,7 @@ from lightning_sgd.cli.checks import (
     is_missing_checkpoint,
     is_unknown_strategy,
 )
+from lightning_sgd.cli.class_names import resolve
 from lightning_sgd.cli.console import MANY_WORKERS, quiet_console
 from lightning_sgd.cli.diagnosis import find_misspelling
 from lightning_sgd.cli.errors import UsageError
@@ -233,6 +234,7 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
         path = self.config[self.config.subcommand].get("ckpt_path")
         if path and (is_missing_checkpoint(path) or os.path.isfile(path)):  # noqa: PTH113  # Path.is_file may raise
             check_checkpoint(path)
+            chosen = self.config.get(f"{prefix}.class_path")
             try:
                 self._parse_hyperparameters()
             except UsageError as error:
@@ -241,6 +243,7 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
                 reject(path, f"whose hyperparameters do not match the model ({cause})", remedy)
             except Exception as error:  # the type depends on the byte at which torch gives up
                 reject_unreadable(path, " ".join(str(error).split()))
+            _expect_same_model(path, chosen, self.config.get(f"{prefix}.class_path"))
         for key, value in kept.items():
             self.config[key] = value
 
@@ -371,6 +374,17 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
         ]
         saved.sort(key=lambda callback: callback.monitor is None)
         return saved[0].best_model_path if saved else None
+
+
+def _expect_same_model(path: str, chosen: str | None, saved: str | None) -> None:
+    """Reject a checkpoint of another class, which Lightning would build in place of the chosen one."""
+    if chosen is None or saved is None or chosen == saved:
+        return
+    # Classes, not paths: one class may have several import paths.
+    expected, found = resolve(chosen, ()), resolve(saved, ())
+    if isinstance(expected, type) and isinstance(found, type) and not issubclass(found, expected):
+        remedy = f"Pass '--model {saved}', or a checkpoint of {expected.__name__}."
+        reject(path, f"which holds the model {saved}, not {chosen}", remedy)
 
 
 def _is_ours(datamodule: object) -> bool:

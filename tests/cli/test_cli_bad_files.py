@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from fractions import Fraction
 from itertools import cycle
 from pathlib import Path
@@ -47,6 +48,25 @@ def test_a_checkpoint_that_does_not_suit_the_run(complaint, name, change, cause)
     line = complaint(name, *RUN, "--ckpt_path=a.ckpt")
     assert "got a.ckpt" in line
     assert cause in line
+
+
+def test_a_checkpoint_of_another_class_is_not_run_instead(complaint):
+    saved = {"_class_path": "lightning_sgd.DigitsClassifier", "batch_norm": True}
+    torch.save(WEIGHTS | {"hyper_parameters": saved}, "a.ckpt")
+    line = complaint("test", *RUN, "--ckpt_path=a.ckpt")
+    assert "holds the model lightning_sgd.DigitsClassifier, not support.descent.Descent" in line
+
+
+@pytest.mark.parametrize("given", ["empty.ckpt", ".", "texts.ckpt"])
+def test_only_a_usable_checkpoint_is_suggested(complaint, given):
+    write_bad_checkpoints()
+    Path("folder.ckpt").mkdir()
+    Path("empty.ckpt").touch()
+    remedy = complaint("test", *RUN, "--ckpt_path", given).partition(", which ")[2]
+    assert ".ckpt" not in remedy
+    torch.save(WEIGHTS, "test.ckpt")
+    os.utime("test.ckpt", (0, 0))
+    assert " test.ckpt" in complaint("test", *RUN, "--ckpt_path", given)
 
 
 @pytest.mark.slow
