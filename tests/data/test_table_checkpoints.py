@@ -41,6 +41,15 @@ def test_a_pickled_estimator_keeps_its_rules(folder):
     assert torch.equal(found, load(folder / "batches.pt")["frame"][0])
 
 
+@pytest.mark.filterwarnings("ignore:overflow encountered")
+def test_version_1_accepts_a_cell_that_overflows():
+    state = TableDataModule({"x": range(9), "target": range(9)}).state_dict()
+    del state["coding"]["version"]
+    data = TableDataModule({"x": [4, 1e45]})
+    data.load_state_dict(state)
+    assert next(iter(data.predict_dataloader())).isfinite().tolist() == [[True], [False]]
+
+
 def test_an_encoding_of_a_later_version_is_rejected():
     data = TableDataModule({"x": range(9), "target": range(9)})
     state = data.state_dict()

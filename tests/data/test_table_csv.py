@@ -181,6 +181,7 @@ def test_pyarrow_converts_ordinary_files_in_bulk(tmp_path):
 def test_only_spreadsheet_numbers_are_numbers():
     numbers = {"-$1,200.5": -1200.5, "($3)": -3, "−2": -2, "1.5-": -1.5, "0.7%": 0.007}
     numbers |= {"12,34,567": 1234567, "1 200": 1200, ".5": 0.5, "1e3": 1000}
+    numbers |= {"100.-": 100, "1'200.–": 1200, "-5.--": -5, "(5.-)": -5, "１２": 12}
     assert {cell: read_number(cell, ".") for cell in numbers} == numbers
     for cell in (
         "1_000",
@@ -192,6 +193,8 @@ def test_only_spreadsheet_numbers_are_numbers():
         "0,200",
         "1.2.3",
         "2-",
+        "100,-",
+        "2²",
         "$",
         "$$",
     ):
@@ -208,6 +211,12 @@ def test_only_spreadsheet_numbers_are_numbers():
         ("a;b\n950;1\n1,200;1", [950, 1.2]),
         ("a\tb\n9.500\t1\n1.200\t1", [9.5, 1.2]),
         ("a\tb\n3,5E-05\t1\n-\t1", [3.5e-5, np.nan]),
+        ("a;b\n100,-;1\n€ 7,--;1\n8,– €;1\n124.646,-;1\n2,50-;1", [100, 7, 8, 124646, -2.5]),
+        ("a;b\n950;5,-\n1.200;7,-", [950, 1200]),
+        ("a,b\n1,x\n２,x\n3,x", [1, 2, 3]),
+        ("a,b\n5%,x\n0,x\n-,x\n7%,x", [0.05, 0, np.nan, 0.07]),
+        ("b,a,c\nAverage,1,1\nGood,3,1\nAverage,2,", [1, 3, 2]),
+        ("b,a\nEva,1\nTom,3\nMax,2\nUte,5", [1, 3, 2, 5]),
         ("a,b\n1,x;y;z\n2,u;v;w", [1, 2]),
         ("sep=;\na;b\n1;2", [1]),
         ('b, a\n"x, y", "1"\nz, 2', [1, 2]),
@@ -235,6 +244,13 @@ ERRORS = {
     "stray quote in line 41": with_notes({39: '"big'}).rstrip(),
     "got 1 in line 42 .* a note": with_notes({}) + "Source: sales",
     "'Total' with other values in line 42": with_notes({}) + "5,5,Total",
+    "'Average' with other values in line 42": with_notes({}) + ",5,Average",
+    "'Total' in line 42 .* other rows below": with_notes({}) + "780,780,Total\n1,148,Tax",
+    "got 3 in line 2 .* `index_label=False`, start the header with ','": "a,target\n0,5,1\n1,6,2",
+    r"got 3 in line 3 of t.csv\. Quote": "a,target\n5,1\n1,6,2\n7,3",
+    "`a` .* '3' in line 5 .* % in all": lines("a,target", lambda n: f"{n}{'%' * (n != 3)},{n}"),
+    "`a` .* '9-' in line 11": lines("a,target", lambda n: f"{n}{'-' * (n == 9)},{n}"),
+    "`a` .* '٣' in line 2": lines("a,target", lambda n: f"{n % 5 if n else '٣'},{n}"),
     "`a` .* '#DIV/0!' in line 7": 'Title\n\na,target,b\n1,1,"x\ny"\n\n#DIV/0!,2,z\n3,3,z',
     "`a` .* '1.200' in line 3 .* set `decimal`": "a;target\n950;1\n1.200;2\n7;3",
     "`a` .* '1,200' in line 2 .* set `decimal`": "a\ttarget\n1,200\t1\n9\t2\n7\t3",
@@ -246,6 +262,10 @@ ERRORS = {
 }
 WARNINGS = {
     "`a` looks numeric .* '0 kg'": lines("a,target", lambda n: f"{n % 15} kg,{n}"),
+    "`a` looks numeric .* '1_000'": lines("a,target", lambda n: f"{n % 5 or '1_000'},{n}"),
+    "`a` looks numeric .* 'w'": lines("a,target", lambda n: f"{'wxyz'[n] if n < 4 else n % 3},{n}"),
+    "`target` looks numeric .* 7 classes": lines("a,target", lambda n: f"{n},{n % 7 + 1}9 EUR"),
+    "'Max' in line 42 .* read as data": with_notes({}) + "39,5,Max",
     "`note` has both 'ok' and 'OK'": with_notes(dict.fromkeys(range(1, 20), "OK")),
     "line 42 of t.csv is the sum": with_notes({}) + ",780,",
     "every cell is empty": with_notes({3: "ok\n,,"}),
@@ -261,7 +281,34 @@ def test_an_ambiguous_file_is_rejected_with_its_cause(save, message):
 @pytest.mark.parametrize("message", WARNINGS)
 def test_a_doubtful_reading_warns(save, message):
     with pytest.warns(UserWarning, match=message):
-        fitted(save(WARNINGS[message]))
+        fitted(save(WARNINGS[message]), val_fraction=0, test_fraction=0)
+
+
+@pytest.mark.parametrize(
+    "summaries",
+    [
+        "19.5,19.5,Average",
+        ",20,Avg.",
+        ",780,Total\n,19.5,Average\n,40,Count",
+        "40,40,Count:\n780,780,Sum",
+        "19.5,780,Total\n0,0,Min\n39,39,Max",
+        "11.69,11.69,Std. dev.\n19.5,19.5,Median",
+        ",780,Total général",
+    ],
+)
+def test_summary_rows_are_skipped(save, summaries):
+    with pytest.warns(UserWarning, match="from line 42 of t.csv on is skipped"):
+        table = read_table(save(with_notes({}) + summaries))
+    assert table.fingerprint() == read_table(save(with_notes({}))).fingerprint()
+
+
+def test_an_overflow_at_prediction_names_its_line(save):
+    new = TableDataModule(save("a,note\n1,ok\n-1e45,ok", "new.csv"))
+    new.load_state_dict(fitted(save(with_notes({}))).state_dict())
+    with pytest.raises(ValueError, match=r"`a` .* float32 .* '-1e45' in line 3 of new\.csv"):
+        features(new)
+    with pytest.warns(UserWarning, match="1 of 2 predictions are not finite, .* line 3"):
+        new.predictions(torch.tensor([0, torch.nan]))
 
 
 def test_the_decimal_mark_is_stored_for_files_of_the_same_dialect(save):

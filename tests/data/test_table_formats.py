@@ -39,7 +39,7 @@ def test_declared_types_are_kept(convert):
         "rooms": pd.array([1, 2, None] * 20, dtype="Int64"),
         "target": ["none", "1", "2"] * 20,
     }
-    data = TableDataModule(convert(pd.DataFrame(columns)))
+    data = TableDataModule(convert(pd.DataFrame(columns)), task="classification")
     assert data.feature_names == [
         *("version=1.1", "version=1.10", "version=2"),
         *("country=missing", "country=DE", "country=NA"),
@@ -54,6 +54,7 @@ def test_keys_keep_their_values_and_types(convert):
         "integer": range(9),
         "nullable": pd.array([2**60 + 1] * 8 + [None], dtype="Int64"),
         "float": np.arange(9) / 7,
+        "category": pd.Categorical([1, 5, 9] * 3),
         "text": ["007", " NA", "1.10"] * 3,
         "day": pd.date_range("2024-01-01", periods=9),
         "zoned": pd.date_range("2024-01-01", periods=9, tz="UTC"),
@@ -63,6 +64,8 @@ def test_keys_keep_their_values_and_types(convert):
     found = pd.DataFrame(data.predictions(torch.zeros(9)))
     for name in keys:
         assert found[name].dropna().tolist() == frame[name].dropna().tolist(), name
+    kinds = [found[name].dtype.kind for name in ("integer", "float", "day", "nullable", "category")]
+    assert kinds == [*"ifMOi"]
 
 
 def test_the_index_of_pandas_is_no_feature(tmp_path):

@@ -405,7 +405,8 @@ def test_long_numbers_are_different_names():
 @pytest.mark.parametrize("row", ["1.200;2.10;True", "1200;2.10;TRUE", "1200,0;2.10;1"])
 def test_features_of_a_row_do_not_depend_on_other_rows(tmp_path, row):
     rows = "1.200;2.10;True;1\n900,5;beta;False;2\n7;2.1;False;3\n" * 10
-    trained = ready(write(tmp_path / "old.csv", f"size;version;sold;target\n{rows}"))
+    path = write(tmp_path / "old.csv", f"size;version;sold;target\n{rows}")
+    trained = ready(path, categorical=["version"])
     alone = coded_like(trained, write(tmp_path / "new.csv", f"size;version;sold\n{row}\n"))
     (expected,), (found,) = trained.predict_dataloader(), alone.predict_dataloader()
     assert torch.equal(found[0], expected[0])

@@ -44,7 +44,8 @@ class Cells(ABC):
 
     def count(self, cell: str) -> int:
         """Count the occurrences of a cell."""
-        return self.slice(0, len(self)).count(cell)
+        distinct, codes = self.factorized
+        return int(np.count_nonzero(codes == distinct.index(cell))) if cell in distinct else 0
 
     def is_blank(self) -> NDArray[np.bool_]:
         """Return which cells hold nothing but spaces and tabs."""

@@ -89,9 +89,9 @@ class FeatureCoding:
             else:
                 values = table.numbers(column["name"])
                 missing = np.isnan(values)
-                features[:, place] = np.where(
-                    missing, 0.0, (values - column["mean"]) / column["std"]
-                )
+                values = np.where(missing, 0.0, (values - column["mean"]) / column["std"])
+                table.expect_float32(column["name"], values)
+                features[:, place] = values
                 place += 1
                 if column["has_missing"]:
                     features[:, place] = missing
@@ -230,7 +230,9 @@ class TargetCoding:
         if self.task != "classification":
             values = table.numbers(self.name)
             table.expect_complete(self.name, values)
-            return torch.from_numpy((values - self.mean) / self.std).float()
+            values = (values - self.mean) / self.std
+            table.expect_float32(self.name, values)
+            return torch.from_numpy(values).float()
         labels = table.labels(self.name)
         found = _find_names(self.classes, labels)[labels.codes]
         unknown = np.flatnonzero(found < 0)

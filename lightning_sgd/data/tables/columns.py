@@ -105,7 +105,10 @@ class Table:
             row = int(parsed.invalid_rows()[0])
             remedy = "Correct the cell, leave it empty if the value is missing, or list the column in `categorical`."
             if is_number(self._cell(name, row)):
-                remedy = "Use one decimal mark and one currency per column, and check `decimal` if it is set."
+                remedy = (
+                    "Use one decimal mark and one currency per column, and % in all of its cells or in none. "
+                    "Check `decimal` if it is set."
+                )
             self.reject_cell(name, "a number", row, remedy)
         if parsed.is_ambiguous:
             cells = enumerate(self.keys(name))
@@ -178,8 +181,8 @@ class Table:
         numbers = [distinct[index] for index in np.flatnonzero(~np.isnan(parsed.values))]
         if not numbers and not any(map(is_number, words)):
             return True
-        if "".join(words + numbers).isdigit() and len(set(map(len, words + numbers))) == 1:
-            return True  # fixed-width codes, of which only a few may begin with a zero
+        if are_codes(words + numbers):
+            return True  # only a few of them may begin with a zero
         if (
             len(parsed.invalid_rows()) <= MAX_INVALID_FRACTION * np.isfinite(parsed.by_row()).sum()
             or (len(numbers) > FEW_VALUES and len(words) <= MAX_INVALID_SPELLINGS)
@@ -224,6 +227,12 @@ class Table:
                 remedy += f" {cell!r} is read as missing: rename it if it is a category."
             got = Words(f"an empty cell in {self.place(row)}")
             expect(False, name, "present in every row", got, remedy)
+
+    def expect_float32(self, name: str, encoded: Numbers) -> None:
+        """Raise if a column's encoded values would overflow, which makes the model's outputs NaN."""
+        if max(encoded.max(), -encoded.min()) > float(np.finfo(np.float32).max):
+            row, remedy = int(np.abs(encoded).argmax()), "Correct the cell."
+            self.reject_cell(name, "within the range of float32 once encoded", row, remedy)
 
     def reject_cell(self, name: str, expected: str, row: int, remedy: str) -> None:
         """Raise an error about one cell."""
@@ -313,6 +322,12 @@ class Table:
         if len(set(fractions)) < len(fractions) or (np.abs(values) >= 2**53).any():
             return [None if np.isnan(numbers[text]) else text for text in texts]
         return [number_text(numbers[text]) for text in texts]
+
+
+def are_codes(texts: Sequence[str]) -> bool:
+    """Return whether all texts are ASCII digits of one width, such as postal codes."""
+    digits = "".join(texts)
+    return digits.isascii() and digits.isdigit() and len(set(map(len, texts))) == 1
 
 
 def expect_unique(names: Iterable[str]) -> None:

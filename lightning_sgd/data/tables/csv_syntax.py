@@ -99,7 +99,7 @@ class CsvFile:
                 consumed.append(line)
                 yield line
 
-        number, width = layout.header_end + 1, len(layout.names)
+        number, width, is_first = layout.header_end + 1, len(layout.names), True
         reader = csv.reader(lines(), delimiter=layout.delimiter, skipinitialspace=layout.is_padded)
         with _unlimited_cells():
             for row in reader:
@@ -107,6 +107,7 @@ class CsvFile:
                     remedy = 'Remove it, or quote the whole cell and double the quote: """big".'
                     self._reject("a table with balanced quotes", "a stray quote", number, remedy)
                 if len(row) == width:
+                    is_first = False
                     yield number, row
                 elif any(map(str.strip, row)):
                     expected = f"a table with {width} cells in every row, as its header has"
@@ -115,6 +116,11 @@ class CsvFile:
                         if len(row) > width
                         else "Complete the row, or remove it if it is a note or a total."
                     )
+                    if is_first and len(row) > width:
+                        remedy = (
+                            "If the rows start with an index, as from R or pandas' `index_label=False`, start the "
+                            f"header with {layout.delimiter!r}. Otherwise name every column, and {remedy.lower()}"
+                        )
                     self._reject(expected, str(len(row)), number, remedy)
                 number += len(consumed)
                 consumed.clear()

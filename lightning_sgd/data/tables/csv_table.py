@@ -1,10 +1,7 @@
-"""Turn a CSV file into a table, without its empty rows, empty columns and total row."""
+"""Turn a CSV file into a table, without its empty rows, empty columns and summary rows."""
 
 from __future__ import annotations
 
-import math
-import re
-from collections.abc import Iterable
 from functools import partial
 from importlib.util import find_spec
 from itertools import islice
@@ -12,22 +9,17 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from lightning_sgd._validation import Words, expect, warn_at_user_line
+from lightning_sgd._validation import warn_at_user_line
 from lightning_sgd.data.tables.cells import Cells, PackedCells
 from lightning_sgd.data.tables.columns import Table, expect_unique
 from lightning_sgd.data.tables.csv_syntax import CsvFile, Layout
-from lightning_sgd.data.tables.notation import MARKS, is_number
+from lightning_sgd.data.tables.summaries import count_data_rows
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from numpy.typing import NDArray
 
-TOTAL = re.compile(
-    r"((grand |sub)?total[se]?|sum|summe|gesamt(summe|ergebnis)?|totaal|somme|suma|итого|合计|合計)"
-    r"( ?\(.*\))? ?:?",
-    re.IGNORECASE,
-)
 ROWS_PER_PART = 512
 
 
@@ -50,9 +42,8 @@ def read_csv(path: Path) -> Table:
     _keep(columns, kept)
     locate = partial(line_of, path, layout, kept)
     table = Table(path.name, columns, index=index, delimiter=layout.delimiter, locate=locate)
-    if _ends_with_total(columns.values(), table):
-        warn_at_user_line(f"The last row of {path.name} is skipped because it is a total.")
-        _keep(columns, np.arange(len(table)) < len(table) - 1)
+    num_data_rows = count_data_rows(list(columns.values()), table.place)
+    _keep(columns, np.arange(len(table)) < num_data_rows)
     return table
 
 
@@ -96,33 +87,3 @@ def _filled_rows(columns: list[Cells], origin: str) -> NDArray[np.bool_]:
             f"{origin} has rows in which every cell is empty. They are skipped and get no prediction."
         )
     return is_filled
-
-
-def _ends_with_total(columns: Iterable[Cells], table: Table) -> bool:
-    """Return whether the last row is labelled as a total and adds up. Raise if it could be a total or data."""
-    last = len(table) - 1
-    if last < 2:
-        return False
-    row = {cells: cells.slice(last, last + 1)[0].strip() for cells in columns}
-    labels = next((cells for cells, cell in row.items() if TOTAL.fullmatch(cell)), None)
-    if labels is None:
-        return False
-    if all(row.values()) and labels.count(labels.slice(last, last + 1)[0]) > 1:
-        return False  # a category that happens to have this name
-    expect(
-        any(_ends_with_sum(cells) for cells, cell in row.items() if is_number(cell)),
-        "path",
-        "a table whose total row is the sum of the other rows",
-        Words(f"{row[labels]!r} with other values in {table.place(last)}"),
-        "Remove totals and subtotals. If the row is data, move it up.",
-    )
-    return True
-
-
-def _ends_with_sum(cells: Cells) -> bool:
-    """Return whether a column's last cell is the sum of the others, up to the rounding of displayed values."""
-    readings = map(cells.parsed_with, MARKS) if cells.parsed.is_ambiguous else [cells.parsed]
-    return any(
-        values[-1] != 0 and math.isclose(values[-1], np.nansum(values[:-1]), rel_tol=1e-3)
-        for values in (reading.by_row() for reading in readings)
-    )

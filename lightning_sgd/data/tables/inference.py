@@ -11,12 +11,14 @@ from typing import Literal, TypeAlias
 import numpy as np
 
 from lightning_sgd._validation import Words, expect, warn_at_user_line
-from lightning_sgd.data.tables.columns import FEW_VALUES, Table
+from lightning_sgd.data.tables.columns import FEW_VALUES, Table, are_codes
 from lightning_sgd.data.tables.notation import is_number
 
 Task: TypeAlias = Literal["regression", "classification", "ranking"]
 
-QUANTITY = re.compile(r"(\W{1,2}|[A-Z]{3} |[A-Z]{1,2}\$ ?)?\d[\d.,]*(\D{1,12}[23]?)?")
+QUANTITY = re.compile(
+    r"(\W{1,2}|[A-Z]{3} |[A-Z]{1,2}\$ ?)?\d([\d.,]|[_\s'’]\d{3})*(\D{1,12}[23]?)?"
+)
 """Matches a number with any unit or qualifier, such as 12 kg, <0.5 and USD 7."""
 NUM_INSPECTED = 1000
 
@@ -31,11 +33,17 @@ def infer_task(table: Table, target: str) -> Task:
         return "classification" if is_binary else "regression"
     labels = [label for label in table.labels(target).counts() if label is not None]
     is_unique = len(labels) > max(FEW_VALUES, len(table) // 2)
-    is_class_ids = "".join(labels).isdigit()
-    if is_unique or (len(labels) > FEW_VALUES and not is_class_ids and _are_quantities(labels)):
+    is_class_ids = all(label.isascii() and label.isdigit() for label in labels)
+    looks_numeric = not is_class_ids and _looks_numeric(table, target, labels)
+    if is_unique or (len(labels) > FEW_VALUES and looks_numeric):
         got = Words(f"{len(labels)} distinct texts in {len(table)} rows")
         remedy = f"{_why_text(table, target, labels)} Convert it to numbers, or set `task: classification`."
         expect(False, target, "numbers or a few classes", got, remedy)
+    if looks_numeric and target not in table.categorical:
+        warn_at_user_line(
+            f"`{target}` looks numeric but is treated as {len(labels)} classes. {_why_text(table, target, labels)} "
+            "Convert it to numbers, or set `task: classification` to confirm this."
+        )
     return "classification"
 
 
@@ -48,8 +56,7 @@ def is_category(table: Table, name: str, labels: Sequence[str], num_rows: int) -
             "`categorical` to keep the most frequent values."
         )
         return False
-    is_code = "".join(labels).isdigit() and len(set(map(len, labels))) == 1
-    if len(labels) > FEW_VALUES // 2 and not is_code and _are_quantities(labels):
+    if not are_codes(labels) and _looks_numeric(table, name, labels):
         warn_at_user_line(
             f"`{name}` looks numeric but is one-hot encoded. {_why_text(table, name, labels)} Convert it to "
             "numbers or, with a TableDataModule, list it in `categorical` to confirm this."
@@ -94,9 +101,19 @@ def warn_of_row_numbers(table: Table, names: Sequence[str]) -> None:
                 )
 
 
-def _are_quantities(labels: Sequence[str]) -> bool:
+def _looks_numeric(table: Table, name: str, labels: Sequence[str]) -> bool:
+    """Return whether most of a text column's labels, or most of its cells, are numbers or quantities."""
+    if len(labels) <= 2:  # two categories say as much as two numbers
+        return False
+    if len(labels) <= FEW_VALUES // 2 and all(map(is_number, labels)) and name in table.strings:
+        return False  # text only by declaration, such as versions
     some = labels[:NUM_INSPECTED]
-    return sum(is_number(each) or bool(QUANTITY.fullmatch(each)) for each in some) > len(some) / 2
+    quantities = [label for label in some if is_number(label) or QUANTITY.fullmatch(label)]
+    if len(quantities) < 2:  # a single one, such as 4WD, is a name
+        return False
+    counts = table.labels(name).counts()
+    num_cells = sum(counts[label] for label in quantities)
+    return len(quantities) > len(some) / 2 or num_cells > (len(table) - counts[None]) / 2
 
 
 def _why_text(table: Table, name: str, labels: Sequence[str]) -> str:

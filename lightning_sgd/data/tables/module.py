@@ -16,7 +16,14 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from lightning_sgd._arguments import check_arguments
 from lightning_sgd._run_log import announce
-from lightning_sgd._validation import Words, expect, expect_one_of, expect_whole, warn_no_effect
+from lightning_sgd._validation import (
+    Words,
+    expect,
+    expect_one_of,
+    expect_whole,
+    warn_at_user_line,
+    warn_no_effect,
+)
 from lightning_sgd.data._resumable_module import ResumableDataModule
 from lightning_sgd.data.resumable import ResumableDataLoader
 from lightning_sgd.data.tables.batches import Batch, TableGroups, TableRows, as_it_is
@@ -216,7 +223,14 @@ class TableDataModule(ResumableDataModule):
         remedy = "Predict all rows of this table, on one device."
         expect(len(scores) == len(table), "outputs", f"{len(table)} rows", len(scores), remedy)
         keys = {name: table.keys(name) for name in self.ignore if name in table.columns}
-        return {**keys, **self.decode(scores)}
+        decoded = self.decode(scores)
+        numbers = [column for column in decoded.values() if column.dtype != object]
+        if len(failed := np.flatnonzero(~np.isfinite(numbers).all(axis=0))):
+            warn_at_user_line(
+                f"{len(failed)} of {len(table)} predictions are not finite, the first for "
+                f"{table.place(int(failed[0]))}. Check that row for extreme values."
+            )
+        return {**keys, **decoded}
 
     def decode(self, outputs: Tensor) -> dict[str, NDArray[Any]]:
         """Turn scores for any rows into the target, and into the probability of each class.

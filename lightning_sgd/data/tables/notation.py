@@ -31,6 +31,8 @@ _UNIT = re.compile(
     rf"([+(-]?){_CURRENCY.pattern}\s*(.+)|(.*?\S)\s*(?:%|{_CURRENCY.pattern})(\)?)",
 )
 _LEADING_ZERO = re.compile("0[0-9]")
+_NO_CENTS = re.compile(r"(?<=\d[.,])[-–—]{1,2}(?=\)?$)")
+_TO_ASCII = str.maketrans("−０１２３４５６７８９", "-0123456789")
 
 
 def _grammar(decimal: str, thousands: str) -> re.Pattern[str]:
@@ -76,9 +78,12 @@ def read_number(cell: str, decimal: DecimalMark) -> float | None:
 
 def _without_formatting(text: str) -> str:
     """Remove a currency or percent sign, and write a negative number with a leading hyphen."""
-    text = text.replace("−", "-")
+    if not text.isascii():
+        text = text.translate(_TO_ASCII)
     if unit := _UNIT.fullmatch(text):
         text = "".join(unit.groups(""))
+    if not text[-1:].isalnum():
+        text = _NO_CENTS.sub("0", text)  # 100,- is 100,0
     if text.startswith("(") and text.endswith(")"):
         return f"-{text[1:-1]}"
     if text.endswith("-") and ("." in text or "," in text):  # 2- may be a grade
@@ -128,7 +133,7 @@ def parse(cells: Sequence[str], codes: Codes, decimal: DecimalMark | None = None
     if decimal is not None:
         values = [read_number(cell, decimal) for cell in cells]
         invalid = {index for index, value in enumerate(values) if value is None}
-        invalid |= _in_other_currencies(cells)
+        invalid |= _in_other_currencies(cells) | _on_other_scale(cells, values)
         return Parsed(np.array(values, dtype=np.float64), decimal, False, codes, sorted(invalid))
     point = parse(cells, codes, ".")
     has_marks = any("." in cell or "," in cell for cell in cells)
@@ -147,6 +152,15 @@ def _in_other_currencies(cells: Sequence[str]) -> set[int]:
     counts = Counter(_CURRENCY.findall("".join(cells)))
     others = [sign for sign, _ in counts.most_common()[1:]]
     return {index for sign in others for index, cell in enumerate(cells) if sign in cell}
+
+
+def _on_other_scale(cells: Sequence[str], values: Sequence[float | None]) -> set[int]:
+    """Find the numbers with a percent sign or those without, whichever are fewer: 5 beside 7% may be 5% or 500%."""
+    if "%" not in "".join(cells):
+        return set()
+    nonzero = {index for index, value in enumerate(values) if value and value == value}
+    percentages = {index for index in nonzero if "%" in cells[index]}
+    return min(nonzero - percentages, percentages, key=len)
 
 
 def number_text(value: float) -> str | None:

@@ -16,7 +16,7 @@ from lightning_sgd.data.tables.cells import Cells, PackedCells
 from lightning_sgd.data.tables.columns import Table, expect_unique
 from lightning_sgd.data.tables.csv_syntax import CsvFile
 from lightning_sgd.data.tables.csv_table import line_of, split_columns
-from lightning_sgd.data.tables.notation import Parsed, number_text
+from lightning_sgd.data.tables.notation import Numbers, Parsed, number_text
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -63,6 +63,9 @@ class Version1Table(Table):
     def is_numeric(self, name: str) -> bool:
         """Return whether every cell is a number or missing."""
         return not self._parse(name).invalid
+
+    def expect_float32(self, name: str, encoded: Numbers) -> None:
+        """Accept any value: one that overflows spoils only the prediction of its row."""
 
     def _normalize(self, name: str, column: Cells) -> list[str | None]:
         parsed = self._parse(name)
