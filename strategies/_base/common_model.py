@@ -10,6 +10,7 @@ from typing import Any, Literal, TypeAlias
 
 import torch
 from torch import Tensor
+from torch.nn import Module
 from torch.optim import Optimizer
 
 from lightning_sgd._validation import warn_no_effect
@@ -186,14 +187,26 @@ class MeanModel(CommonModel):
         changing = self._varying.union(*(replica.tensors for replica in self.replicas))
         return [x for x in (*self._parameters, *self._buffers) if x not in changing]
 
-    def settle(self, replica: Replica, before: Sequence[Tensor]) -> None:
-        """Average newly frozen parameters one last time, because no later round includes them."""
+    def settle(self, replica: Replica, before: Sequence[Tensor], module: Module) -> None:
+        """Average newly frozen parameters one last time, because no later round includes them.
+
+        The buffers of frozen layers are combined with them, or they would jump in the next round.
+        """
         assert self.exchange is not None
         trainable, step = set(replica.tensors), replica.num_steps
         frozen = [tensor for tensor in before if tensor not in trainable]
         # One by one: a float64 buffer for a whole backbone may not fit.
         for tensor in self.exchange.differing(frozen, step):
             self.exchange.average_([tensor], Purpose.ROUND, step)
+        if frozen and self.buffer_policy != "local":
+            trained = {tensor for each in self.replicas for tensor in each.tensors}
+            layers = [part for part in module.modules() if trained.isdisjoint(part.parameters())]
+            buffers = unique([x for layer in layers for x in layer.buffers(recurse=False)])
+            buffers = [x for x in buffers if x.is_floating_point()]
+            self._combine_buffers(
+                self.exchange, self.exchange.differing(buffers, step), Purpose.ROUND
+            )
+            self._varying.difference_update(buffers)  # until a checksum differs again
 
     def average(self, replica: Replica, *, measure: bool = False) -> Tensor | None:
         """Continue training from the mean of the weights; buffers and optimizer state as the policies say.
@@ -275,6 +288,13 @@ class MeanModel(CommonModel):
         self._back_up(buffers)
         if self.buffer_policy == "local":
             return
+        self._combine_buffers(exchange, buffers, purpose)
+        if purpose is Purpose.ROUND:
+            self._buffers_diverged = False
+
+    def _combine_buffers(
+        self, exchange: Collectives, buffers: Sequence[Tensor], purpose: Purpose
+    ) -> None:
         # In float64, so that elements that are equal on all ranks keep their value.
         flat = FlatBuffers(buffers, exact=True)
         flat.pack()
@@ -282,8 +302,6 @@ class MeanModel(CommonModel):
         combine = exchange.all_reduce_mean if is_mean else exchange.broadcast
         combine(flat, purpose, self._step)
         flat.unpack()
-        if purpose is Purpose.ROUND:
-            self._buffers_diverged = False
 
     def _average_state(self, exchange: Collectives, replica: Replica) -> None:
         if self.state_policy == "reset":

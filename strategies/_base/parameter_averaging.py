@@ -136,7 +136,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         remedy = "Freeze and unfreeze layers on all ranks in the same step."
         expect(not absent, "requires_grad", "the same on all ranks", got, remedy)
         self._verify_trainable(replica.tensors)
-        self.common_model.settle(replica, before)
+        self.common_model.settle(replica, before, self._module)
 
     # Checkpoints.
 

@@ -11,7 +11,7 @@ from lightning.pytorch.callbacks import BaseFinetuning
 from support.freezing import LAYERS, VARIANTS, Scheduled, build, fit
 from support.rank_processes import run_as_torchrun
 from support.strategy_training import FORK, Run, flat, loader, sgd, spread
-from support.training import Regression, network, trainer
+from support.training import NormalizedRegression, Regression, network, trainer
 
 from lightning_sgd import MLBFGS, ByzantineStrategy, LocalSGDStrategy, ShardedStepStrategy
 
@@ -34,6 +34,20 @@ def test_frozen_layers_stay_equal_and_still_and_the_run_resumes(tmp_path, varian
     assert torch.equal(run.ranks[0]["final"][LAYERS[2]], trace[-1][0][LAYERS[2]])
     resumed = fit(variant, tmp_path / "resumed", Scheduled(SCHEDULE), tmp_path / "middle.ckpt")
     assert spread([record["final"] for record in run.ranks + resumed.ranks]) == 0
+
+
+def test_batch_norm_statistics_settle_with_the_frozen_weights(tmp_path):
+    class Freezing(NormalizedRegression):
+        def on_train_batch_start(self, batch, batch_idx):
+            if self.global_step == 2:
+                self.net[1].requires_grad_(False).eval()
+                self.expected = self.net[1].running_mean / 2
+                torch.distributed.all_reduce(self.expected)
+                assert not self.expected.equal(self.net[1].running_mean)
+            elif self.global_step > 2:
+                torch.testing.assert_close(self.net[1].running_mean, self.expected)
+
+    Run(tmp_path, LocalSGDStrategy(period=4, **FORK), Freezing(sgd), max_steps=6)
 
 
 class Bystander(Regression):
