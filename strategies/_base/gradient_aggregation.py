@@ -176,6 +176,10 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         self._num_skipped += 1
         return super().make_missing_loss()
 
+    @property
+    def _moves_gradients(self) -> bool:
+        return self.workers != "rank"
+
     def post_backward(self, closure_loss: Tensor) -> None:
         """Move the gradient of a micro-batch into a row of its own, where micro-batches are workers."""
         super().post_backward(closure_loss)

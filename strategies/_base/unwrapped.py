@@ -39,6 +39,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from contextlib import nullcontext
 from datetime import timedelta
 from functools import cached_property
 from itertools import count
@@ -275,8 +276,11 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
         self._gradient_bytes = 0
         if self.exchange is not None:
             self.shared_stop = self.make_shared_stop(self.exchange)
-        is_checked = self._replaces_all_reduce and self.is_global_zero
-        self._local_gradients = LocalGradientCheck(self._trainer) if is_checked else None
+        self._local_gradients = (
+            LocalGradientCheck(self._trainer, moves_gradients=self._moves_gradients)
+            if self._replaces_all_reduce and self.is_global_zero
+            else None
+        )
         announce(self._trainer, type(self).__name__, "start", f"{self._introduction()}.")
 
     @cached_property
@@ -305,6 +309,19 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
         """Whether the next step combines gradients in place of DDP, whose mean user code may expect after backward."""
         return False
 
+    @property
+    def _moves_gradients(self) -> bool:
+        """Whether gradients are taken out of the module after each backward pass."""
+        return False
+
+    def backward(
+        self, closure_loss: Tensor, optimizer: Optimizer | None, *args: Any, **kwargs: Any
+    ) -> Tensor:
+        """Run the backward pass, and notice if the module's ``backward`` accesses the local gradients."""
+        check = self._local_gradients if self._replaces_all_reduce else None
+        with nullcontext() if check is None else check.during_backward():
+            return super().backward(closure_loss, optimizer, *args, **kwargs)
+
     def post_backward(self, closure_loss: Tensor) -> None:
         """Note the gradients, to detect edits before they are combined."""
         super().post_backward(closure_loss)
@@ -327,12 +344,14 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
         def closure_then_exchange() -> Any:
             if next(num_calls) and self.exchange is not None:
                 refuse_second_gradient(optimizer)
-            result = closure()
+            check = self._local_gradients
+            with nullcontext() if check is None else check.during_closure():
+                result = closure()
             replica.loss = result.detach() if isinstance(result, Tensor) else None
             drop_stale_gradients(optimizer)
             self._update_replica(replica)
-            if self._local_gradients is not None:
-                self._local_gradients.before_step(replica.tensors)
+            if check is not None:
+                check.before_step(replica.tensors)
             self.before_step(replica)
             return result
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from datetime import timedelta
 from inspect import unwrap
 from typing import Any, ClassVar
@@ -17,7 +18,7 @@ from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import Words, expect, expect_switch
 from lightning_sgd.strategies._base.common_model import BufferRule
 from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
-from lightning_sgd.strategies._base.gradient_hooks import STEP_HOOKS, user_hooks
+from lightning_sgd.strategies._base.gradient_hooks import STEP_HOOKS, GradientReads, user_hooks
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod
 from lightning_sgd.strategies._comm.collectives import Collectives
@@ -82,8 +83,8 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         start_method: How processes are started on one machine; ``popen`` for scripts, ``fork`` for notebooks.
         full_gradients: Gather the averaged gradient into ``param.grad`` before ``on_before_optimizer_step``, for 50%
             more traffic. Otherwise ``param.grad`` is ``None`` from then on, and the optimizer lists slices during its
-            step. By default, enabled if your module or callback implements that hook or
-            ``configure_gradient_clipping``.
+            step; a hook that accesses ``grad`` warns. By default, enabled if your module or callback implements that
+            hook or ``configure_gradient_clipping``.
 
     Raises:
         ValueError: If an argument is out of range or, when training starts, an optimizer does not support sharding.
@@ -130,6 +131,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         expect_switch(full_gradients, "full_gradients", may_be_none=True)
         self.full_gradients = full_gradients
         self._gathers = False
+        self._reads: GradientReads | None = None
         self._replicas: Sequence[Replica] = []
 
     @property
@@ -141,7 +143,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         how = "sharded: every rank updates one slice and keeps its optimizer state"
         if not self._sliced:
             return how
-        gradients = "gathered for hooks" if self._gathers else "None after the step"
+        gradients = "gathered for hooks" if self._gathers else "None from the gradient exchange on"
         return f"{how}; `param.grad` is {gradients} (`full_gradients={self._gathers}`)"
 
     @property
@@ -183,6 +185,14 @@ class ShardedStepStrategy(EqualReplicasStrategy):
             self.precision_plugin.__dict__["clip_grad_by_value"] = self._clip_by_value
             self.precision_plugin.__dict__["_after_closure"] = self._run_hooks
             self._gathers = self._needs_full_gradients(exchange)
+            self._reads = None
+            hooks = user_hooks(self._trainer, STEP_HOOKS)
+            if hooks and not self._gathers and self.is_global_zero:
+                self._reads = GradientReads(
+                    f"Gradients are sharded in {', '.join(hooks)}: the module's `param.grad` is None, and the "
+                    "optimizer lists only this rank's slices. Set `full_gradients=True`, or clip with "
+                    "`self.clip_gradients`."
+                )
         super().begin()
 
     def _needs_full_gradients(self, exchange: Collectives) -> bool:
@@ -233,7 +243,9 @@ class ShardedStepStrategy(EqualReplicasStrategy):
     def _run_hooks(self, model: LightningModule, optimizer: Optimizer) -> None:
         """Run ``on_before_optimizer_step`` and clipping, then shard the gradients that were gathered for them."""
         plugin = self.precision_plugin
-        type(plugin)._after_closure(plugin, model, optimizer)
+        # In every step: a hook may read gradients only now and then.
+        with nullcontext() if self._reads is None else self._reads.watch():
+            type(plugin)._after_closure(plugin, model, optimizer)
         self._in_step(optimizer).cut_gradients(has_scaler=self.has_scaler)
 
     def after_step(self, replica: Replica) -> None:

@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 import torch
 from lightning.pytorch.callbacks import LambdaCallback
+from lightning.pytorch.utilities import grad_norm
 from support.once import once
 from support.processes import run_ranks
 from support.rank_processes import free_port
@@ -59,6 +60,36 @@ class AfterBackward(Scaled):
         clip(self.parameters())
 
 
+class InClosure(Scaled):
+    def optimizer_step(self, epoch, batch_idx, optimizer, closure):
+        optimizer.step(lambda: (closure(), clip(self.parameters()))[0])
+
+
+class InBackward(Scaled):
+    def backward(self, loss):
+        loss.backward()
+        clip(self.parameters())
+
+
+class Late(Scaled):
+    def on_before_optimizer_step(self, optimizer):
+        if self.global_step:
+            grad_norm(self, 2)
+
+
+class Harmless(Scaled):
+    """Overrides every hook that is watched, and reads no gradient."""
+
+    def backward(self, loss):
+        loss.backward()
+
+    def optimizer_step(self, epoch, batch_idx, optimizer, closure):
+        optimizer.step(closure)
+
+    def on_before_optimizer_step(self, optimizer):
+        self.clip_gradients(optimizer, LIMIT, "norm")
+
+
 class Manual(BeforeStep):
     def __init__(self, make, clips_early=False):
         super().__init__(make)
@@ -81,7 +112,7 @@ def everything(folder, port, rank):
         settings |= {"max_steps": max_steps, "max_epochs": -1, "use_distributed_sampler": False}
         running = trainer(folder, devices=2, strategy=strategy(), **settings)
         with warnings.catch_warnings(record=True) as caught:
-            warnings.filterwarnings("always", "Gradients are still local")
+            warnings.filterwarnings("always", "Gradients are (still local|sharded)")
             running.fit(module, loader())
         sent = running.strategy.traffic.num_bytes
         return {"weights": weights(module), "said": [str(w.message) for w in caught], "bytes": sent}
@@ -97,6 +128,16 @@ def everything(folder, port, rank):
         for name, strategy in (STRATEGIES | WARM_UPS).items():
             found[name, "on_after_backward"] = run(AfterBackward(sgd), strategy, 2)
             found[name, "training_step"] = run(Manual(sgd, clips_early=True), strategy, 2)
+            found[name, "optimizer_step"] = run(InClosure(sgd), strategy, 2)
+            found[name, "InBackward.backward"] = run(InBackward(sgd), strategy, 2)
+        lean = partial(ShardedStepStrategy, full_gradients=False)
+        for module in (BeforeStep, ByOptimizer, Late):
+            found["lean", module.__name__] = run(module(sgd), lean, 3)
+        rows = partial(ByzantineStrategy, "mean", workers="both")
+        found["rows"] = run(InClosure(sgd), rows, 2, accumulate_grad_batches=2)
+        found["rows", "Harmless"] = run(Harmless(sgd), rows, 2, accumulate_grad_batches=2)
+        for name, strategy in (STRATEGIES | {"lean": lean}).items():
+            found[name, "Harmless"] = run(Harmless(sgd), strategy)
         found["no warm-up"] = run(AfterBackward(sgd), partial(LocalSGDStrategy, period=1), 2)
         readers = [] if rank else [LambdaCallback(on_before_optimizer_step=read)]
         found["reader"] = run(Scaled(sgd), callbacks=readers, gradient_clip_val=LIMIT)
@@ -155,11 +196,34 @@ def test_only_user_hooks_cost_an_all_gather(found):
 
 @pytest.mark.ranks
 @pytest.mark.parametrize("strategy", STRATEGIES | WARM_UPS)
-@pytest.mark.parametrize("where", ["on_after_backward", "training_step"])
+@pytest.mark.parametrize(
+    "where", ["on_after_backward", "training_step", "optimizer_step", "InBackward.backward"]
+)
 def test_clipping_a_local_gradient_warns_once(found, strategy, where):
     (message,) = (text for of_rank in found for text in of_rank[strategy, where]["said"])
-    assert where in message
+    assert where in message.split(":")[0]
     assert "use `on_before_optimizer_step`" in message
+
+
+@pytest.mark.ranks
+def test_clipping_after_micro_batch_gradients_were_moved_warns(found):
+    (message,) = found[0]["rows"]["said"]
+    assert "InClosure.optimizer_step" in message
+    assert not found[0]["rows", "Harmless"]["said"]
+
+
+@pytest.mark.ranks
+@pytest.mark.parametrize("module", ["BeforeStep", "ByOptimizer", "Late"])
+def test_reading_gradients_that_were_not_gathered_warns_once(found, module):
+    (message,) = found[0]["lean", module]["said"]
+    assert f"{module}." in message
+    assert "`full_gradients=True`" in message
+
+
+@pytest.mark.ranks
+@pytest.mark.parametrize("strategy", [*STRATEGIES, "lean"])
+def test_hooks_that_read_no_gradient_do_not_warn(found, strategy):
+    assert_follows(found, (strategy, "Harmless"), clip=clip)
 
 
 def test_a_hook_that_gets_signs_warns(tmp_path):

@@ -144,7 +144,9 @@ class Watching(Callback):
         self.file, self.found = file, {"gradients": 0}
 
     def on_before_optimizer_step(self, trainer, pl_module, optimizer):
-        self._count(pl_module)
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "Gradients are sharded")
+            self._count(pl_module)
 
     def on_train_batch_end(self, trainer, pl_module, *args):
         self._count(pl_module)
