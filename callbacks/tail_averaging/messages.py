@@ -11,14 +11,14 @@ def describe_average(
     weights: AveragedWeights, every_n_steps: int, since: str, use_for: Sequence[str]
 ) -> str:
     """Say which weights are averaged, and what the average is used for."""
-    every = "step" if every_n_steps == 1 else f"{every_n_steps} steps"
+    every = "every step" if every_n_steps == 1 else f"every {every_n_steps} steps"
     what = {
-        "tail": f"mean of the weights after every {every} {since}",
-        "anytime": f"mean of the weights after every {every} of the last half or more",
-        "ema": f"exponential average of the weights after every {every} {since}, decay {weights.decay:g}",
+        "tail": f"averages the weights {since}",
+        "anytime": "averages the weights over the latest half to three quarters of the run",
+        "ema": f"EMA of the weights {since}, decay {weights.decay:g}",
     }[weights.kind]
     used = f"used for {', '.join(use_for)}" if use_for else "not used for evaluation"
-    return f"{what}; {used}"
+    return f"{what}, updated {every}; {used}"
 
 
 def describe_result(weights: AveragedWeights, first_step: int, last_step: int) -> str:
@@ -28,7 +28,7 @@ def describe_result(weights: AveragedWeights, first_step: int, last_step: int) -
             f"no average: the run ended at step {last_step}, before averaging began at step {first_step}. Set "
             "`start` or `every_n_steps` to a smaller number."
         )
-    what = f"average of {count_models(weights.num_updates)}"
+    what = f"average of {count_iterates(weights.num_updates)}"
     if not all(value.isfinite().all() for value in weights.values().values()):
         return f"{what}, which is not finite: training diverged. Lower the learning rate or check the data."
     if weights.kind == "ema" and (weight := weights.decay ** (weights.num_updates - 1)) > 0.5:
@@ -39,6 +39,6 @@ def describe_result(weights: AveragedWeights, first_step: int, last_step: int) -
     )
 
 
-def count_models(num_models: int) -> str:
+def count_iterates(num_iterates: int) -> str:
     """Return the number with its noun."""
-    return "1 model" if num_models == 1 else f"{num_models} models"
+    return "1 iterate" if num_iterates == 1 else f"{num_iterates} iterates"

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, Literal, TypeAlias
 
@@ -38,8 +38,9 @@ from lightning_sgd.callbacks.tail_averaging.batch_statistics import (
     BatchNormPolicy,
 )
 from lightning_sgd.callbacks.tail_averaging.checkpoints import averages_in
+from lightning_sgd.callbacks.tail_averaging.last_weights import has_weights, sample_weights
 from lightning_sgd.callbacks.tail_averaging.messages import (
-    count_models,
+    count_iterates,
     describe_average,
     describe_result,
 )
@@ -47,7 +48,8 @@ from lightning_sgd.callbacks.tail_averaging.requirements import refuse_other_ave
 from lightning_sgd.callbacks.tail_averaging.swapped_tensors import SwappedTensors
 from lightning_sgd.callbacks.tail_averaging.weights_only import (
     WeightsOnlyCheckpoints,
-    warn_when_saved_without,
+    check_saves_after_fit,
+    warn_unless_average,
 )
 from lightning_sgd.functional.optim.averaging import AverageKind
 
@@ -66,11 +68,12 @@ class TailAveraging(Callback):
 
     which removes the noise of training at a constant learning rate. Training is unaffected: the average is swapped in
     only for evaluation, and is swapped out even after an error or signal. After training, the module holds the last
-    weights.
+    weights. If you then load other weights, those are evaluated.
 
     A full checkpoint's ``state_dict`` holds the unaveraged weights, for resuming; read the average with
     :func:`average_of`. A weights-only checkpoint saved during ``fit`` holds the weights that validation uses. Until
-    averaging starts, the current weights are evaluated. Frozen parameters and batch norm statistics are not averaged.
+    averaging starts, the current weights are evaluated. Layers that were frozen in their optimizer's last
+    step are not averaged.
 
     When a finished run is extended, averaging restarts at the tail of the longer run if that still lies ahead, and
     continues otherwise. With a strategy that trains a model on each rank, the average covers all ranks.
@@ -84,7 +87,8 @@ class TailAveraging(Callback):
             optimization).
         every_n_steps: Optimizer steps between updates of the average.
         kind: ``tail`` is the uniform mean from ``start`` on. ``anytime`` averages the last half to three quarters
-            of the steps so far, and does not need the length of the run. ``ema`` is the exponential moving average.
+            of the steps so far, and does not need the length of the run. ``ema`` is the exponential moving average,
+            also from ``start`` on.
         decay: Decay per update, for ``ema``.
         batch_norm: Where the statistics of batch normalisation come from: ``recalibrate`` estimates them for the
             averaged weights from extra training batches, before each evaluation and checkpoint; ``average`` averages
@@ -145,12 +149,15 @@ class TailAveraging(Callback):
         self._is_held = False  # inside `in_place`
         self._was_trainable: dict[int, bool] = {}  # by `id`, at the last step of its optimizer
         self._reset()
+        check_saves_after_fit(_check_saved_weights)
 
     def _reset(self) -> None:
         self._weights.reset()
         self._statistics.reset()
         self._first_step, self._last_update, self._last_step = 0, 0, 0
         self._has_diverged = False  # whether ranks have averages of their own
+        # Samples of the module's weights when it was last trained or restored; never in a checkpoint.
+        self._last_weights: dict[str, Tensor] = {}
 
     @property
     def state_key(self) -> str:
@@ -160,7 +167,7 @@ class TailAveraging(Callback):
 
     @property
     def num_averaged(self) -> int:
-        """How many models are in the average."""
+        """How many iterates are in the average."""
         self._restore(self._worker_results.take())
         return self._weights.num_updates
 
@@ -224,6 +231,12 @@ class TailAveraging(Callback):
         """Compute where the average begins, and announce it."""
         preflight(trainer, self)
         goes_on = 0 < trainer.global_step == self._last_step and self._weights.is_of(pl_module)
+        if goes_on and self._has_other_weights(pl_module):
+            goes_on = False
+            rank_zero_info(
+                "TailAveraging: the module's weights have changed, so the average restarts."
+            )
+        self._last_weights = {}
         is_old = self._is_resumed or goes_on
         first = 0
         if self.kind != "anytime":
@@ -284,11 +297,11 @@ class TailAveraging(Callback):
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Leave the average to the process that started this one, where Lightning forked."""
         self._weights_only.detach()
-        if "validate" in self.use_for:
-            warn_when_saved_without(trainer, self._weights)
+        # Only now: a strategy may change the weights after `on_train_end`.
+        self._note_weights(pl_module)
         # Also without an average, which supersedes that of an earlier run.
         if trainer.local_rank == 0:
-            self._worker_results.leave(self.state_dict())
+            self._worker_results.leave({**self.state_dict(), "last_weights": self._last_weights})
 
     # Evaluation. Between the hooks of the strategy, which may put a model of its own in place; and so that hooks of the
     # module for the end of the epoch still find the average.
@@ -323,6 +336,9 @@ class TailAveraging(Callback):
         """Restore the weights, before other callbacks save them."""
         self._weights_only.detach()
         self._end_evaluation()
+        if trainer.state.fn == TrainerFn.FITTING and not self._last_weights:
+            with suppress(RuntimeError):  # a failed device must not hide the exception
+                self._note_weights(pl_module)
 
     # Checkpoints.
 
@@ -372,12 +388,26 @@ class TailAveraging(Callback):
         self._first_step, self._last_update = state_dict["start"], state_dict["last_update"]
         self._last_step = 0  # a training without a checkpoint does not go on from here
         self._has_diverged = state_dict["has_diverged"]
+        self._last_weights = state_dict.get("last_weights", {})
 
     # Mechanism.
 
     def _restore(self, state: dict[str, Any] | None) -> None:
         if state is not None:
             self.load_state_dict(state)
+
+    def _own_tensors(self, pl_module: LightningModule) -> dict[str, Tensor]:
+        return {**named_tensors(pl_module), **self._swapped.own}
+
+    def _note_weights(self, pl_module: LightningModule) -> None:
+        """Remember the weights that the average stands in for; not buffers, which any forward pass may change."""
+        if self._weights.is_of(pl_module):
+            averaged = {name for tied in self._weights.state_dict()["names"] for name in tied}
+            names = [name for name, _ in pl_module.named_parameters() if name in averaged]
+            self._last_weights = sample_weights(self._own_tensors(pl_module), names)
+
+    def _has_other_weights(self, pl_module: LightningModule) -> bool:
+        return not has_weights(self._own_tensors(pl_module), self._last_weights)
 
     def _counts_batches(self, pl_module: LightningModule) -> bool:
         """Tell whether the share is one of batches, each of which may make any number of steps."""
@@ -401,6 +431,8 @@ class TailAveraging(Callback):
         is_fit = trainer.state.fn == TrainerFn.FITTING
         if not is_fit and trainer.ckpt_path is not None and not self._is_resumed:
             self._reset()  # these weights are of a checkpoint without an average
+        if not is_fit and not self._last_weights:
+            self._note_weights(pl_module)  # just restored, together with the average
         if entry not in self.use_for or not self._weights.num_updates:
             return
         if not self._weights.is_of(pl_module):
@@ -409,10 +441,16 @@ class TailAveraging(Callback):
                 "evaluate the average, pass `ckpt_path`."
             )
             return
+        if not is_fit and self._has_other_weights(pl_module):
+            rank_zero_info(
+                "TailAveraging: the module's weights have changed since they were averaged, so they are evaluated "
+                "as they are. To evaluate the average, pass `ckpt_path`."
+            )
+            return
         self._put_in_place(trainer, pl_module)
         if not is_fit:
             rank_zero_info(
-                f"TailAveraging: the weights are the average of {count_models(self._weights.num_updates)}. Remove "
+                f"TailAveraging: the weights are the average of {count_iterates(self._weights.num_updates)}. Remove "
                 f"'{entry}' from `use_for` to use the last weights."
             )
 
@@ -460,3 +498,13 @@ class TailAveraging(Callback):
             since = f"in the last {1 - self.start:.0%} of the batches"
         what = describe_average(self._weights, self.every_n_steps, since, self.use_for)
         return f"{what}{self._statistics.describe(pl_module)}."
+
+
+def _check_saved_weights(trainer: Trainer, state: Mapping[str, Any]) -> None:
+    for each in trainer.callbacks:  # type: ignore[attr-defined]  # set by a connector
+        # `num_averaged` also fetches the average of a run in other processes.
+        is_used = (
+            isinstance(each, TailAveraging) and "validate" in each.use_for and each.num_averaged
+        )
+        if is_used and each._weights.is_of(trainer.lightning_module):
+            warn_unless_average(state, each._weights.values())

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import cache, wraps
 from typing import Any
 
 from lightning.pytorch import Trainer
+from lightning.pytorch.trainer.connectors.checkpoint_connector import _CheckpointConnector
 from torch import Tensor
 
 from lightning_sgd._validation import warn_at_user_line
 from lightning_sgd.callbacks._training.patched_attributes import PatchedAttributes
-from lightning_sgd.callbacks.tail_averaging.averaged_weights import AveragedWeights
 
 
 class WeightsOnlyCheckpoints:
@@ -41,29 +41,30 @@ class WeightsOnlyCheckpoints:
         return {"_patches": PatchedAttributes()}
 
 
-def warn_when_saved_without(trainer: Trainer, weights: AveragedWeights) -> None:
-    """Warn if a weights-only checkpoint after ``fit`` lacks the average."""
-    connector = trainer._checkpoint_connector
-    # It stays on the trainer, so it must be picklable.
-    vars(connector).setdefault("dump_checkpoint", partial(_dump_and_compare, connector, weights))
+@cache
+def check_saves_after_fit(check: Callable[[Trainer, Mapping[str, Any]], None]) -> None:
+    """Pass ``check`` the ``state_dict`` of every weights-only checkpoint that is saved outside a run."""
+    # On the class: if `fit` forks or spawns, no hook ever runs in the main process, so its trainer is out of reach.
+    original = _CheckpointConnector.dump_checkpoint
+
+    @wraps(original)
+    def dump(self: _CheckpointConnector, weights_only: bool | None = None) -> dict[str, Any]:
+        checkpoint = original(self, weights_only)
+        if weights_only and self.trainer.state.finished:
+            check(self.trainer, checkpoint.get("state_dict", {}))
+        return checkpoint
+
+    _CheckpointConnector.dump_checkpoint = dump  # type: ignore[method-assign]  # see above
 
 
-def _dump_and_compare(
-    connector: Any, weights: AveragedWeights, weights_only: bool | None = None
-) -> Any:
-    checkpoint, trainer = (
-        type(connector).dump_checkpoint(connector, weights_only),
-        connector.trainer,
-    )
-    if weights_only and trainer.state.finished and weights.is_of(trainer.lightning_module):
-        state = checkpoint.get("state_dict", {})
-        pairs = ((state[name], value) for name, value in weights.values().items() if name in state)
-        if not all(saved.equal(value.to(saved)) for saved, value in pairs):
-            warn_at_user_line(
-                "This weights-only checkpoint holds the module's weights, not the average that TailAveraging "
-                "validated. To save the average, save inside `with callback.in_place(module):`."
-            )
-    return checkpoint
+def warn_unless_average(state: Mapping[str, Any], values: Mapping[str, Tensor]) -> None:
+    """Warn if a weights-only checkpoint lacks the average."""
+    pairs = ((state[name], value) for name, value in values.items() if name in state)
+    if not all(saved.equal(value.to(saved)) for saved, value in pairs):
+        warn_at_user_line(
+            "This weights-only checkpoint holds the module's weights, not the average that TailAveraging "
+            "validated. To save the average, save inside `with callback.in_place(module):`."
+        )
 
 
 def _replace(state: dict[str, Any], values: Mapping[str, Tensor]) -> None:

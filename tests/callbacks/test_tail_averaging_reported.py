@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import pickle
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -53,9 +54,57 @@ def test_after_a_fit_in_other_processes(tmp_path):
     running.fit(module, batches(), batches())
     expected = reported(running)
     assert running.validate(module, batches(), verbose=False)[0]["val"] == expected
+    with pytest.warns(UserWarning, match="not the average that TailAveraging validated"):
+        running.save_checkpoint(tmp_path / "weights.ckpt", weights_only=True)
     with average.in_place(module):
         assert loss(module) == expected
+        running.save_checkpoint(tmp_path / "weights.ckpt", weights_only=True)
     assert loss(module) != expected
+    module.load_state_dict(Validated().state_dict())
+    trainer(tmp_path, callbacks=[average]).validate(module, batches(), verbose=False)
+    assert loss(Validated()) == reported(module.trainer)
+
+
+@pytest.mark.parametrize("history", ["fit", "ckpt_path", "interrupted"])
+def test_weights_that_are_loaded_after_fit_are_evaluated(tmp_path, caplog, history):
+    def interrupt(running, *_):
+        if history == "interrupted" and running.global_step == 5:
+            raise KeyError
+
+    def validate(**settings):
+        return running.validate(module, batches(), verbose=False, **settings)[0]["val"]
+
+    module, average = Validated(), TailAveraging(2)
+    running = trainer(tmp_path, callbacks=[average, LambdaCallback(on_train_batch_end=interrupt)])
+    with suppress(KeyError):
+        running.fit(module, batches(), batches())
+    with average.in_place(module):
+        averaged = pytest.approx(loss(module), rel=1e-5)
+    running.save_checkpoint(file := tmp_path / "full.ckpt")
+    if history == "ckpt_path":
+        assert validate(ckpt_path=file) == averaged
+    module.load_state_dict(Validated().state_dict())
+    with caplog.at_level(logging.INFO):
+        assert validate() == pytest.approx(loss(Validated()), rel=1e-5)
+    assert "weights have changed" in caplog.text
+    assert validate(ckpt_path=file) == averaged
+    for dtype in (torch.float16, torch.bfloat16):
+        module.load_state_dict(torch.load(file)["state_dict"])
+        for param in module.parameters():  # as `module.to` does, but without the statistics
+            param.data = param.data.to(dtype).float()
+        assert validate() == averaged
+
+
+def test_a_run_that_continues_from_other_weights_starts_a_new_average(tmp_path):
+    module, average, points = Validated(), TailAveraging(2), []
+    running = trainer(tmp_path, callbacks=[average, recording(points)])
+    running.fit(module, batches(), batches())
+    module.load_state_dict(Validated().state_dict())
+    points.clear()
+    running.fit_loop.max_epochs = 3
+    running.fit(module, batches(), batches())
+    with average.in_place(module):
+        torch.testing.assert_close(flat(module), torch.stack(points).mean(0))
 
 
 @pytest.mark.parametrize(
@@ -146,6 +195,21 @@ def test_a_layer_that_is_frozen_later_leaves_the_average(tmp_path, kind, frozen)
     with average.in_place(module):
         torch.testing.assert_close(flat(module), expected)
     assert len(average.state_dict()["names"]) == 4 - 2 * len(frozen)
+
+
+def test_freezing_after_the_last_step_keeps_the_average(tmp_path):
+    def freeze(running, module, *_):
+        module.requires_grad_(running.global_step < running.max_steps)
+
+    module, average, points = Validated(), TailAveraging(2), []
+    callbacks = [LambdaCallback(on_train_batch_end=freeze), average, recording(points)]
+    running = trainer(tmp_path, callbacks=callbacks, max_steps=6)
+    running.fit(module, batches(), batches())
+    module.freeze()
+    running.validate(module, batches(), verbose=False)
+    with average.in_place(module):
+        torch.testing.assert_close(flat(module), torch.stack(points[2:]).mean(0))
+        assert loss(module) == reported(running)
 
 
 def test_networks_that_are_frozen_in_turns_are_both_averaged(tmp_path):

@@ -1,0 +1,43 @@
+"""Recognize the weights that an average belongs to, without keeping a copy of them.
+
+By value, because version counters and hooks do not survive ``fork`` or ``spawn``; and not by checksum, which a cast
+would change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+import torch
+from torch import Tensor
+
+from lightning_sgd.functional.distributed.flat_buffers import real
+
+NUM_SAMPLES = 256
+"""Elements that are compared per tensor."""
+
+_CASTS = (torch.float64, torch.float32, torch.float16, torch.bfloat16)
+
+
+def sample_weights(tensors: Mapping[str, Tensor], names: Iterable[str]) -> dict[str, Tensor]:
+    """Copy evenly spaced elements of the named tensors to the CPU."""
+    return {name: _sample(tensors[name]) for name in names}
+
+
+def has_weights(tensors: Mapping[str, Tensor], samples: Mapping[str, Tensor]) -> bool:
+    """Return whether the tensors still hold the samples, exactly or rounded by a cast."""
+    return all(_is_cast_of(_sample(tensors[name]), old) for name, old in samples.items())
+
+
+def _sample(tensor: Tensor) -> Tensor:
+    flat = real(tensor.detach()).flatten()
+    # Odd, so that it does not stay in one column of a matrix of the usual sizes.
+    stride = len(flat) // NUM_SAMPLES | 1
+    return flat[::stride].to("cpu", copy=True)
+
+
+def _is_cast_of(new: Tensor, old: Tensor) -> bool:
+    return new.shape == old.shape and any(
+        new.allclose(old.to(dtype).to(new.dtype), rtol=0, atol=0, equal_nan=True)
+        for dtype in _CASTS
+    )
