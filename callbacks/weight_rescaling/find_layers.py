@@ -88,6 +88,7 @@ def find_layers(
     agreed = [NormalizedLayer(module, (names, norm_names)) for names, norm_names in common]
     for layer in agreed:
         layer.measure_gain(outputs)
+        layer.has_filters = layer.has_filters_in(outputs)
     frozen = [layer for layer in agreed if layer.is_frozen]
     return [layer for layer in agreed if not layer.is_frozen], frozen
 

@@ -56,7 +56,8 @@ class WeightRescaling(Callback):
 
     .. math:: w \leftarrow \frac{\nu}{\|w\|}\,w ,
 
-    and rescales the bias and running statistics to match, so that the outputs in evaluation mode do not change.
+    and rescales the bias and running statistics to match, so that the outputs in evaluation mode do not change,
+    except through the normalisation's ``eps``.
 
     Layers are found automatically: a linear layer or convolution qualifies if it feeds a batch, layer, group, instance
     or RMS normalisation. Forward passes on the first batch, in evaluation mode, verify scale invariance. Layers that
@@ -225,7 +226,7 @@ class WeightRescaling(Callback):
         if self._first_norm is not None and (found := self._norms_and_rates()):
             last, _ = _geometric_means(found)
             said = f"the norm of the weights went from {self._first_norm:.3g} to {last:.3g}"
-            said += "." if self.settings.target is None else f" and was set {times}."
+            said += "." if self.settings.target is None else f" and was rescaled {times}."
         elif self._num_times:
             said = f"the weights were rescaled {times} before they were frozen."
         self._release()
@@ -361,12 +362,24 @@ class WeightRescaling(Callback):
     def _warn_of_eps(self) -> None:
         """Warn where outputs have become so small that the constant of a normalisation is not."""
         small = [layer.name for layer in self._layers if layer.relative_eps() > LARGE_EPS]
-        if small:
-            warn_at_user_line(
-                f"The outputs of {', '.join(small[:3])}{', …' if len(small) > 3 else ''} are so small at this norm "
-                "that `eps` of the normalisation changes them. Set `target` to 'init' or a larger number, or "
-                "`granularity` to 'filter'."
-            )
+        if not small:
+            return
+        settings = self.settings
+        remedy = "a larger number" if settings.target == "init" else "'init' or a larger number"
+        # A fixed norm per filter is a larger norm per layer, but every layer must support it.
+        is_fixed = settings.target not in ("init", "equilibrium")
+        can_split = all(layer.has_filters for layer in (*self._layers, *self._unchecked))
+        if (
+            is_fixed
+            and can_split
+            and settings.granularity == "layer"
+            and not settings.lr_compensation
+        ):
+            remedy += ", or `granularity` to 'filter'"
+        warn_at_user_line(
+            f"The outputs of {', '.join(small[:3])}{', …' if len(small) > 3 else ''} are so small at this norm "
+            f"that `eps` of the normalisation changes them. Set `target` to {remedy}."
+        )
 
     def _release(self) -> None:
         for own in self._optimizers:

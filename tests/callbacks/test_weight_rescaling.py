@@ -503,7 +503,7 @@ def test_the_last_line_has_the_norms_of_the_start_and_of_the_end(tmp_path, caplo
     with caplog.at_level("INFO", "lightning.pytorch.utilities.rank_zero"):
         fit(tmp_path, sgd, WeightRescaling(), log_every_n_steps=50)
     begin = (norms[0] * norms[1]) ** 0.5
-    assert f"went from {begin:.3g} to 1 and was set 2 times." in caplog.text
+    assert f"went from {begin:.3g} to 1 and was rescaled 2 times." in caplog.text
 
 
 class Network(nn.Module):
@@ -680,6 +680,22 @@ def test_outputs_that_come_close_to_eps_are_named(tmp_path):
         UserWarning, match=r"outputs of net\.0, net.3 are so small at this norm that `eps`"
     ):
         fit(tmp_path, sgd, WeightRescaling(1e-3))
+
+
+@pytest.mark.parametrize(
+    ("settings", "offers_filter"),
+    [
+        ({"layers": ["net.0"]}, True),
+        ({"layers": ["net.3"]}, False),  # layer norm
+        ({}, False),
+        ({"layers": ["net.0"], "granularity": "filter"}, False),
+        ({"layers": ["net.0"], "lr_compensation": True}, False),
+    ],
+)
+def test_the_eps_warning_offers_only_remedies_that_apply(tmp_path, settings, offers_filter):
+    with pytest.warns(UserWarning, match="`eps`") as caught:
+        fit(tmp_path, sgd, WeightRescaling(1e-3, **settings), max_epochs=1)
+    assert any("'filter'" in str(each.message) for each in caught) == offers_filter
 
 
 def test_a_network_without_normalisation_is_named(tmp_path):

@@ -178,7 +178,7 @@ CLAIMS: dict[str, list[Claim]] = {
         (rf"{NUMBER}% never drawn", lasts("priority/never_drawn", scale=100)),
     ],
     "TailAveraging": [
-        (rf"^average of {NUMBER} models?", lambda log: [log.num_steps - log.num_steps // 2])
+        (rf"^average of {NUMBER} iterates?", lambda log: [log.num_steps - log.num_steps // 2])
     ],
     "BatchSizeDoubling": [
         (rf"^{NUMBER} steps instead of {NUMBER} .* had {NUMBER} samples", _doubled),
@@ -200,7 +200,7 @@ CLAIMS: dict[str, list[Claim]] = {
                 log.last(WEIGHT_NORM),
             ],
         ),
-        (rf" was set {NUMBER} times", lambda log: [log.num_steps // 2]),
+        (rf" was rescaled {NUMBER} times", lambda log: [log.num_steps // 2]),
     ],
     "LocalSGDStrategy": EXCHANGE,
     "HogwildStrategy": [
