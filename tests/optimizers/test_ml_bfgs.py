@@ -533,6 +533,16 @@ def test_a_length_beside_the_reference_has_no_effect():
         MLBFGS(parameters(), variant="reference", direction_norm="graft")
 
 
+def test_a_torch_dtype_is_stored_by_name():
+    first, second = (torch.nn.Parameter(torch.ones(2)) for _ in range(2))
+    groups = [{"params": [first]}, {"params": [second], "history_dtype": torch.half}]
+    optimizer = MLBFGS(groups, history_dtype=torch.bfloat16)
+    stored = [optimizer.defaults, *optimizer.state_dict()["param_groups"]]
+    assert [each["history_dtype"] for each in stored] == ["bfloat16", "bfloat16", "float16"]
+    with pytest.raises(ValueError, match="`history_dtype` to be one of"):
+        MLBFGS([first], history_dtype=torch.int8)
+
+
 # Underflow and overflow
 
 

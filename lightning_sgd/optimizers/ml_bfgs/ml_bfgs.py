@@ -122,8 +122,8 @@ class MLBFGS(GroupwiseOptimizer):
             for about eight blocks of adjacent layers, or lists of names. Unlisted parameters are trained with SGD.
         direction_norm: Rescale the update direction to the gradient norm (``graft``) or to norm 1 (``unit``).
         curvature_scale: The unit of curvature, or ``auto`` to use the largest recent curvature.
-        history_dtype: Storage dtype of the pairs. Defaults to float32, or float64 for float64 parameters. Pairs that
-            would underflow or overflow in it are skipped.
+        history_dtype: Storage dtype of the pairs, or its name. Defaults to float32, or float64 for float64 parameters.
+            Pairs that would underflow or overflow in it are skipped.
         min_curvature: Pairs whose damped curvature is at or below this value are skipped.
         max_norm_ratio: Clip each block's direction to this multiple of its gradient norm. ``None`` disables
             clipping, as in the paper. For a convex loss the ratio is at most 1 / ``damping``, which is 5 by default.
@@ -190,7 +190,7 @@ class MLBFGS(GroupwiseOptimizer):
         blocks: Blocks = "single",
         direction_norm: DirectionNorm | None = None,
         curvature_scale: float | Literal["auto"] = 1.0,
-        history_dtype: HistoryType | None = None,
+        history_dtype: HistoryType | torch.dtype | None = None,
         min_curvature: float = 1e-10,
         max_norm_ratio: float | None = 10.0,
         variant: Variant = "paper",
@@ -220,7 +220,13 @@ class MLBFGS(GroupwiseOptimizer):
             "foreach": foreach,
             "fused": fused,
         }
-        super().__init__(params, defaults)
+        super().__init__(params, self.complete_group(defaults))
+
+    def complete_group(self, group: ParamGroup) -> ParamGroup:
+        """Store a ``torch.dtype`` by name, because checkpoints and configs hold plain data."""
+        if isinstance(dtype := group.get("history_dtype"), torch.dtype):
+            return {**group, "history_dtype": str(dtype).removeprefix("torch.")}
+        return group
 
     def add_param_group(self, param_group: ParamGroup) -> None:
         """Add a parameter group, which may override any constructor argument."""
