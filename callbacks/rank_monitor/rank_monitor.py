@@ -226,10 +226,12 @@ class RankMonitor(Monitor):
         )
         self.matrices = self._wanted()
         if not self.matrices:
+            patterns = {"include": self.include, "exclude": self.exclude}
+            given = "".join(f", `{k}`={v!r}" for k, v in patterns.items() if v is not None)
             raise ValueError(
-                f"Expected `min_side`, `include` and `exclude` to leave RankMonitor at least one matrix, got "
-                f"{self.min_side}, {self.include} and {self.exclude} for {type(pl_module).__name__}. "
-                "Lower `min_side` or widen the patterns."
+                "Expected RankMonitor to find a weight matrix with at least `min_side` rows and columns "
+                f"(`min_side`={self.min_side}{given}), got none in {type(pl_module).__name__}. "
+                f"Lower `min_side`{' or widen the patterns' if given else ''}."
             )
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:

@@ -191,8 +191,12 @@ def expect_labels(
     """Return the result of :func:`read_labels`, or raise a ``ValueError`` if it is ``None``."""
     if labels is None:
         got = _describe(shape, targets)
+        has_shape = len(shape) > 1 and shape[-1] > 1 and targets.shape == tuple(shape)
+        which = "match the outputs"
+        if has_shape:
+            which = "sum to 1 over the classes, in a floating-point dtype"
         raise ValueError(
-            f"Expected `{argument}` to be class indices or probabilities that match the outputs, got {got}. {remedy}"
+            f"Expected `{argument}` to be class indices or probabilities that {which}, got {got}. {remedy}"
         )
     return labels
 

@@ -398,8 +398,12 @@ def test_many_dead_matrices_are_counted_and_not_listed():
 
 
 def test_a_module_without_matrices_is_refused(tmp_path):
-    with pytest.raises(ValueError, match="leave RankMonitor at least one matrix, got 64"):
+    with pytest.raises(
+        ValueError, match=r"`min_side`=64\), got none in Wide\. Lower `min_side`\.$"
+    ):
         trainer(tmp_path, callbacks=[watch(min_side=64)]).fit(Wide(), batches())
+    with pytest.raises(ValueError, match=r"`exclude`=\['\*'\]\), got none.* widen the patterns"):
+        trainer(tmp_path, callbacks=[watch(exclude=["*"])]).fit(Wide(), batches())
 
 
 def test_two_intervals_are_refused():

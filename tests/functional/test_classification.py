@@ -180,6 +180,9 @@ def test_what_cannot_be_inferred_is_reported():
     assert robust(same, z, y, class_dim=-1) == [1.0, cross_entropy(z.mT, y).item()]
     with pytest.raises(ValueError, match=r"to 255 .*Set `ignore_index`"):
         robust(same, z, torch.full_like(y, 255))
+    for multilabel in (z[:, 0] > 0).float(), (z[:, 0] > 0).long():
+        with pytest.raises(ValueError, match=r"sum to 1.*binary_cross_entropy_with_logits"):
+            robust(same, z[:, 0], multilabel)
     with pytest.warns(UserWarning, match="accuracy is undefined"):
         robust(same, z, y + 3, loss_fn=lambda z, _: z)
     with pytest.warns(UserWarning, match="read as logits"):

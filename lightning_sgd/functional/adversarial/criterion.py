@@ -70,6 +70,11 @@ class Criterion:
                 "Set `ignore_index` for unlabeled positions, or `loss_fn` for another task, such as "
                 "torch.nn.functional.mse_loss."
             )
+            if labels is None and binary_labels(outputs.shape, targets, ignore_index) is not None:
+                remedy = (
+                    "Set `loss_fn` for another task: torch.nn.functional.binary_cross_entropy_with_logits for "
+                    "multilabel targets such as these."
+                )
             return cls(
                 targets, None, expect_labels(labels, "targets", outputs.shape, targets, remedy)
             )
