@@ -12,6 +12,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, Literal, NoReturn
 
 import lightning.pytorch.demos.boring_classes  # noqa: F401 - lets users name Lightning's demo models
+from jsonargparse import Namespace
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint, ProgressBar
 from lightning.pytorch.cli import (
@@ -234,7 +235,7 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
         path = self.config[self.config.subcommand].get("ckpt_path")
         if path and (is_missing_checkpoint(path) or os.path.isfile(path)):  # noqa: PTH113  # Path.is_file may raise
             check_checkpoint(path)
-            chosen = self.config.get(f"{prefix}.class_path")
+            chosen = self.config.clone().get(prefix)
             try:
                 self._parse_hyperparameters()
             except UsageError as error:
@@ -243,7 +244,8 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
                 reject(path, f"whose hyperparameters do not match the model ({cause})", remedy)
             except Exception as error:  # the type depends on the byte at which torch gives up
                 reject_unreadable(path, " ".join(str(error).split()))
-            _expect_same_model(path, chosen, self.config.get(f"{prefix}.class_path"))
+            if isinstance(chosen, Namespace) and "class_path" in chosen:
+                self.config[prefix] = _reconcile_models(path, chosen, self.config[prefix])
         for key, value in kept.items():
             self.config[key] = value
 
@@ -376,15 +378,19 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
         return saved[0].best_model_path if saved else None
 
 
-def _expect_same_model(path: str, chosen: str | None, saved: str | None) -> None:
-    """Reject a checkpoint of another class, which Lightning would build in place of the chosen one."""
-    if chosen is None or saved is None or chosen == saved:
-        return
+def _reconcile_models(path: str, chosen: Namespace, saved: Namespace) -> Namespace:
+    """Return the model to build, because Lightning replaces the chosen class with the checkpoint's."""
     # Classes, not paths: one class may have several import paths.
-    expected, found = resolve(chosen, ()), resolve(saved, ())
-    if isinstance(expected, type) and isinstance(found, type) and not issubclass(found, expected):
-        remedy = f"Pass '--model {saved}', or a checkpoint of {expected.__name__}."
-        reject(path, f"which holds the model {saved}, not {chosen}", remedy)
+    expected, found = resolve(chosen.class_path, ()), resolve(saved.class_path, ())
+    if not (isinstance(expected, type) and isinstance(found, type)) or issubclass(found, expected):
+        return saved
+    if not issubclass(expected, found):
+        remedy = f"Pass '--model {saved.class_path}', or a checkpoint of {expected.__name__}."
+        reject(path, f"which holds the model {saved.class_path}, not {chosen.class_path}", remedy)
+    for key, value in saved.items():
+        if key in chosen and key != "class_path":
+            chosen[key] = value
+    return chosen
 
 
 def _is_ours(datamodule: object) -> bool:

@@ -12,6 +12,7 @@ import torch
 from lightning.fabric.utilities.cloud_io import get_filesystem
 from support.bad_files import CAUSES, make_read_only, write_bad_checkpoints
 
+from lightning_sgd import DigitsClassifier
 from lightning_sgd.cli import entry
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.settings import MAX_DEPTH, check_configs
@@ -55,6 +56,16 @@ def test_a_checkpoint_of_another_class_is_not_run_instead(complaint):
     torch.save(WEIGHTS | {"hyper_parameters": saved}, "a.ckpt")
     line = complaint("test", *RUN, "--ckpt_path=a.ckpt")
     assert "holds the model lightning_sgd.DigitsClassifier, not support.descent.Descent" in line
+
+
+def test_a_subclass_is_built_with_the_hyperparameters_of_its_base(command, capsys):
+    saved = {"_class_path": "lightning_sgd.DigitsClassifier", "hidden_sizes": [5]}
+    weights = DigitsClassifier(hidden_sizes=[5]).state_dict()
+    torch.save(WEIGHTS | {"state_dict": weights, "hyper_parameters": saved}, "a.ckpt")
+    model = "{class_path: support.descent.WidthReporter, init_args: {unit: neurons}}"
+    Path("a.yaml").write_text(f"model: {model}\ndata: DigitsDataModule")
+    command("test", "--config=a.yaml", "--ckpt_path=a.ckpt", "--trainer.logger=false")
+    assert "5 neurons" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("given", ["empty.ckpt", ".", "texts.ckpt"])

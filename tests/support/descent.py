@@ -7,6 +7,7 @@ from lightning.pytorch import Callback, LightningDataModule, LightningModule
 from torch.optim.lr_scheduler import StepLR
 from torch.utils.data import DataLoader, TensorDataset
 
+from lightning_sgd import DigitsClassifier
 from lightning_sgd._validation import expect
 
 BATCHES_PER_EPOCH = 3
@@ -120,3 +121,14 @@ class Witness(Callback):
 
     def on_train_end(self, trainer, pl_module):
         type(self).lr = trainer.optimizers[0].param_groups[0]["lr"]
+
+
+class WidthReporter(DigitsClassifier):
+    """A subclass with an argument of its own."""
+
+    def __init__(self, hidden_sizes: list[int] | None = None, unit: str = "units") -> None:
+        super().__init__(hidden_sizes=hidden_sizes)
+        self.unit = unit
+
+    def on_test_start(self):
+        self.print(self.net[1].out_features, self.unit)
