@@ -8,6 +8,7 @@ import functools
 import inspect
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import is_dataclass
 from types import NoneType, UnionType
 from typing import Any, Literal, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
@@ -88,7 +89,7 @@ def check_arguments(target: Target) -> Target:
 
     def read(name: str, value: Any) -> Any:
         argument = _annotated(function).get(name)
-        if argument is None:
+        if argument is None or type(value) in argument.unchecked:
             return value
         value = argument.convert(value)
         return value if is_class else argument.check_type(value, function.__name__)
@@ -118,8 +119,9 @@ def _call_with_finite_numbers(
         expect(False, ", ".join(names), "of moderate magnitude", got, "Rescale them first.")
     # Checked last, because a function that rejects such a number itself states the valid range.
     for name, value in [*zip(names, args, strict=False), *kwargs.items()]:
-        is_finite = all(math.isfinite(item) for item in _items(value) if isinstance(item, float))
-        expect(is_finite, name, "finite", value, "Check how it was computed.")
+        for item in _items(value):
+            if isinstance(item, float) and not math.isfinite(item):
+                expect(False, name, "finite", value, "Check how it was computed.")
     return result
 
 
@@ -135,6 +137,7 @@ class _Argument:
     Attributes:
         types: The members of the union, without subscripts.
         leaves: The types at any depth of nesting.
+        unchecked: The types whose values need neither conversion nor a check. Schedulers pass them at every step.
     """
 
     def __init__(self, name: str, hint: Any) -> None:
@@ -142,6 +145,9 @@ class _Argument:
         self.name = name
         self.types: list[Any] = [get_origin(part) or part for part in parts]
         self.leaves = set(_leaves(hint))
+        self.unchecked = {kind for kind in self.types if kind in (int, float) or is_dataclass(kind)}
+        if name == "seed":
+            self.unchecked.clear()
         self.is_numeric = bool({int, float} & self.leaves) and str not in self.leaves
         # Datasets and batches can be sequences too, and must be neither read nor copied.
         self.is_container = bool(_CONTAINERS.intersection(self.types)) or (
