@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import json
 import math
+import multiprocessing
 import os
 import random
 import re
@@ -214,31 +215,31 @@ def test_real_links_are_as_slow_as_asked_for_and_nothing_stays_behind():
 
 @pytest.mark.ranks
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_an_interrupted_lab_cleans_up(root, number):
+def test_an_interrupted_lab_cleans_up(root, number, monkeypatch):
     network = sandbox()
-    lab = subprocess.Popen(
-        [sys.executable, "-m", "benchmarks.netlab", "--quick"],
-        cwd=root,
-        env={**os.environ, "PYTHONPATH": str(root)},
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-    )
+    monkeypatch.chdir(root)
+    monkeypatch.setenv("PYTHONPATH", str(root))
+    monkeypatch.setattr(sys, "argv", ["netlab", "--quick"])
+    main = importlib.import_module("benchmarks.netlab.__main__").main
+    lab = multiprocessing.get_context("fork").Process(target=main)
+    lab.start()
     mine = network.Network(f"sgdlab{lab.pid}", 2)
 
     def is_up():
-        assert lab.poll() is None, "the lab ended before it was interrupted"
+        assert lab.is_alive(), "the lab ended before it was interrupted"
         return all(map(network.processes, mine.hosts))
 
     try:
         wait_until(is_up, interval=0.2)
         started = [pid for name in mine.hosts for pid in network.processes(name)]
-        lab.send_signal(number)
-        assert lab.wait() != 0
+        os.kill(lab.pid, number)
+        lab.join()
+        assert lab.exitcode != 0
         assert not set(mine.namespaces) & set(network.existing())
         assert not any(map(is_running, started))
     finally:
         lab.kill()
-        lab.wait()
+        lab.join()
         network.remove(mine)
 
 

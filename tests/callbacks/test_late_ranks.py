@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import multiprocessing
 import os
 import signal
 import sys
@@ -18,10 +19,7 @@ from support.rank_processes import run_as_torchrun
 from support.sharding import ShardedRegression
 from support.strategy_training import loader, sgd
 from support.training import Regression, trainer
-from support.waiting import (
-    wait_until,
-    wait_until_stopped,
-)
+from support.waiting import short_timeout, wait_until, wait_until_stopped
 
 from lightning_sgd import CommunicationMonitor
 from lightning_sgd.callbacks.communication_monitor.latecomers import Latecomers
@@ -29,29 +27,66 @@ from lightning_sgd.callbacks.communication_monitor.stopwatch import Stopwatch
 from lightning_sgd.report.sections import panels
 from lightning_sgd.report.sources import read_run
 
-SLOW, QUICK = 0.4, 0.01
-"""Seconds of a step, so far apart that a busy machine does not matter."""
 EVERY = 3
 """Steps of an interval."""
 
 
-def sleepy(base, slow_ranks, sync_dist):
+class SharedClock:
+    """Replaces real time on two forked ranks.
+
+    The first k steps are 0.01 k² s of work for every rank, and k² s more for stragglers, which pass only once the other
+    rank waits. A wait that the monitor does not time therefore ends the test with a hang guard.
+    """
+
+    def __init__(self, slow_ranks):
+        self.slow_ranks = slow_ranks
+        self.num_ticks = multiprocessing.RawValue("i")
+        self.steps, self.is_waiting = (multiprocessing.RawArray("i", 2) for _ in range(2))
+
+    def install(self, rank):
+        """Patch this process, which ends with the test."""
+        start, stop = Stopwatch.start, Stopwatch.stop
+
+        def flagged_start(watch):
+            start(watch)
+            self.is_waiting[rank] = True
+
+        def flagged_stop(watch):
+            self.is_waiting[rank] = False
+            stop(watch)
+
+        Stopwatch.start, Stopwatch.stop = flagged_start, flagged_stop
+        # Steps get slower, because the report draws no chart of a constant.
+        time.perf_counter = lambda: self.num_ticks.value**2 + 0.01 * self.steps[rank] ** 2
+
+    def work(self, rank, step):
+        self.steps[rank], other = step, 1 - rank
+        if rank == min(self.slow_ranks):
+            wait_until(lambda: self.steps[other] == step)
+            wait_until(lambda: other in self.slow_ranks or self.is_waiting[other])
+            self.num_ticks.value = step
+        elif rank in self.slow_ranks:
+            wait_until(lambda: self.num_ticks.value == step)
+
+
+def timed(base, clock, sync_dist):
     """A module whose training step takes a known time on each rank."""
 
-    class Sleepy(base):
+    class Timed(base):
         def training_step(self, batch, batch_idx):
-            time.sleep(SLOW if self.global_rank in slow_ranks else QUICK)
+            clock.work(self.global_rank, self.global_step + 1)
             self.log("one", 1.0, sync_dist=sync_dist)
             return super().training_step(batch, batch_idx)
 
-    return Sleepy(sgd)
+    return Timed(sgd)
 
 
-def fit(folder, slow_ranks, kind, rank, sync_dist=False):
+def fit(folder, clock, kind, rank, sync_dist=False):
     """Whom this rank named in two intervals, and how long each one worked."""
+    clock.install(rank)
     sharded = kind is ModelParallelStrategy
     strategy = ModelParallelStrategy(2, 1) if sharded else DDPStrategy()
-    module = sleepy(ShardedRegression if sharded else Regression, slow_ranks, sync_dist)
+    module = timed(ShardedRegression if sharded else Regression, clock, sync_dist)
     monitor = CommunicationMonitor(every_n_steps=EVERY)
     logger = CSVLogger(folder / "log", name="", version="")
     run = trainer(
@@ -89,7 +124,8 @@ def results(outcomes):
 @pytest.mark.ranks
 @pytest.mark.parametrize(("kind", "slow"), [(DDPStrategy, 0), (ModelParallelStrategy, 1)])
 def test_the_slow_rank_is_named_with_its_host_within_two_intervals(tmp_path, kind, slow):
-    found = results(run_as_torchrun(partial(fit, tmp_path, {slow}, kind), 2, tmp_path))
+    train = partial(fit, tmp_path, SharedClock({slow}), kind)
+    found = results(run_as_torchrun(train, 2, tmp_path))
     assert found[1]["named"] == [], "rank 0 says it for all"
     [message] = found[0]["named"]
     assert message.startswith(f"Rank {slow} on host {os.uname().nodename} keeps the others waiting")
@@ -97,24 +133,25 @@ def test_the_slow_rank_is_named_with_its_host_within_two_intervals(tmp_path, kin
     charts = {panel.title: panel for panel in panels(read_run(tmp_path / "log").metrics)}
     assert list(charts["comm/work_seconds_per_step"].curves) == ["rank_0", "rank_1"], "on the page"
     work = found[0]["work"]
-    # What it slept more, not what the other one waited for it.
-    assert work[slow] - work[1 - slow] > 0.5 * 2 * EVERY * (SLOW - QUICK)
+    assert (work[slow], work[1 - slow]) == pytest.approx((36.36, 0.36))
 
 
 @pytest.mark.ranks
 def test_waiting_for_a_logged_value_is_no_work(tmp_path):
-    train = partial(fit, tmp_path, {1}, DDPStrategy, sync_dist=True)
+    train = partial(fit, tmp_path, SharedClock({1}), DDPStrategy, sync_dist=True)
     [message] = results(run_as_torchrun(train, 2, tmp_path))[0]["named"]
     assert message.startswith("Rank 1 on host")
 
 
 @pytest.mark.ranks
 def test_nobody_is_named_where_all_are_equally_slow(tmp_path):
-    found = results(run_as_torchrun(partial(fit, tmp_path, {0, 1}, DDPStrategy), 2, tmp_path))
+    train = partial(fit, tmp_path, SharedClock({0, 1}), DDPStrategy)
+    found = results(run_as_torchrun(train, 2, tmp_path))
+    assert found[0]["work"] == pytest.approx([36.36, 36.36])
     assert [each["named"] for each in found] == [[], []]
 
 
-def stand_still(folder, rank):
+def stand_still(folder, hang_seconds, rank):
     """Stop this process in the middle of a step, as a debugger or a broken disk does; what rank 0 logged meanwhile."""
 
     class Stops(Regression):
@@ -127,7 +164,7 @@ def stand_still(folder, rank):
         folder,
         devices=2,
         strategy=DDPStrategy(),
-        callbacks=[CommunicationMonitor(hang_seconds=3, save_table=False)],
+        callbacks=[CommunicationMonitor(hang_seconds=hang_seconds, save_table=False)],
         use_distributed_sampler=False,
     )
     logging.getLogger("lightning_sgd").addHandler(
@@ -149,7 +186,10 @@ def go_on(folder, processes):
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the state of a process from /proc")
 def test_a_rank_that_stands_still_is_named_while_the_others_wait(tmp_path):
     outcomes = run_as_torchrun(
-        partial(stand_still, tmp_path), 2, tmp_path, meanwhile=partial(go_on, tmp_path)
+        partial(stand_still, tmp_path, short_timeout()),
+        2,
+        tmp_path,
+        meanwhile=partial(go_on, tmp_path),
     )
     first, second = results(outcomes)
     host = os.uname().nodename

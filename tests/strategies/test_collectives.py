@@ -9,7 +9,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from support.processes import run_ranks
-from support.waiting import HANG_SECONDS, HANG_TIMEOUT, wait_until
+from support.waiting import HANG_SECONDS, HANG_TIMEOUT, short_timeout, wait_until
 
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
 from lightning_sgd.strategies._base.common_model import MeanModel
@@ -157,8 +157,10 @@ WAYS = {
 @pytest.mark.ranks
 @pytest.mark.parametrize("way", WAYS)
 def test_the_rank_that_waits_gives_up_in_time_and_names_place_and_rank(tmp_path, way):
+    timeout = timedelta(seconds=short_timeout(1))
+
     def work(rank):
-        ours = Collectives(timedelta(seconds=1))
+        ours = Collectives(timeout)
         if rank == 1:
             wait_until((tmp_path / "0.pt").exists)  # the result of rank 0
             return "", 0.0

@@ -16,10 +16,7 @@ from support.failing import Failing, killed, raises, stopped
 from support.rank_processes import run_as_torchrun
 from support.strategy_training import flat, loader, samples
 from support.training import trainer
-from support.waiting import (
-    HANG_SECONDS,
-    wait_until_stopped,
-)
+from support.waiting import HANG_SECONDS, short_timeout, wait_until_stopped
 from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_sgd import LocalSGDStrategy
@@ -104,7 +101,7 @@ def bury(processes):
 
 @pytest.mark.compatible("a rank that stalls for seconds")
 def test_a_rank_that_stands_still_for_longer_is_given_up(make, tmp_path):
-    work = train(make, tmp_path, Failing(stopped), timeout=3, max_epochs=2)
+    work = train(make, tmp_path, Failing(stopped), timeout=short_timeout(), max_epochs=2)
     outcomes = run_as_torchrun(work, 2, tmp_path, meanwhile=bury)
     assert "Rank 1 does not answer: killed, stopped, or unreachable." in outcomes[0].error
     assert outcomes[0].exit_code == 1
@@ -118,7 +115,9 @@ def bury_rank_0(processes):
 
 def test_rank_0_that_stands_still_is_given_up_in_time(tmp_path):
     """Although it hosts the store in which ranks report their failures, and which has no timeout."""
-    work = train(partial(LocalSGDStrategy, 1), tmp_path, Failing(stopped, rank=0), timeout=3)
+    work = train(
+        partial(LocalSGDStrategy, 1), tmp_path, Failing(stopped, rank=0), timeout=short_timeout()
+    )
     _, other = run_as_torchrun(work, 2, tmp_path, meanwhile=bury_rank_0)
     assert "Rank 0 does not answer: it failed, was stopped" in other.error
     assert other.seconds < HANG_SECONDS
@@ -139,7 +138,7 @@ def test_a_rank_that_runs_out_of_data_is_found_out(make, tmp_path, every):
     data = DataLoader(Stream(), batch_size=4)
     module = Failing(raises, rank=None)
     # Some strategies notice only when the timeout expires.
-    work = train(make, tmp_path, module, data, timeout=6, every=every, max_epochs=1)
+    work = train(make, tmp_path, module, data, timeout=short_timeout(6), every=every, max_epochs=1)
     outcomes = run_as_torchrun(work, 2, tmp_path)
     for outcome in outcomes:
         assert "The ranks are out of sync" in outcome.error

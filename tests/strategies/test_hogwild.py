@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import time
 import warnings
 from functools import partial
@@ -334,9 +335,12 @@ class Scheduled(Regression):
 )
 def test_a_schedule_for_other_delays_is_named(tmp_path, settings, message):
     # Warnings are errors here, also in the processes. Rank 0 is the slow one, so that it misses many updates.
+    begun = multiprocessing.RawArray("i", 2)
+
     class SlowFirst(Callback):
         def on_before_backward(self, trainer, *_):
-            time.sleep(0.02 * (1 - trainer.global_rank))
+            begun[trainer.global_rank] += 1
+            wait_until(lambda: begun[0] >= 1 if trainer.global_rank else begun[1] >= 5)
 
     with pytest.raises(Exception, match=message):
         Run(tmp_path, hogwild(), Scheduled(**settings), callbacks=[SlowFirst()])

@@ -6,15 +6,31 @@ No passing test reaches these limits, so they are far above what a slow, loaded 
 
 from __future__ import annotations
 
+import tempfile
 import time
 from datetime import timedelta
 from pathlib import Path
+
+from torch.optim import SGD
+
+from support.training import Regression, batches, trainer
 
 HANG_SECONDS = 120
 HANG_TIMEOUT = timedelta(seconds=HANG_SECONDS)
 """Timeout of one collective."""
 PROCESS_SECONDS = 600
 """Lifetime of the processes that a test starts."""
+
+
+def short_timeout(at_least=3.0):
+    """Seconds for a timeout that must expire in a drill, but never on a healthy rank.
+
+    It is 20 times what a whole small run takes on this machine under its present load.
+    """
+    with tempfile.TemporaryDirectory() as folder:
+        begin = time.monotonic()
+        trainer(folder).fit(Regression(SGD), batches())
+        return min(max(at_least, 20 * (time.monotonic() - begin)), HANG_SECONDS / 6)
 
 
 def wait_until(condition, interval=0.02):

@@ -17,7 +17,7 @@ from support.processes import run_ranks
 from support.rank_processes import run_as_torchrun
 from support.strategy_training import NUM_BATCHES, Run, flat, loader, sgd
 from support.training import Regression, trainer
-from support.waiting import HANG_SECONDS, HANG_TIMEOUT
+from support.waiting import HANG_SECONDS, HANG_TIMEOUT, short_timeout
 
 from lightning_sgd._validation import NoEffectWarning
 from lightning_sgd.strategies._comm import connections
@@ -26,9 +26,9 @@ from lightning_sgd.strategies._comm.collectives import Purpose
 
 pytestmark = pytest.mark.ranks
 
-NUM_RANKS, LIAR, TIMEOUT = 4, 3, 6.0
-SHARE = TIMEOUT / 3
-"""Of the timeout, for each of the three rounds of one liar."""
+NUM_RANKS, LIAR = 4, 3
+NUM_ROUNDS = 3
+"""With one liar. Each round gets an equal fraction of the timeout."""
 
 
 def lies(change, ranks=range(LIAR), purpose=Purpose.GRADIENTS, in_round=1):
@@ -108,6 +108,9 @@ OTHER_LENGTH, OTHER_BYTES, TWO_TONGUES = (
     "different gradients",
 )
 
+SILENCE = Sleep(None, 1)
+"""Outlasts a round; its seconds are set with the timeout."""
+
 DRILLS = {
     "a longer message": (lies(lambda content, _: content + b"\1" * 64), 0, OTHER_LENGTH),
     "a shorter message": (lies(lambda content, _: content[:-64]), 0, OTHER_LENGTH),
@@ -119,7 +122,7 @@ DRILLS = {
     "minus infinity": (lies(filled(-torch.inf)), 0, ""),
     "huge numbers": (lies(filled(3e38)), 0, ""),
     "late by 0.25 s": (Sleep(0.25, 3), NUM_BATCHES, ""),
-    "silence": (Sleep(SHARE + 0.7, 1), 0, "sent nothing in time"),
+    "silence": (SILENCE, 0, "sent nothing in time"),
     "nothing to one rank": (silence, NUM_BATCHES, OTHER_BYTES),
     "another row to every rank": (lies(of_its_own), 0, TWO_TONGUES),
     "another row to one rank": (lies(of_its_own, [1]), NUM_BATCHES, TWO_TONGUES),
@@ -188,6 +191,8 @@ def train(folder, **settings):
 def outcomes(tmp_path_factory):
     """Each drill in the same four processes, one after the other."""
     folder = tmp_path_factory.mktemp("drills")
+    round_seconds = short_timeout(2)
+    SILENCE.seconds = 1.35 * round_seconds
 
     def work(rank):
         found = {}
@@ -195,8 +200,8 @@ def outcomes(tmp_path_factory):
             with pytest.MonkeyPatch.context() as patch:
                 if rank == LIAR:
                     become(liar, patch)
-                timeout = timedelta(seconds=TIMEOUT if name in TIMING_OUT else HANG_SECONDS)
-                found[name] = train(folder, timeout=timeout)
+                seconds = NUM_ROUNDS * round_seconds if name in TIMING_OUT else HANG_SECONDS
+                found[name] = train(folder, timeout=timedelta(seconds=seconds))
         return found
 
     def drill():
@@ -226,7 +231,7 @@ def test_honest_ranks_go_on_together_and_name_the_liar(outcomes, name):
     ends = [simulate(NUM_RANKS, median(k), epochs=1)[-1] for k in range(NUM_BATCHES + 1)]
     possible = ends if num_counted is None else [ends[num_counted]]
     assert min(float((weights[0] - end).abs().max()) for end in possible) < 1e-5
-    assert max(seconds) < HANG_SECONDS / 3  # the share of one round
+    assert max(seconds) < HANG_SECONDS / NUM_ROUNDS
     named = [line for lines in said for line in lines if line.startswith(f"Rank {LIAR} on host ")]
     assert not why or any(why in line for line in named)
 

@@ -18,7 +18,7 @@ from support.once import once
 from support.rank_processes import run_as_torchrun
 from support.strategy_training import NUM_BATCHES, flat, loader, sgd
 from support.training import Regression, loss_of, trainer
-from support.waiting import HANG_TIMEOUT
+from support.waiting import HANG_TIMEOUT, short_timeout
 from torch.utils.checkpoint import checkpoint
 
 from lightning_sgd import ALIE, ByzantineStrategy, SignFlip
@@ -314,9 +314,11 @@ def test_a_rank_that_fails_between_buckets_ends_the_others_in_time(tmp_path, fau
             if self.is_odd and self.global_step == 2:
                 self.net[0].weight.register_hook(fail)
 
+    timeout = timedelta(seconds=short_timeout())
+
     def work(rank):
-        dist.init_process_group("gloo")  # with a timeout that bears a slow start
-        fit(tmp_path, Fails, timeout=timedelta(seconds=3))
+        dist.init_process_group("gloo")  # with a timeout that tolerates a slow start
+        fit(tmp_path, Fails, timeout=timeout)
 
     outcomes = run_as_torchrun(work, NUM_RANKS, tmp_path)
     for rank in (0, 2, 3):

@@ -19,7 +19,7 @@ from support.failing import Failing, killed, raises, stopped
 from support.rank_processes import run_as_torchrun
 from support.strategy_training import FORK, flat, loader
 from support.training import trainer
-from support.waiting import HANG_SECONDS, HANG_TIMEOUT, wait_until
+from support.waiting import HANG_SECONDS, HANG_TIMEOUT, short_timeout, wait_until
 from torch.multiprocessing import ProcessExitedException, ProcessRaisedException
 
 from lightning_sgd import HogwildStrategy
@@ -117,8 +117,9 @@ def test_the_others_name_a_rank_that_fails(tmp_path, memory, happens, message):
 
 
 def test_a_process_that_stands_still_is_given_up_at_the_end(tmp_path, memory):
+    settings = {"strategy": {"start_method": "popen"}, "epochs": 20, "timeout": short_timeout()}
+
     def work(rank):
-        settings = {"strategy": {"start_method": "popen"}, "epochs": 20, "timeout": 3}
         train(tmp_path, Failing(stopped, step=40), **settings)
 
     def bury(processes):
