@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from torch import Tensor
@@ -13,6 +12,8 @@ from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.functional.noise.noise_scale import NoiseScale
 
 if TYPE_CHECKING:
+    from contextlib import AbstractContextManager
+
     from lightning.pytorch import Trainer
 
 
