@@ -4,8 +4,8 @@ CORES  := $(shell getconf _NPROCESSORS_ONLN)
 VENV   := .venv
 BIN    := $(VENV)/bin
 PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --constraint constraints.txt
-# pip would compile on one core. Like pip, ignore files that are written for another Python version.
-COMPILE := $(BIN)/python -m compileall -qq -j0 -x /tests/ $(VENV)/lib || true
+# Compiles only the modules that every run imports, a fifth of what pip would.
+COMPILE := $(BIN)/python -c "import lightning_sgd.cli.training, sklearn.datasets, torch._dynamo"
 OLDEST   := $(shell sed -n 's/^  "\(lightning\|torch\)>=\([0-9.]*\).*/\1==\2/p' pyproject.toml)
 
 export OMP_NUM_THREADS ?= 1
@@ -20,19 +20,23 @@ export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr $(CORES) + 1)
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-9s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-$(VENV)/.run: pyproject.toml constraints.txt
+$(VENV)/.torch: pyproject.toml constraints.txt
 	$(PYTHON) -m venv $(VENV)
-	@echo "Installing what training needs into $(VENV) ..."
+	@echo "Installing torch into $(VENV) ..."
 	$(PIP) torch
+	@touch $@
+
+$(VENV)/.run: $(VENV)/.torch
+	@echo "Installing what training needs into $(VENV) ..."
 	$(PIP) --editable '.[examples,report]'
 	@$(COMPILE)
 	@touch $@
 
-$(VENV)/.dev: $(VENV)/.run
-	@echo "Installing the development tools into $(VENV) ..."
+$(VENV)/.dev: $(VENV)/.torch
+	@echo "Installing the package and the development tools into $(VENV) ..."
 	$(PIP) --editable '.[dev]'
 	@$(COMPILE)
-	@touch $@
+	@touch $@ $(VENV)/.run
 
 $(VENV)/.huggingface: $(VENV)/.run
 	@echo "Installing transformers and peft into $(VENV) ..."
