@@ -115,9 +115,12 @@ def pytest_collection():
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
-    """Allow processes only in tests marked ``ranks``, and in their fixtures."""
+    """Allow processes only in tests marked ``ranks``, and in their fixtures; then free what the test left."""
     with nullcontext() if item.get_closest_marker("ranks") else forbid_processes():
-        return (yield)
+        result = yield
+    # Trainers are reference cycles. Left to a full collection, they pile up to gigabytes, which slow every fork.
+    gc.collect(1)
+    return result
 
 
 def pytest_runtest_setup(item):

@@ -6,10 +6,12 @@ import doctest
 import gc
 import importlib
 import pkgutil
+import runpy
 import subprocess
 import sys
 import tarfile
 import zipfile
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -66,11 +68,12 @@ def test_importing_brings_no_heavy_library():
     assert result.stdout.strip() == "[]", result.stderr
 
 
-@pytest.mark.ranks
-def test_the_command_prints_its_version():
-    code = [sys.executable, "-m", "lightning_sgd", "--version"]
-    result = subprocess.run(code, capture_output=True, text=True)
-    assert lightning_sgd.__version__ in result.stdout, result.stderr
+def test_the_command_prints_its_version(monkeypatch, capsys):
+    monkeypatch.setattr(sys, "argv", ["lightning_sgd", "--version"])
+    monkeypatch.delitem(sys.modules, "lightning_sgd.__main__", raising=False)
+    with suppress(SystemExit):
+        runpy.run_module("lightning_sgd", run_name="__main__")
+    assert lightning_sgd.__version__ in capsys.readouterr().out
 
 
 def after_command(words, question):

@@ -48,6 +48,7 @@ def subject(plugin):
         plugin.metric_keys,
         is_observer(plugin),
         other_settings,
+        plugin.name,
     )
 
 

@@ -85,6 +85,7 @@ def test_without_weights_the_loss_is_untouched(tmp_path):
 @pytest.mark.ranks
 @pytest.mark.parametrize("num_ranks", [2, 4])
 @pytest.mark.parametrize("num_workers", [0, 1])
+@pytest.mark.matrix
 @pytest.mark.slow
 def test_ranks_draw_and_train_like_one_process(tmp_path, num_ranks, num_workers):
     def data(num):
@@ -129,7 +130,7 @@ def test_our_strategies_keep_priorities_alike(tmp_path, name):
 )
 def test_going_on_is_exact_with_prefetched_batches(tmp_path, make, interrupted_at, num_workers):
     def run(folder, resume_from=None):
-        keep = ModelCheckpoint(folder, "{step}", every_n_train_steps=1, save_top_k=-1)
+        keep = ModelCheckpoint(folder, "{step}", every_n_train_steps=interrupted_at, save_top_k=-1)
         data = loader(num_workers=num_workers)
         callback = make()
         with warnings.catch_warnings():

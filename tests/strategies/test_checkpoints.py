@@ -27,6 +27,7 @@ from support.watching import assert_equal
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_sgd._random_states import random_states, set_random_states
+from lightning_sgd.catalogue import plugins
 from lightning_sgd.strategies._base.checkpoint_files import load_verified, written_beside
 from lightning_sgd.strategies._base.checkpoint_format import (
     KEY,
@@ -52,7 +53,23 @@ def parts_of(saved):
         yield {**saved, **part, "state_dict": {**common, **part["state_dict"]}}
 
 
-@pytest.mark.parametrize("world_size", [1, 2, 4])
+SPLIT_BY_RANK = ("ByzantineStrategy", "GossipPGAStrategy", "ShardedStepStrategy")
+"""Their peers or shards depend on the number of ranks. For the others, four ranks repeat what two show."""
+
+
+@pytest.mark.parametrize(
+    ("plugin", "world_size"),
+    [
+        pytest.param(
+            plugin,
+            size,
+            id=f"{plugin.name}-{size}",
+            marks=() if size < 4 or plugin.name in SPLIT_BY_RANK else pytest.mark.full_matrix,
+        )
+        for plugin in plugins("strategy")
+        for size in (1, 2, 4)
+    ],
+)
 @pytest.mark.compatible("exact resume in mid-epoch (1, 2 and 4 ranks)")
 def test_resume_is_bit_exact_for_every_rank(make, tmp_path, world_size):
     # With dropout: each rank's generators go on too.
@@ -125,7 +142,8 @@ def test_resume_with_two_optimizers(make, tmp_path):
 
 @pytest.mark.compatible("checkpoints load without this package")
 def test_the_checkpoint_is_an_ordinary_one(make, tmp_path):
-    run = fit(make, tmp_path, 2, limit_val_batches=0, only=None)
+    last = 7  # two rounds, and one step of the next
+    run = fit(make, tmp_path, 2, limit_val_batches=0, only=None, max_steps=last)
     for step, weights in enumerate(run.trace, start=1):
         module = Classifier()
         saved = content(tmp_path / f"{step}.ckpt")
@@ -136,9 +154,9 @@ def test_the_checkpoint_is_an_ordinary_one(make, tmp_path):
         for rank, part in enumerate(parts_of(saved)):
             module.load_state_dict(part["state_dict"])
             assert torch.equal(flat(module), weights[rank])
-    plain = trainer(tmp_path / "plain", max_epochs=-1, max_steps=STEPS + 1, num_sanity_val_steps=0)
-    plain.fit(Classifier(), datamodule=digits(), ckpt_path=tmp_path / f"{STEPS}.ckpt")
-    assert plain.global_step == STEPS + 1
+    plain = trainer(tmp_path / "plain", max_epochs=-1, max_steps=last + 1, num_sanity_val_steps=0)
+    plain.fit(Classifier(), datamodule=digits(), ckpt_path=tmp_path / f"{last}.ckpt")
+    assert plain.global_step == last + 1
 
 
 @pytest.mark.compatible("restart on another number of ranks")
@@ -158,7 +176,14 @@ def test_another_number_of_ranks_starts_from_the_mean_with_one_warning(make, tmp
         for_rank(saved, 0, 2)
     with pytest.raises(Exception, match="was saved on 4 ranks, but this run has 2"):
         fit(make, tmp_path / "raised", 2, resume=middle)  # warnings are errors here
-    fit(make, tmp_path / "two", 2, resume=middle, callbacks=[First(), Silent()])
+    fit(
+        make,
+        tmp_path / "two",
+        2,
+        resume=middle,
+        callbacks=[First(), Silent()],
+        max_steps=INTERRUPTED_AT + 2,
+    )
     momenta = [part["optimizer_states"][0]["state"] for part in parts_of(saved)]
     for rank in range(2):
         weights, optimizer = content(f"{tmp_path}/first.{rank}")
@@ -209,9 +234,9 @@ def test_weights_only_checkpoints_hold_the_mean_alone(make, tmp_path):
     weights = ModelCheckpoint(
         tmp_path / "files", every_n_train_steps=4, save_top_k=-1, save_weights_only=True
     )
-    fit(make, tmp_path, 2, callbacks=[weights], enable_checkpointing=True)
-    for file in (tmp_path / "files").glob("*.ckpt"):
-        assert KEY not in content(file)
+    fit(make, tmp_path, 2, callbacks=[weights], enable_checkpointing=True, max_steps=4)
+    (file,) = (tmp_path / "files").glob("*.ckpt")
+    assert KEY not in content(file)
 
 
 @pytest.mark.compatible("WeightAveraging")
@@ -250,9 +275,11 @@ def test_entries_that_somebody_took_out_stay_out(make, tmp_path):
 
 
 def test_a_checkpoint_of_another_strategy_is_taken_as_it_is(make, tmp_path):
-    fit(lambda: "auto", tmp_path / "plain", 1, limit_val_batches=0)
+    fit(lambda: "auto", tmp_path / "plain", 1, limit_val_batches=0, max_steps=INTERRUPTED_AT)
     middle = tmp_path / "plain" / f"{INTERRUPTED_AT}.ckpt"
-    run = fit(make, tmp_path / "ours", 2, resume=middle, limit_val_batches=0)
+    run = fit(
+        make, tmp_path / "ours", 2, resume=middle, limit_val_batches=0, max_steps=INTERRUPTED_AT + 4
+    )
     assert spread([record["final"] for record in run.ranks]) == 0.0
 
 
@@ -385,7 +412,7 @@ def test_a_start_that_fails_leaves_the_checkpoint_of_the_interrupted_training(ma
     )
     with (
         pytest.warns(UserWarning, match="was not overwritten: the run failed before its first"),
-        pytest.raises(Exception, match="on_exception.ckpt, which was not written by"),
+        pytest.raises(Exception, match=r"on_exception\.ckpt, which was not written by"),
     ):
         run.fit(Regression(sgd), DataLoader(TensorDataset(torch.ones(8, 4)), 4))
     assert file.read_bytes() == b"of an interrupted training"

@@ -10,6 +10,7 @@ import torch
 from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import EarlyStopping
 from lightning.pytorch.plugins.precision import MixedPrecision
+from support.once import once
 from support.rank_processes import run_as_torchrun
 from support.settings import ORDINARY_ALONE
 from support.strategy_training import Run, flat, loader, samples, sgd, spread
@@ -57,6 +58,21 @@ def assert_equal_at_the_end(run):
     assert run.trainer.global_step == run.ranks[0]["num_steps"]
 
 
+@pytest.fixture
+def plain(make, plugin, tmp_path_factory):
+    """A function of the number of ranks: their records of a run with default settings, which several tests share."""
+
+    def records(num_ranks=2):
+        def compute():
+            run = Run(tmp_path_factory.mktemp("plain"), make(), ranks=num_ranks)
+            assert_equal_at_the_end(run)
+            return [{key: record[key] for key in ("trace", "final")} for record in run.ranks]
+
+        return once(tmp_path_factory, f"plain-{plugin.name}-{num_ranks}", compute)
+
+    return records
+
+
 @pytest.mark.parametrize("plugin", ORDINARY_ALONE, ids=lambda plugin: plugin.name)
 @pytest.mark.compatible("1 rank is bitwise identical to plain training")
 def test_one_rank_is_ordinary_training(make, tmp_path):
@@ -67,15 +83,14 @@ def test_one_rank_is_ordinary_training(make, tmp_path):
 
 @pytest.mark.parametrize("num_ranks", [2, 4])
 @pytest.mark.compatible("equal weights on all ranks at the end (2, 4 ranks)")
-def test_ranks_end_with_equal_weights(make, tmp_path, num_ranks):
-    assert_equal_at_the_end(Run(tmp_path, make(), ranks=num_ranks))
+def test_ranks_end_with_equal_weights(plain, num_ranks):
+    assert spread([record["final"] for record in plain(num_ranks)]) == 0.0
 
 
 @pytest.mark.matrix
 @pytest.mark.parametrize("num_ranks", [2, 4])
 @pytest.mark.compatible("validation leaves training unchanged")
-def test_validation_sees_one_model_and_changes_nothing(make, tmp_path, num_ranks):
-    plain = Run(tmp_path / "plain", make(), Regression(sgd), ranks=num_ranks)
+def test_validation_sees_one_model_and_changes_nothing(make, plain, tmp_path, num_ranks):
     validated = Run(
         tmp_path / "validated",
         make(),
@@ -85,7 +100,7 @@ def test_validation_sees_one_model_and_changes_nothing(make, tmp_path, num_ranks
         val_check_interval=2,
         num_sanity_val_steps=1,
     )
-    for ours, expected in zip(validated.ranks, plain.ranks, strict=True):
+    for ours, expected in zip(validated.ranks, plain(num_ranks), strict=True):
         assert all(map(torch.equal, ours["trace"], expected["trace"]))
         assert len(ours["validated"]) == 6
     for models in zip(*(record["validated"] for record in validated.ranks), strict=True):
@@ -112,13 +127,13 @@ def test_accumulation_counts_steps_also_of_an_incomplete_group(make, tmp_path):
 @pytest.mark.parametrize("algorithm", ["norm", "value"])
 @pytest.mark.filterwarnings("ignore:.gradient_clip_val. = 0.01 clips the outcome of the vote")
 @pytest.mark.compatible("gradient clipping")
-def test_clipping(make, tmp_path, algorithm):
+def test_clipping(make, plain, tmp_path, algorithm):
     settings = {"gradient_clip_val": 0.01, "gradient_clip_algorithm": algorithm}
     clipped = Run(tmp_path / "clipped", make(), **settings)
-    plain = Run(tmp_path / "plain", make())
     assert_equal_at_the_end(clipped)
     steps = [
-        float((run.ranks[0]["trace"][0] - flat(Regression(sgd))).norm()) for run in (clipped, plain)
+        float((records[0]["trace"][0] - flat(Regression(sgd))).norm())
+        for records in (clipped.ranks, plain())
     ]
     assert steps[0] < 0.2 * steps[1]
 
@@ -298,10 +313,9 @@ def test_compiled_modules(make, tmp_path):
 @pytest.mark.matrix
 @pytest.mark.parametrize("every", [0, 3])
 @pytest.mark.compatible("fewer broadcasts of SIGTERM")
-def test_fewer_broadcasts_change_nothing(make, tmp_path, every):
+def test_fewer_broadcasts_change_nothing(make, plain, tmp_path, every):
     seldom = Run(tmp_path / "seldom", make(sigterm_every_n_batches=every))
-    always = Run(tmp_path / "always", make())
-    assert torch.equal(finals(seldom)[0], finals(always)[0])
+    assert torch.equal(finals(seldom)[0], plain()[0]["final"])
 
 
 def test_settings_survive_pickling(make):

@@ -11,6 +11,7 @@ from lightning.pytorch import Callback, seed_everything
 from lightning.pytorch.callbacks import OnExceptionCheckpoint
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 from support.callback_training import Classifier, digits
+from support.once import once
 from support.rank_processes import run_as_torchrun
 from support.strategy_training import flat
 from support.training import trainer
@@ -67,6 +68,19 @@ def train(make, folder, batches, resume=None, every=1, others=(), **settings):
     return work
 
 
+@pytest.fixture
+def through(make, plugin, tmp_path_factory):
+    """Each rank's weights after a run without signals."""
+
+    def run():
+        folder = tmp_path_factory.mktemp("through")
+        outcomes = run_as_torchrun(train(make, folder, {}), 2, folder)
+        assert [outcome.error for outcome in outcomes] == ["", ""]
+        return [outcome.result for outcome in outcomes]
+
+    return once(tmp_path_factory, f"without-signals-{plugin.name}", run)
+
+
 @pytest.mark.parametrize(
     ("batches", "every", "stop"),
     [({0: 3, 1: 5}, 1, 5), ({1: 4}, 1, 6), ({0: 2, 1: 3}, 3, 8)],
@@ -74,11 +88,8 @@ def train(make, folder, batches, resume=None, every=1, others=(), **settings):
 )
 @pytest.mark.compatible("SIGTERM to the ranks at different times")
 def test_all_ranks_stop_after_the_same_step_and_resume_exactly(
-    make, tmp_path, batches, every, stop
+    make, through, tmp_path, batches, every, stop
 ):
-    through = run_as_torchrun(train(make, tmp_path, {}), 2, tmp_path)
-    assert [outcome.error for outcome in through] == ["", ""]
-
     stopped = run_as_torchrun(train(make, tmp_path, batches, every=every), 2, tmp_path)
     assert [outcome.error for outcome in stopped] == ["SIGTERMException: 143"] * 2
     assert_resumes(make, tmp_path, "on_exception.ckpt", stop, through)
@@ -92,12 +103,11 @@ def assert_resumes(make, folder, name, step, through):
     resumed = run_as_torchrun(train(make, folder, {}, resume=folder / name), 2, folder)
     for ours, expected in zip(resumed, through, strict=True):
         assert ours.error == ""
-        assert torch.equal(ours.result, expected.result)
+        assert torch.equal(ours.result, expected)
 
 
 @pytest.mark.parametrize("batches", [{0: 3, 1: 5}, {1: 4}], ids=["both, apart", "one alone"])
-def test_ctrl_c_stops_all_ranks_together(make, tmp_path, batches):
-    through = run_as_torchrun(train(make, tmp_path, {}), 2, tmp_path)
+def test_ctrl_c_stops_all_ranks_together(make, through, tmp_path, batches):
     interrupt = Signals(batches, signal.SIGINT)
     stopped = run_as_torchrun(train(make, tmp_path, {}, others=[interrupt]), 2, tmp_path)
     # What Lightning makes of it.
@@ -113,8 +123,9 @@ def test_a_second_ctrl_c_stops_at_once(make, tmp_path):
     assert "Rank 1 raised KeyboardInterrupt" in first.error
 
 
-def test_the_signal_of_slurm_writes_one_checkpoint_of_all_ranks(make, tmp_path, monkeypatch):
-    through = run_as_torchrun(train(make, tmp_path, {}), 2, tmp_path)
+def test_the_signal_of_slurm_writes_one_checkpoint_of_all_ranks(
+    make, through, tmp_path, monkeypatch
+):
     requests = fake_scontrol(tmp_path, monkeypatch)
 
     def work(rank):
@@ -127,7 +138,7 @@ def test_the_signal_of_slurm_writes_one_checkpoint_of_all_ranks(make, tmp_path, 
     outcomes = run_as_torchrun(work, 2, tmp_path)
     for ours, expected in zip(outcomes, through, strict=True):
         assert ours.error == ""
-        assert torch.equal(ours.result, expected.result), "the checkpoint changed the training"
+        assert torch.equal(ours.result, expected), "the checkpoint changed the training"
     assert requests.read_text() == "requeue 7\n"
     assert_resumes(make, tmp_path, "hpc_ckpt_1.ckpt", 5, through)
 

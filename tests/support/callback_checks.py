@@ -31,6 +31,9 @@ from support.callback_training import (
 from support.waiting import HANG_SECONDS
 from support.watching import assert_equal, assert_same_trace, num_hooks
 
+SHORT = {"limit_train_batches": 3}
+"""For checks of a setting that acts on every step alike. The run still has two epochs."""
+
 
 @dataclass(frozen=True)
 class Subject:
@@ -41,12 +44,14 @@ class Subject:
         metric_keys: Patterns of the keys that it logs.
         observes: Whether it leaves training as it is.
         other_settings: What distinguishes a second instance in the same Trainer.
+        name: Subjects of one name share their run with default settings.
     """
 
     make: Callable[..., Callback]
     metric_keys: tuple[str, ...] = ()
     observes: bool = True
     other_settings: Mapping[str, object] = field(default_factory=dict)
+    name: str | None = None
 
     def matches(self, key):
         """Whether a key is one of those that it is known to log."""
@@ -74,15 +79,24 @@ def plain(entry="fit", make_module=Classifier, **settings):
         return Training(Path(folder), module=make_module(), **settings).run(entry)
 
 
+_WITH_DEFAULTS = {}
+
+
+def with_defaults(subject, folder):
+    """The record of a run with default settings, which several checks read."""
+    if subject.name is None or subject.name not in _WITH_DEFAULTS:
+        _WITH_DEFAULTS[subject.name] = Training(folder, subject.make()).run().record
+    return _WITH_DEFAULTS[subject.name]
+
+
 def compiled_classifier():
     """Build the module whose first layer is compiled."""
     return Classifier(compiled=True)
 
 
-def keys_of(subject, folder, **settings):
+def keys_of(subject, folder):
     """The keys that the callback adds to those of the module."""
-    with_it = Training(folder, subject.make(), **settings).run().record
-    return with_it.keys - plain(**settings).record.keys
+    return with_defaults(subject, folder).keys - plain().record.keys
 
 
 def check_training_is_unchanged(subject, folder):
@@ -92,7 +106,7 @@ def check_training_is_unchanged(subject, folder):
 
 def check_metric_keys(subject, folder):
     """What is logged is what the catalogue says, all of it, and never while Lightning tries the validation out."""
-    usual, record = plain().record, Training(folder, subject.make()).run().record
+    usual, record = plain().record, with_defaults(subject, folder)
     logged = (record.keys | record.metrics) - (usual.keys | usual.metrics)
     unknown = {key for key in logged if not subject.matches(key)}
     assert not unknown, f"logged, but not in the catalogue: {sorted(unknown)}"
@@ -102,7 +116,7 @@ def check_metric_keys(subject, folder):
 
 def check_progress_bar(subject, folder):
     """The progress bar belongs to the user."""
-    usual, record = plain().record, Training(folder, subject.make()).run().record
+    usual, record = plain().record, with_defaults(subject, folder)
     assert record.bar == usual.bar, f"on the progress bar: {sorted(record.bar - usual.bar)}"
 
 
@@ -130,12 +144,12 @@ def check_lines(subject, folder):
 
 def check_no_logger(subject, folder):
     """Most people try without a logger first."""
-    compare(subject, folder, logger=False)
+    compare(subject, folder, logger=False, **SHORT)
 
 
 def check_csv_logger(subject, folder):
     """Every value arrives in the file."""
-    Training(folder, subject.make(), logger=CSVLogger(folder, name="csv")).run()
+    Training(folder, subject.make(), logger=CSVLogger(folder, name="csv"), **SHORT).run()
     (file,) = folder.glob("csv/*/metrics.csv")
     with file.open() as lines:
         _assert_arrived(subject, next(csv.reader(lines)))
@@ -145,7 +159,9 @@ def check_tensorboard_logger(subject, folder):
     """Every value arrives in the event file."""
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-    Training(folder, subject.make(), logger=TensorBoardLogger(folder, name="tensorboard")).run()
+    Training(
+        folder, subject.make(), logger=TensorBoardLogger(folder, name="tensorboard"), **SHORT
+    ).run()
     (version,) = folder.glob("tensorboard/*")
     _assert_arrived(subject, EventAccumulator(str(version)).Reload().Tags()["scalars"])
 
@@ -165,10 +181,9 @@ def check_sanity_check(subject, folder):
     with_it, _ = compare(subject, folder, num_sanity_val_steps=1)
     early = {key for _, key, _, checking in with_it.record.entries if checking}
     assert not early, f"logged in the sanity check: {sorted(early)}"
-    without = Training(folder, subject.make()).run()
     entries = (
-        [entry for entry in run.record.entries if subject.matches(entry[1])]
-        for run in (with_it, without)
+        [entry for entry in record.entries if subject.matches(entry[1])]
+        for record in (with_it.record, with_defaults(subject, folder))
     )
     assert_equal(*entries, "what is logged after a sanity check")
 
@@ -195,7 +210,9 @@ def check_accumulation(subject, folder):
 def check_clipping(subject, folder):
     """Clipping by norm and by value."""
     for value, algorithm in ((0.05, "norm"), (0.01, "value")):
-        compare(subject, folder, gradient_clip_val=value, gradient_clip_algorithm=algorithm)
+        compare(
+            subject, folder, gradient_clip_val=value, gradient_clip_algorithm=algorithm, **SHORT
+        )
 
 
 def check_manual_optimization(subject, folder):
@@ -205,7 +222,7 @@ def check_manual_optimization(subject, folder):
 
 def check_bf16_mixed(subject, folder):
     """Autocast is on around the steps of the module, not around those of a callback."""
-    compare(subject, folder, precision="bf16-mixed")
+    compare(subject, folder, precision="bf16-mixed", **SHORT)
 
 
 def check_compiled_modules(subject, folder):
@@ -218,8 +235,9 @@ def check_compiled_modules(subject, folder):
 
 def check_two_ranks(subject, folder, timeout=HANG_SECONDS):
     """Training is unchanged on both, only the first one speaks, and clocks that disagree do not end in a deadlock."""
-    with_it, without = compare(subject, folder, ranks=2, timeout=timeout, clock=UnevenClock())
-    usual = without if subject.observes else plain(ranks=2, timeout=timeout)
+    settings = {"ranks": 2, "timeout": timeout, "limit_train_batches": 4}
+    with_it, without = compare(subject, folder, clock=UnevenClock(), **settings)
+    usual = without if subject.observes else plain(**settings)
     (first, second), (_, silent) = with_it.records, usual.records
     said = Counter(text for _, text in second.lines) - Counter(text for _, text in silent.lines)
     assert not said, f"said on the second rank: {list(said)}"

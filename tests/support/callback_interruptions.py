@@ -13,7 +13,7 @@ from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from support.callback_checks import plain
+from support.callback_checks import SHORT, plain
 from support.callback_training import Classifier, Training
 from support.waiting import HANG_SECONDS
 from support.watching import Record, Watcher, assert_equal, assert_same_trace, num_hooks, snapshot
@@ -134,7 +134,7 @@ def assert_no_hooks(module):
 def check_fit_twice(subject, folder):
     """A callback object can be used again: for a new training, and to go on with the old one."""
     callback = subject.make()
-    first, second = Training(folder, callback).run(), Training(folder, callback).run()
+    first, second = (Training(folder, callback, **SHORT).run() for _ in range(2))
     assert_same_trace(second.record.trace, first.record.trace)
     assert_equal(second.record.entries, first.record.entries, "what the second training logs")
 
@@ -148,7 +148,7 @@ def check_fit_twice(subject, folder):
 def check_copies(subject, folder):
     """Spawned processes get a pickled callback, before training; tuners copy it afterwards."""
     callback = pickle.loads(pickle.dumps(subject.make()))
-    Training(folder, callback).run()
+    Training(folder, callback, **SHORT).run()
     pickle.loads(pickle.dumps(callback))
 
 

@@ -19,7 +19,6 @@ from lightning_sgd import RandomStates, _run_log
 from support.callback_training import Classifier, digits
 from support.training import Regression, batches, loss_of, network, trainer
 
-
 _warm_at = None
 
 
@@ -31,7 +30,7 @@ def warm_up_training():
     global _warm_at
     if _warm_at == abc.get_cache_token():
         return
-    import_module("torch.distributed.algorithms.ddp_comm_hooks")
+    import_module("torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook")
     _run_log._versions()
     with tempfile.TemporaryDirectory() as folder, isolate_rng(), warnings.catch_warnings():
         warnings.simplefilter("ignore")

@@ -47,16 +47,20 @@ class Record:
 
 def snapshot(module, optimizers=(), values=()):
     """Everything that a callback could disturb, by name."""
-    params = dict(module.named_parameters())
-    names = {param: name for name, param in params.items()}
+    # One traversal, because this runs a hundred times in every run.
+    parts, params, buffers = dict(module.named_modules()), {}, {}
+    for prefix, part in parts.items():
+        for found, own in ((params, part._parameters), (buffers, part._buffers)):
+            found |= {f"{prefix}.{k}".lstrip("."): v for k, v in own.items() if v is not None}
+    names = {id(param): name for name, param in params.items()}
     return {
         "weights": {name: _copy(param) for name, param in params.items()},
         "gradients": {name: _copy(param.grad) for name, param in params.items()},
         "requires_grad": {name: param.requires_grad for name, param in params.items()},
-        "buffers": {name: _copy(buffer) for name, buffer in module.named_buffers()},
-        "training mode": {name: part.training for name, part in module.named_modules()},
+        "buffers": {name: _copy(buffer) for name, buffer in buffers.items()},
+        "training mode": {name: part.training for name, part in parts.items()},
         "optimizer state": {
-            names[param]: {key: _copy(value) for key, value in state.items()}
+            names[id(param)]: {key: _copy(value) for key, value in state.items()}
             for optimizer in optimizers
             for param, state in optimizer.state.items()
         },
