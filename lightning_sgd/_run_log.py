@@ -176,7 +176,6 @@ def _record(trainer: Trainer) -> dict[str, Any]:
     return _RECORDS[trainer]
 
 
-@cache
 def _num_frozen(module: torch.nn.Module | None) -> int:
     parameters = () if module is None else module.parameters()
     return sum(p.numel() for p in parameters if not p.requires_grad and not is_lazy(p))

@@ -118,7 +118,7 @@ def pytest_runtest_protocol(item):
     """Allow processes only in tests marked ``ranks``, and in their fixtures; then free what the test left."""
     with nullcontext() if item.get_closest_marker("ranks") else forbid_processes():
         result = yield
-    # Trainers are reference cycles. Left to a full collection, they pile up to gigabytes, which slow every fork.
+    # Trainers are reference cycles. Left to a rare full collection, they would pile up and slow every fork.
     gc.collect(1)
     return result
 

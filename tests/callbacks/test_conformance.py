@@ -50,3 +50,7 @@ def test_one_object_serves_two_trainings(subject, tmp_path):
 def test_copies_can_be_made(subject, tmp_path):
     # Spawned processes get a pickled callback.
     interruptions.check_copies(subject, tmp_path)
+
+
+def test_the_model_is_freed_with_its_trainer(subject, tmp_path):
+    interruptions.check_nothing_outlives_the_run(subject, tmp_path)

@@ -380,6 +380,12 @@ class SavesATuple(SteadyMonitor):
         return {**super().state_dict(), "pair": (1, 2)}
 
 
+@caught_by("check_nothing_outlives_the_run", "still referenced")
+class CachesByModule(SteadyMonitor):
+    def on_train_start(self, trainer, pl_module):
+        type(self).last_module = pl_module
+
+
 @caught_by("check_resume", "the restored state differs: largest")
 class ForgetsItsState(SteadyMonitor):
     def load_state_dict(self, state_dict):

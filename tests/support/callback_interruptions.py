@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import functools
+import gc
 import pickle
 import tempfile
+import weakref
 from pathlib import Path
 
 import pytest
@@ -143,6 +145,13 @@ def check_fit_twice(subject, folder):
     second.run()
     later = [entry for entry in second.record.entries[num_entries:] if subject.matches(entry[1])]
     assert later or not subject.metric_keys, "nothing is logged when a training goes on"
+
+
+def check_nothing_outlives_the_run(subject, folder):
+    """No global state keeps the model alive, or a hyperparameter search would run out of memory."""
+    module = weakref.ref(Training(folder, subject.make(), **SHORT).run().module)
+    gc.collect()
+    assert module() is None, "the module is still referenced"
 
 
 def check_copies(subject, folder):

@@ -6,8 +6,9 @@ import inspect
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any, TypeAlias
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
@@ -165,12 +166,24 @@ def _unreduced(loss_fn: LossFunction, outputs: Tensor, targets: Tensor) -> Tenso
     return losses
 
 
-@lru_cache(maxsize=16)  # looking at a signature takes as long as some steps
 def _without_reduction(loss_fn: Callable[..., Tensor]) -> Callable[..., Tensor]:
     if isinstance(loss_fn, partial) and "reduction" in loss_fn.keywords:
         return loss_fn
     try:
-        reduces = "reduction" in inspect.signature(loss_fn).parameters
-    except (TypeError, ValueError):  # of compiled functions
-        reduces = False
+        if loss_fn not in _TAKES_REDUCTION:
+            _TAKES_REDUCTION[loss_fn] = _takes_reduction(loss_fn)
+        reduces = _TAKES_REDUCTION[loss_fn]
+    except TypeError:  # cannot be hashed or weakly referenced
+        reduces = _takes_reduction(loss_fn)
     return partial(loss_fn, reduction="none") if reduces else loss_fn
+
+
+# A signature takes as long as a small step. Weak, because a loss function may be a method of the model.
+_TAKES_REDUCTION: WeakKeyDictionary[Callable[..., Tensor], bool] = WeakKeyDictionary()
+
+
+def _takes_reduction(loss_fn: Callable[..., Tensor]) -> bool:
+    try:
+        return "reduction" in inspect.signature(loss_fn).parameters
+    except (TypeError, ValueError):  # of compiled functions
+        return False

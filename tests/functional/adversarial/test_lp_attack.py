@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import math
+import weakref
 from functools import partial
 
 import pytest
@@ -314,3 +316,18 @@ def test_functions_with_a_module_bound_to_them_leave_it_as_it_was():
     LpAttack("linf", 0.1)(partial(lambda module, points: module(points), model), x, y)
     LpAttack("linf", 0.1)(model.forward, x, y)
     assert_equal(snapshot(model), before, "the model")
+
+
+def test_a_loss_that_is_a_method_does_not_keep_its_model_alive():
+    class Model(torch.nn.Linear):
+        def loss(self, outputs, targets, reduction="mean"):
+            return torch.nn.functional.cross_entropy(outputs, targets, reduction=reduction)
+
+    model = Model(3, 2)
+    LpAttack("linf", 0.1, steps=1, loss_fn=model.loss)(
+        model, torch.rand(4, 3), torch.ones(4).long()
+    )
+    reference = weakref.ref(model)
+    del model
+    gc.collect()
+    assert reference() is None
