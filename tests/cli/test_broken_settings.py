@@ -1,4 +1,4 @@
-"""Three hundred broken command lines and configs: exit code 2, and a few lines that name the place."""
+"""Randomly broken command lines and configs: exit code 2, and a few lines that name the place."""
 
 from __future__ import annotations
 
@@ -19,7 +19,6 @@ from lightning_sgd.cli.training import CommandLine
 from tests.test_literal_arguments import words_of
 from tests.test_number_arguments import plain_types
 
-NUM_CASES = 300
 
 GOOD = {
     "seed_everything": 0,
@@ -260,8 +259,9 @@ def parsers():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("num_cases", [100, pytest.param(300, marks=pytest.mark.full_matrix)])
 def test_broken_settings_are_answered_in_a_few_lines(
-    parsers, command, tmp_path, capsys, monkeypatch
+    num_cases, parsers, command, tmp_path, capsys, monkeypatch
 ):
     """At least 98 of 100 by a mistake's exit code and at most five lines; none by a training."""
     build = CommandLine.setup_parser
@@ -277,7 +277,7 @@ def test_broken_settings_are_answered_in_a_few_lines(
     monkeypatch.setattr(CommandLine, "setup_parser", setup_parser)
     monkeypatch.setattr(Trainer, "fit", wraps(Trainer.fit)(lambda *_, **__: None))
     failures = []
-    for kind, case in cases(NUM_CASES):
+    for kind, case in cases(num_cases):
         words = words_for(case, tmp_path)
         try:
             command(*words)
@@ -289,4 +289,4 @@ def test_broken_settings_are_answered_in_a_few_lines(
         said = capsys.readouterr().err
         if end != 2 or not 1 <= len(said.strip().splitlines()) <= 5:
             failures.append((kind, case, end, said))
-    assert len(failures) <= 0.02 * NUM_CASES, failures
+    assert len(failures) <= 0.02 * num_cases, failures
