@@ -19,7 +19,6 @@ from lightning_sgd.cli.training import CommandLine
 from tests.test_literal_arguments import words_of
 from tests.test_number_arguments import plain_types
 
-
 GOOD = {
     "seed_everything": 0,
     "model": {"class_path": "Descent", "init_args": {"target": 1.0}},
