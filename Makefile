@@ -4,7 +4,7 @@ CORES  := $(shell getconf _NPROCESSORS_ONLN)
 VENV   := .venv
 BIN    := $(VENV)/bin
 PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --constraint constraints.txt
-# Compiles only the modules that every run imports, a fifth of what pip would.
+# Compiles only the modules that every run imports; pip would compile all of them, on one core.
 COMPILE := $(BIN)/python -c "import lightning_sgd.cli.training, sklearn.datasets, torch._dynamo"
 OLDEST   := $(shell sed -n 's/^  "\(lightning\|torch\)>=\([0-9.]*\).*/\1==\2/p' pyproject.toml)
 
