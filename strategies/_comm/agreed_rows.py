@@ -13,10 +13,16 @@ from torch import Tensor
 from torch.distributed.constants import default_pg_timeout
 from torch.distributed.distributed_c10d import _get_default_store
 
-from lightning_sgd._validation import warn_at_user_line
-from lightning_sgd.functional.robust.oral_messages import ABSENT, Path, agreed_value, paths
+from lightning_sgd._validation import expect, warn_at_user_line
+from lightning_sgd.functional.robust.oral_messages import (
+    ABSENT,
+    Path,
+    agreed_value,
+    count_paths,
+    paths,
+)
 from lightning_sgd.strategies._comm.all_to_all import UNKNOWN, AllToAll
-from lightning_sgd.strategies._comm.collectives import Purpose, place
+from lightning_sgd.strategies._comm.collectives import OUT_OF_SYNC, Purpose, place
 from lightning_sgd.strategies._comm.connections import Connections, Header
 from lightning_sgd.strategies._comm.failures import ExchangeError
 
@@ -25,6 +31,9 @@ if TYPE_CHECKING:
 
 DIGEST_BYTES = 32
 """Of SHA-256: nobody can find two rows with the same digest."""
+
+MAX_DIGESTS = 10**6
+"""Per rank and gather; so many take seconds of CPU time."""
 
 
 class AgreedRows(AllToAll):
@@ -132,7 +141,7 @@ class AgreedRows(AllToAll):
             for rank, word in [*words.items(), (self.rank, bytearray(mine))]:
                 is_lost = rank in self.connections.lost
                 for index, path in enumerate(told[rank]):
-                    digest = bytes(word[index * DIGEST_BYTES :][:DIGEST_BYTES])
+                    digest = bytes(word[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES])
                     heard[(*path, rank)] = ABSENT if is_lost or not any(digest) else digest
         return heard
 
@@ -190,10 +199,27 @@ class AgreedRows(AllToAll):
         numbers = content.view(torch.int64).flatten().tolist()
         return [UNKNOWN if rank in missing else number for rank, number in enumerate(numbers)]
 
-    def abort(self) -> None:
+    def abort(self, report: str = OUT_OF_SYNC) -> None:
         """Close all connections."""
         self.connections.close()
-        super().abort()
+        super().abort(report)
+
+
+def check_agreement(num_ranks: int, num_liars: int) -> None:
+    """Raise if agreement among so many ranks is impossible, or needs more than ``MAX_DIGESTS`` digests."""
+    f, n = num_liars, num_ranks
+    sharded = "use exchange='sharded', which trusts them to follow the protocol."
+    remedy = f"Byzantine agreement is impossible with fewer than {3 * f + 1} ranks. Add ranks, or {sharded}"
+    expect(3 * f < n, "num_byzantine", f"less than a third of {n} ranks", f, remedy)
+    most = 0
+    while most < f and count_paths(n, most + 1) <= MAX_DIGESTS:
+        most += 1
+    remedy = (
+        f"With more, agreement exceeds the limit of {MAX_DIGESTS:,} digests per rank and step. Lower it, use fewer "
+        f"ranks, or {sharded}"
+    )
+    expected = f"at most {most} with exchange='gathered' on {n} ranks"
+    expect(f <= most, "num_byzantine", expected, f, remedy)
 
 
 def bytes_of(tensor: Tensor) -> Tensor:

@@ -28,7 +28,7 @@ from lightning_sgd.strategies._base.common_model import BufferRule
 from lightning_sgd.strategies._base.gradient_aggregation import Workers
 from lightning_sgd.strategies._base.replica import GradientReplica, Replica
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod
-from lightning_sgd.strategies._comm.agreed_rows import AgreedRows
+from lightning_sgd.strategies._comm.agreed_rows import AgreedRows, check_agreement
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies.byzantine.bucket_scatter import Prepare
@@ -66,7 +66,8 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
     bitwise identical. **Collectives are trusted**: a rank that lies inside them can do harm.
 
     ``gathered``: every rank receives every full gradient and applies the rule itself. The ranks reach agreement on what
-    each has sent even if up to ``num_byzantine`` of them lie, provided these are fewer than a third.
+    each has sent even if up to ``num_byzantine`` of them lie, provided these are fewer than a third. That takes
+    about n^(f + 1) digests per step; settings that need more than a million are rejected.
 
     Cost per rank and step: as many bytes as a ring all-reduce, one pass over the gradients for norms, one for
     n × n inner products; three copies of the gradient in memory, whatever n is, and one momentum per worker. With
@@ -245,12 +246,8 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
         """Create the collectives."""
         if not self.is_gathered:
             return super().make_exchange()
-        f, n = self.rule.num_byzantine, self.world_size
-        remedy = (
-            f"Byzantine agreement is impossible with fewer than {3 * f + 1} ranks. Add ranks, or use "
-            "exchange='sharded', which trusts them to follow the protocol."
-        )
-        expect(3 * f < n, "num_byzantine", f"less than a third of {n} ranks", f, remedy)
+        f = self.rule.num_byzantine
+        check_agreement(self.world_size, f)
         return AgreedRows(self._timeout, f)
 
     def begin(self) -> None:

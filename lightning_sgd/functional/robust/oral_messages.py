@@ -9,6 +9,7 @@ and Marshall Pease, The Byzantine Generals Problem, 1982.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from itertools import permutations
 from typing import TypeAlias
@@ -27,6 +28,16 @@ def paths(num_ranks: int, length: int) -> list[Path]:
         [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)]
     """
     return list(permutations(range(num_ranks), length))
+
+
+def count_paths(num_ranks: int, num_rounds: int) -> int:
+    """Count the values that each rank holds after ``num_rounds`` rounds of repeating [f], about n^(f + 1).
+
+    Example:
+        >>> count_paths(4, 1), count_paths(64, 2)
+        (16, 254080)
+    """
+    return sum(math.perm(num_ranks, length) for length in range(1, num_rounds + 2))
 
 
 def agreed_value(heard: Mapping[Path, bytes], path: Path, num_ranks: int, num_rounds: int) -> bytes:

@@ -6,7 +6,8 @@ import random
 
 import pytest
 
-from lightning_sgd.functional.robust.oral_messages import ABSENT, agreed_value, paths
+from lightning_sgd.functional.robust.oral_messages import ABSENT, agreed_value, count_paths, paths
+from lightning_sgd.strategies._comm.agreed_rows import check_agreement
 
 VALUES = [b"a", b"b", b"c", ABSENT]
 
@@ -55,3 +56,18 @@ def test_three_ranks_are_too_few():
         agreed = [[agreed_value(heard[me], (i,), 3, 1) for i in range(3)] for me in (0, 1)]
         failures += agreed[0] != agreed[1] or agreed[0][:2] != values[:2]
     assert failures > 50
+
+
+def test_the_count_is_that_of_the_values_heard():
+    _, heard = talk(7, 2, (), random.Random(0))
+    assert count_paths(7, 2) == len(heard[0])
+
+
+@pytest.mark.parametrize(("f", "most_ranks"), [(1, 1000), (2, 100), (3, 32), (4, 17)])
+def test_agreement_above_a_million_digests_is_rejected(f, most_ranks):
+    check_agreement(most_ranks, f)
+    expected = (
+        f"at most {f - 1} with exchange='gathered' on {most_ranks + 1} ranks, got {f}.*sharded"
+    )
+    with pytest.raises(ValueError, match=f"`num_byzantine` to be {expected}"):
+        check_agreement(most_ranks + 1, f)
