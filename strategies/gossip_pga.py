@@ -120,6 +120,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
     """
 
     own_keys = ("mixers", "periods", "losses")
+    sends_messages = True
 
     metric_keys: ClassVar[tuple[str, ...]] = (
         "comm/bytes_per_step",

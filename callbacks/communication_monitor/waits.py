@@ -10,8 +10,8 @@ import torch
 from lightning.pytorch import Trainer
 from torch import Tensor, nn
 
-from lightning_sgd.callbacks.communication_monitor.stopwatch import Stopwatch
 from lightning_sgd.strategies._base.preemption import SIGTERM_HOOK
+from lightning_sgd.strategies._comm.stopwatch import Stopwatch
 
 WRAPPERS = {"DistributedDataParallel", "FullyShardedDataParallel"}
 """Modules that exchange something before they call the module inside them."""

@@ -9,6 +9,7 @@ from typing import TypeVar
 T = TypeVar("T")
 
 MODULES = {
+    "callbacks.communication_monitor.stopwatch": "strategies._comm.stopwatch",
     "callbacks.input_span_monitor": "callbacks.input_span_monitor.input_span_monitor",
     "callbacks.rank_monitor": "callbacks.rank_monitor.rank_monitor",
     "functional.attacks": "functional.robust.attacks",

@@ -20,7 +20,7 @@ from lightning_sgd.strategies._base.replica import Replica, clone_all, copy_all_
 from lightning_sgd.strategies._base.saved_weights import with_copies
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
-from lightning_sgd.strategies._comm.fingerprints import checksum, layout
+from lightning_sgd.strategies._comm.fingerprints import checksums, layout
 
 BufferPolicy: TypeAlias = Literal["average", "local", "rank0"]
 OptimizerStatePolicy: TypeAlias = Literal["keep", "reset", "average"]
@@ -368,7 +368,7 @@ class AgreedBuffers(CommonModel):
         """Return the combined value of each tensor that differs between ranks; the others are not sent."""
         if not tensors or self.exchange is None or self.rule == "local":
             return {}
-        mine = torch.tensor(list(map(checksum, tensors)), device=tensors[0].device)
+        mine = torch.tensor(checksums(tensors), device=tensors[0].device)
         rows = self._gather(self.exchange, mine, tensors)
         differing = list(compress(tensors, (rows != rows[0]).any(dim=0).tolist()))
         agreed = clone_all(differing)

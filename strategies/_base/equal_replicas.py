@@ -47,6 +47,7 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
     common_model: AgreedBuffers | None
 
     exchanged = "gradients"
+    sends_messages = True
 
     def __init__(
         self,
@@ -91,7 +92,7 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
 
     def make_exchange(self) -> AllToAll:
         """Create the collectives, with direct messages between all ranks."""
-        return AllToAll(self._timeout)
+        return AllToAll(self._timeout, device=self.root_device)
 
     def setup_distributed(self) -> None:
         """Create the process group; a single process needs none."""

@@ -174,11 +174,13 @@ def average_gradients(exchange: Collectives, replica: Replica) -> None:
     remedy = "Set sparse=False in the embedding, or warmup_steps=0."
     dense = not any(p.grad is not None and p.grad.is_sparse for p in params)
     expect(dense, "gradients", "dense during the warm-up", Words("a sparse one"), remedy)
-    used = torch.tensor([float(p.grad is not None) for p in params], device=params[0].device)
+    used = torch.tensor([float(p.grad is not None) for p in params])
+    used = used.to(params[0].device, non_blocking=True)
     gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in params]
     flat = FlatBuffers([*gradients, used])
     flat.pack()
     exchange.all_reduce_mean(flat, Purpose.GRADIENTS, replica.num_steps)
     flat.unpack()
-    for param, gradient, share in zip(params, gradients, used.tolist(), strict=True):
-        param.grad = gradient if share else None
+    if any(p.grad is None for p in params):
+        for param, gradient, share in zip(params, gradients, used.tolist(), strict=True):
+            param.grad = gradient if share else None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 import torch
+import torch.distributed as dist
 from lightning.pytorch.strategies import DDPStrategy
 from torch.nn import SyncBatchNorm
 from torch.nn.parameter import is_lazy
@@ -55,6 +56,15 @@ def refuse_unsupported(strategy: DDPStrategy, against_sync_batchnorm: str) -> No
     got = Words(", ".join(type(optimizer).__name__ for optimizer in repeated))
     expected = f"limited to optimizers that evaluate their closure once per step with {name}"
     expect(not repeated, "configure_optimizers", expected, got, ONE_GRADIENT)
+
+
+def refuse_gloo_on_devices(strategy: DDPStrategy) -> None:
+    """Raise if gloo would have to send tensors of a GPU from one rank to another, which crashes the process."""
+    if strategy.world_size > 1 and strategy.root_device.type != "cpu":
+        backend = str(dist.get_backend())
+        expected = f"a backend that sends {strategy.root_device.type} tensors with {type(strategy).__name__}"
+        remedy = "Omit it to use NCCL, or use LocalSGDStrategy, which works with gloo."
+        expect(backend != "gloo", "process_group_backend", expected, backend, remedy)
 
 
 def _named_tensors(module: torch.nn.Module) -> Iterable[tuple[str, torch.Tensor]]:

@@ -77,7 +77,11 @@ from lightning_sgd.strategies._base.launcher import ProgressLauncher
 from lightning_sgd.strategies._base.preemption import SharedStop
 from lightning_sgd.strategies._base.rank_checkpoints import RankCheckpoints
 from lightning_sgd.strategies._base.replica import Replica
-from lightning_sgd.strategies._base.requirements import ONE_GRADIENT, refuse_unsupported
+from lightning_sgd.strategies._base.requirements import (
+    ONE_GRADIENT,
+    refuse_gloo_on_devices,
+    refuse_unsupported,
+)
 from lightning_sgd.strategies._base.saved_weights import SavedWeights
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.failures import ExchangeError, is_failed_exchange
@@ -104,6 +108,9 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
 
     in_background = False
     """Whether a subclass communicates while it computes, which takes one more process group."""
+
+    sends_messages: ClassVar[bool] = False
+    """Whether a subclass uses point-to-point or all-to-all communication, which gloo offers on the CPU only."""
 
     against_sync_batchnorm: ClassVar[str]
     """Why batch statistics must not be exchanged in the forward pass, and what to do instead."""
@@ -195,7 +202,7 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
 
     def make_exchange(self) -> Collectives:
         """Create the collectives, and with them process groups."""
-        return Collectives(self._timeout, in_background=self.in_background)
+        return Collectives(self._timeout, in_background=self.in_background, device=self.root_device)
 
     def make_shared_stop(self, exchange: Collectives) -> SharedStop:
         """Create the agreement of all ranks on when to react to signals."""
@@ -253,6 +260,8 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
             super().setup(trainer)
             return
         refuse_unsupported(self, self.against_sync_batchnorm)
+        if self.sends_messages:
+            refuse_gloo_on_devices(self)
         if self.world_size > 1 and (self.exchange is None or not self.exchange.is_valid):
             self.exchange = self.make_exchange()
         super().setup(trainer)
@@ -466,12 +475,13 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
         if is_failed_exchange(
             exception
         ):  # of Lightning or a metric: the cause lies on another rank
-            exchange.abort()
+            exchange.abort("could not finish a collective")
             exception.args = (f"{exception} {reports.collect('something else')}",)
         else:
             # Published before the connections close, so that the others find it when they notice.
-            reports.publish(f"raised {type(exception).__name__}: {exception}")
-            exchange.abort()
+            report = f"raised {type(exception).__name__}: {exception}"
+            reports.publish(report)
+            exchange.abort(report)
             reports.linger()
 
     @property

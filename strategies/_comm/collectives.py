@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 import traceback
 from collections.abc import Iterator, Mapping, Sequence
@@ -13,7 +14,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.distributed.distributed_c10d import _get_default_store
+from torch.distributed.constants import default_pg_timeout
+from torch.distributed.distributed_c10d import _abort_process_group, _get_default_store
 
 from lightning_sgd._distributed import MAX_BYTES, gather, gather_bytes
 from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers
@@ -23,13 +25,14 @@ from lightning_sgd.functional.distributed.traffic import (
     broadcast_traffic,
     send_traffic,
 )
+from lightning_sgd.strategies._comm.device_queue import DeviceQueue
 from lightning_sgd.strategies._comm.failures import (
     ExchangeError,
     FailureReports,
     describe_mismatch,
     is_failed_exchange,
 )
-from lightning_sgd.strategies._comm.fingerprints import checksum
+from lightning_sgd.strategies._comm.fingerprints import checksums
 from lightning_sgd.strategies._comm.in_flight import (
     InFlight,
     PendingAny,
@@ -47,6 +50,8 @@ from lightning_sgd.strategies._comm.roll_call import RollCall
 
 if TYPE_CHECKING:
     from datetime import timedelta
+
+_log = logging.getLogger(__name__)
 
 
 class Purpose(IntEnum):
@@ -69,6 +74,8 @@ NUM_TAGS = 61
 ABORT_SECONDS = 2.0
 """How long to wait for pending communication when a rank fails; the end of its process closes the rest."""
 
+OUT_OF_SYNC = "is out of sync with the others"
+
 PART_FACTOR, PART_BYTES = 4, 2**26
 """A rank's part of a checkpoint is read up to this multiple of rank 0's, and this many bytes more."""
 
@@ -86,20 +93,36 @@ class Collectives:
 
     Args:
         timeout: How long a rank waits for the others.
-        in_background: Create a second group for exchanges that overlap with others.
+        in_background: Use a second group for exchanges that overlap with others.
+        device: The device of this rank. Default: the CPU.
     """
 
-    def __init__(self, timeout: timedelta | None, *, in_background: bool = False) -> None:
+    def __init__(
+        self,
+        timeout: timedelta | None,
+        *,
+        in_background: bool = False,
+        device: torch.device | None = None,
+    ) -> None:
         self.rank, self.num_ranks = dist.get_rank(), dist.get_world_size()
         self.traffic = Traffic()
         self._in_flight: list[InFlight] = []
         self.world = dist.group.WORLD
         # `new_group` is collective: all ranks create the groups in this order.
         self.group = dist.new_group(timeout=timeout)
-        self.background = dist.new_group(timeout=timeout) if in_background else self.group
+        on_device = device is not None and device.type != "cpu"
+        self._is_nccl = on_device and dist.get_backend(self.group) != "gloo"
+        self.background = self.group
+        if in_background:
+            # Two NCCL groups in flight can deadlock. In the default group, the collectives of metrics and callbacks
+            # queue behind ours instead, in the same order on all ranks.
+            self.background = self.world if self._is_nccl else dist.new_group(timeout=timeout)
         # Objects travel on the CPU, whatever the backend of tensors is.
         self.objects = dist.new_group(timeout=timeout, backend="gloo")
         self.failure_reports = FailureReports(self.rank, self.num_ranks, _get_default_store())
+        self._queue: DeviceQueue | None = None
+        if device is not None and on_device:
+            self._queue = DeviceQueue(device, self.failure_reports, timeout or default_pg_timeout)
 
     @property
     def is_valid(self) -> bool:
@@ -119,9 +142,11 @@ class Collectives:
         with self._timed(purpose, step):
             for buffer in flat.buffers:
                 _stamp(buffer, tag)
-                dist.all_reduce(buffer, group=self.group)
+                pending = InFlight(step=step)
+                dist.all_reduce(buffer, group=self._group_for(buffer))
                 self._count(*all_reduce_traffic(buffer.nbytes, self.num_ranks))
-                if not _is_stamped_alike(buffer, self.num_ranks):
+                (header,) = self._wait(pending, [buffer[:HEADER]])
+                if not _is_stamped_alike(header, self.num_ranks):
                     self._raise_mismatch(purpose, step)
                 buffer.div_(self.num_ranks)
 
@@ -143,9 +168,9 @@ class Collectives:
         # Removed before waiting: `abort`, which a failure here calls, must not keep the failed operation alive.
         self._in_flight.remove(pending)
         with self._timed(Purpose.ANCHOR, pending.step):
-            pending.wait()
-        for buffer in pending.flat.buffers:
-            if not _is_stamped_alike(buffer, self.num_ranks):
+            headers = self._wait(pending, [buffer[:HEADER] for buffer in pending.flat.buffers])
+        for buffer, header in zip(pending.flat.buffers, headers, strict=True):
+            if not _is_stamped_alike(header, self.num_ranks):
                 self._raise_mismatch(Purpose.ANCHOR, pending.step)
             buffer.div_(self.num_ranks)
 
@@ -176,19 +201,22 @@ class Collectives:
     def wait_send_recv(self, pending: PendingSendRecv) -> None:
         """Wait until all messages have been sent and received."""
         self._in_flight.remove(pending)
+        messages = [(peer, x) for peer, buffers in pending.receive.items() for x in buffers]
         with self._timed(Purpose.GOSSIP, pending.step):
-            pending.wait()
-        for peer, buffers in pending.receive.items():
+            tags = self._wait(pending, [buffer[0] for _, buffer in messages])
+        for (peer, _), tag in zip(messages, tags, strict=True):
             # Compared with the own tag, not by a sum: a message comes from one rank.
-            if any(int(buffer[0]) != _tag(Purpose.GOSSIP, pending.step) for buffer in buffers):
+            if int(tag) != _tag(Purpose.GOSSIP, pending.step):
                 self._raise_stray(peer, pending.step)
 
     def broadcast(self, flat: FlatBuffers, purpose: Purpose, step: int) -> None:
         """Replace packed buffers by those of rank 0."""
         with self._timed(purpose, step):
             for buffer in flat.buffers:
-                dist.broadcast(buffer, src=0, group=self.group)
+                pending = InFlight(step=step)
+                dist.broadcast(buffer, src=0, group=self._group_for(buffer))
                 self._count(*broadcast_traffic(buffer.nbytes, self.num_ranks))
+                self._wait(pending)
 
     def all_equal(self, value: int, step: int) -> bool:
         """Tell whether all ranks pass the same number."""
@@ -207,7 +235,7 @@ class Collectives:
     def differing(self, tensors: Sequence[Tensor], step: int) -> list[Tensor]:
         """Return the tensors whose contents differ between ranks; only checksums are sent."""
         # By content: a write through `tensor.data` leaves no other trace.
-        equal = self.equal(list(map(checksum, tensors)), step) if tensors else []
+        equal = self.equal(checksums(tensors), step) if tensors else []
         return [tensor for tensor, same in zip(tensors, equal, strict=True) if not same]
 
     def average_(self, tensors: Sequence[Tensor], purpose: Purpose, step: int) -> None:
@@ -227,7 +255,7 @@ class Collectives:
         # The largest of −x is minus the smallest, as in `equal`.
         extremes = torch.stack([mine, -mine])
         with self._timed(purpose, step):
-            dist.all_reduce(extremes, op=dist.ReduceOp.MAX, group=self.group)
+            dist.all_reduce(extremes, op=dist.ReduceOp.MAX, group=self.control_group)
         if not torch.equal(extremes[0], -extremes[1]):
             self._raise_mismatch(purpose, step)
 
@@ -292,6 +320,22 @@ class Collectives:
         except UnreadableError as error:
             return error
 
+    def _group_for(self, buffer: Tensor) -> dist.ProcessGroup:
+        """Return the group for a blocking exchange, which with NCCL must not overlap those in the background."""
+        if buffer.is_cpu:
+            return self.control_group
+        if self._is_nccl:
+            for pending in self._in_flight:
+                if not isinstance(pending, PendingAny):  # which runs on gloo
+                    pending.wait()
+        group: dist.ProcessGroup = self.group
+        return group
+
+    def _wait(self, pending: InFlight, read: Sequence[Tensor] = ()) -> Sequence[Tensor]:
+        """Block until a payload has arrived, and return some small parts of it on the CPU."""
+        pending.wait()
+        return read if self._queue is None else self._queue.read(read, pending.since)
+
     def _count(self, num_bytes: float, num_messages: int) -> None:
         self.traffic.num_bytes += num_bytes
         self.traffic.num_messages += num_messages
@@ -299,6 +343,9 @@ class Collectives:
     @contextmanager
     def _timed(self, purpose: Purpose, step: int) -> Iterator[None]:
         begin = time.perf_counter()
+        watch = None if self._queue is None else self._queue.stopwatch
+        if watch is not None:
+            watch.start()
         try:
             yield
         except RuntimeError as error:
@@ -306,16 +353,24 @@ class Collectives:
                 raise
             raise ExchangeError(self._explain(error, place(purpose, step))) from error
         finally:
-            self.traffic.seconds += time.perf_counter() - begin
+            if watch is None:
+                self.traffic.seconds += time.perf_counter() - begin
+            else:
+                watch.stop()
+                self.traffic.seconds += watch.take()
 
     def _explain(self, error: Exception, where: str) -> str:
         traceback.clear_frames(error.__traceback__)  # their local variables keep the group alive
-        self.abort()
+        self.abort(f"could not finish the exchange of {where}")
         diagnosis = self.failure_reports.collect(where)
         return f"Rank {self.rank} could not finish the exchange of {where}. {diagnosis}"
 
-    def abort(self) -> None:
-        """Close all connections, so that ranks that wait for this one notice its failure at once."""
+    def abort(self, report: str = OUT_OF_SYNC) -> None:
+        """Close all connections, so that ranks that wait for this one notice its failure at once.
+
+        Args:
+            report: What happened, in words that continue "rank 3 …".
+        """
         # Handles hold their group, and the group holds its connections.
         for pending in self._in_flight:
             pending.works.clear()
@@ -324,10 +379,21 @@ class Collectives:
         # References first: `destroy_process_group` closes only groups that nobody else holds.
         for name in ("group", "background", "objects", "world"):
             self.__dict__.pop(name, None)
-        with suppress(Exception):
-            dist.destroy_process_group()
+        if self._is_nccl:
+            # Logged now: the traceback follows Lightning's teardown, which blocks if the abort fails.
+            _log.error("Rank %d %s. Aborting its process groups.", self.rank, report)
+        else:
+            with suppress(Exception):
+                dist.destroy_process_group()
+
+        def close() -> None:
+            if self._is_nccl:  # whose `destroy_process_group` would wait for pending kernels
+                with suppress(Exception):
+                    _abort_process_group()
+            kept.clear()
+
         # Closing a group blocks until its pending operations have finished or timed out, hence the thread.
-        closing = Thread(target=kept.clear, daemon=True)
+        closing = Thread(target=close, daemon=True)
         closing.start()
         closing.join(ABORT_SECONDS)
 
@@ -360,7 +426,9 @@ def _tag(purpose: Purpose, step: int) -> int:
 
 
 def _stamp(buffer: Tensor, tag: int) -> None:
-    buffer[:HEADER] = torch.tensor([tag, tag * tag], dtype=buffer.dtype)
+    # Not by assignment, which uploads and so waits for the device.
+    buffer[0].fill_(tag)
+    buffer[1].fill_(tag * tag)
 
 
 def _is_stamped_alike(buffer: Tensor, num_ranks: int) -> bool:

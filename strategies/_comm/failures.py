@@ -49,6 +49,7 @@ class FailureReports:
             with suppress(Exception):  # that rank may be gone
                 # An expected value of "" sets only what is not there.
                 self.store.compare_set(f"report/{self.rank}", "", message)
+                self.store.add("count", 1)
                 taken.set()
 
         # In a thread, because the store waits for its host without a limit, also where that stands still.
@@ -56,6 +57,10 @@ class FailureReports:
         thread.start()
         thread.join(self.seconds)
         return taken.is_set()
+
+    def count(self) -> int:
+        """Return how often ranks have reported so far, in one request."""
+        return self.store.add("count", 0)
 
     def linger(self, ranks: Iterable[int] | None = None) -> None:
         """Keep rank 0 alive until some ranks (by default all others) have read the reports or have failed too.

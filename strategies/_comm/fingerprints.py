@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import torch
 from torch import Tensor
@@ -39,13 +39,33 @@ def checksum(tensor: Tensor) -> int:
         >>> checksum(torch.ones(5000)) == checksum(-torch.ones(5000))
         False
     """
+    return fingerprint(_word_sums(tensor))
+
+
+def checksums(tensors: Sequence[Tensor]) -> list[int]:
+    """Return the :func:`checksum` of each tensor, with one synchronization per device.
+
+    Example:
+        >>> checksums([torch.ones(5000), torch.ones(3)]) == [checksum(torch.ones(5000)), checksum(torch.ones(3))]
+        True
+    """
+    sums = [torch.cat([part.view(torch.uint8) for part in _word_sums(x)]) for x in tensors]
+    for device in {each.device for each in sums} - {torch.device("cpu")}:
+        indices = [index for index, each in enumerate(sums) if each.device == device]
+        joined = torch.cat([sums[index] for index in indices]).cpu()
+        for index, part in zip(indices, joined.split([len(sums[i]) for i in indices]), strict=True):
+            sums[index] = part
+    return [fingerprint([each]) for each in sums]
+
+
+def _word_sums(tensor: Tensor) -> list[Tensor]:
     content = tensor.detach().contiguous().reshape(-1).view(torch.uint8)
     size = len(content) - len(content) % (4 * ROW_WORDS)
     if not size:
-        return fingerprint([content])
+        return [content]
     aligned = content.clone() if content.storage_offset() % 4 else content
     words = aligned[:size].view(torch.int32).view(-1, ROW_WORDS)
-    return fingerprint([*(words.sum(dim, dtype=torch.int32) for dim in (0, 1)), content[size:]])
+    return [*(words.sum(dim, dtype=torch.int32) for dim in (0, 1)), content[size:]]
 
 
 def weights_fingerprint(module: torch.nn.Module) -> int:

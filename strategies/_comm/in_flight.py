@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -18,13 +19,15 @@ class InFlight:
     Attributes:
         step: Optimizer steps when they were started.
         works: Handles to wait for.
+        since: ``time.monotonic()`` when they were started.
     """
 
     step: int
     works: list[dist.Work] = field(default_factory=list)
+    since: float = field(default_factory=time.monotonic)
 
     def wait(self) -> None:
-        """Wait until all operations have finished."""
+        """Wait until all operations have finished; with NCCL, it is the device that waits, not the host."""
         # The list is emptied first: a failed operation that stays referenced keeps its connections open.
         works, self.works = self.works, []
         for work in works:

@@ -23,9 +23,9 @@ from support.waiting import short_timeout, wait_until, wait_until_stopped
 
 from lightning_sgd import CommunicationMonitor
 from lightning_sgd.callbacks.communication_monitor.latecomers import Latecomers
-from lightning_sgd.callbacks.communication_monitor.stopwatch import Stopwatch
 from lightning_sgd.report.sections import panels
 from lightning_sgd.report.sources import read_run
+from lightning_sgd.strategies._comm.stopwatch import Stopwatch
 
 EVERY = 3
 """Steps of an interval."""

@@ -85,6 +85,11 @@ class Stopwatch:
         while self._unread and self._unread[0][1].query():
             self._read_first()
 
+    def take(self) -> float:
+        """Return the seconds of the intervals that the device has passed, and subtract them; never waits."""
+        milliseconds, self._milliseconds = self._milliseconds, 0.0
+        return milliseconds / 1e3
+
     def read(self) -> float:
         """Return the seconds of all intervals that have ended; wait for a device that has not come so far."""
         while self._unread:
