@@ -21,6 +21,9 @@ os.environ.setdefault("JSONARGPARSE_DEPRECATION_WARNINGS", "off")
 import hypothesis
 import pytest
 import torch
+from support import devices  # before Lightning
+
+# isort: split
 from lightning.fabric.utilities import data as lightning_data
 from lightning.fabric.utilities import registry
 from lightning_utilities.core.inheritance import get_all_subclasses
@@ -36,6 +39,8 @@ hypothesis.settings.load_profile("no deadline")
 registry.entry_points = cache(registry.entry_points)
 
 ROOT = Path(__file__).resolve().parent.parent
+
+collect_ignore = [] if devices.KIND else ["devices"]
 
 
 def pytest_addoption(parser):
@@ -74,6 +79,7 @@ def pytest_configure(config):
         "or, with status 'refused', that the combination is refused with a remedy",
     )
     config.addinivalue_line("markers", "matrix: runs a subset with every value of every parameter")
+    config.addinivalue_line("markers", "needs(*facts): 'cuda', 'simulated' or 'hardware'")
     config.addinivalue_line("markers", "full_matrix: runs only with --full-matrix")
 
 

@@ -32,7 +32,9 @@ class Outcome:
     exit_code: int
 
 
-def run_as_torchrun(function, num_ranks, folder, *, seconds=PROCESS_SECONDS, meanwhile=None):
+def run_as_torchrun(
+    function, num_ranks, folder, *, seconds=PROCESS_SECONDS, meanwhile=None, start_method="fork"
+):
     """Call ``function(rank)`` in forked processes with the environment of ``torchrun``; the outcome of every rank.
 
     Args:
@@ -41,8 +43,9 @@ def run_as_torchrun(function, num_ranks, folder, *, seconds=PROCESS_SECONDS, mea
         folder: For what they return.
         seconds: Processes that take longer are killed, and the test sees it in the exit code.
         meanwhile: Called with the processes, to disturb them.
+        start_method: ``spawn`` where this process has initialized CUDA.
     """
-    port, context = free_port(), multiprocessing.get_context("fork")
+    port, context = free_port(), multiprocessing.get_context(start_method)
     ready = context.Barrier(num_ranks)
     processes = [
         context.Process(

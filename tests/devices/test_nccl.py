@@ -1,0 +1,149 @@
+"""Failing ranks and blocked time where waiting for communication neither blocks nor raises."""
+
+from __future__ import annotations
+
+import os
+from datetime import timedelta
+from functools import partial
+
+import pytest
+import torch
+from lightning.pytorch import Callback
+from lightning.pytorch.callbacks import OnExceptionCheckpoint
+from support.devices import nccl, stream
+from support.devices.cases import case_of
+from support.devices.training import build, make_module, make_trainer, on_ranks, result_of
+from support.waiting import HANG_TIMEOUT, short_timeout, wait_until
+
+pytestmark = [
+    pytest.mark.ranks,
+    pytest.mark.needs("cuda"),
+    pytest.mark.filterwarnings("ignore::UserWarning"),
+]
+
+NO_VALIDATION = {"limit_val_batches": 0}
+STRATEGIES = {
+    "LocalSGDStrategy": {"period": 1},
+    "OverlapLocalSGDStrategy": {"period": 1},
+    "GossipPGAStrategy": {"period": None},
+    "ShardedStepStrategy": {},
+}
+
+
+def fit(case, folder, *callbacks, timeout=HANG_TIMEOUT):
+    trainer = make_trainer(case, folder, True, callbacks, timeout)
+    trainer.fit(make_module(case), datamodule=build(case["data"]))
+    return trainer.strategy
+
+
+class FailsInAnExchange(Callback):
+    """Rank 1 calls ``happens`` in place of its next operation on the device, when the others have begun theirs."""
+
+    def __init__(self, happens):
+        self.happens = happens
+
+    def on_train_batch_start(self, trainer, *_):
+        if (trainer.global_rank, trainer.global_step) == (1, 2):
+            nccl.Work.__init__ = lambda *_: self.happens()
+
+
+def raises():
+    raise ValueError("out of memory")
+
+
+def fail(name, happens, folder, timeout):
+    # Without the agreement on signals, whose gloo group would notice the failure first.
+    settings = STRATEGIES[name] | {"sigterm_every_n_batches": 0, "trainer": NO_VALIDATION}
+    saver = OnExceptionCheckpoint(folder, f"rank{os.environ['RANK']}")
+    try:
+        fit(case_of(name, settings), folder, FailsInAnExchange(happens), saver, timeout=timeout)
+    finally:
+        (folder / "ended").touch()
+
+
+@pytest.mark.needs("simulated")
+@pytest.mark.parametrize("name", STRATEGIES)
+def test_a_rank_in_an_exchange_names_the_failed_one_and_saves(name, tmp_path):
+    waiting, failed = on_ranks(partial(fail, name, raises, tmp_path, HANG_TIMEOUT), 2, tmp_path)
+    assert failed.error == "ValueError: out of memory"
+    assert waiting.error.startswith("ExchangeError: Rank 0 could not finish the exchange")
+    assert "Rank 1 raised ValueError: out of memory" in waiting.error
+    weights = torch.load(tmp_path / "rank0.ckpt", map_location="cpu")["state_dict"]
+    assert all(tensor.isfinite().all() for tensor in weights.values())
+
+
+@pytest.mark.needs("simulated")
+def test_a_stalled_rank_is_named_before_the_watchdog_ends_the_process(tmp_path):
+    stalls = partial(wait_until, (tmp_path / "ended").exists)
+    timeout = timedelta(seconds=short_timeout())
+    waiting, _ = on_ranks(partial(fail, "LocalSGDStrategy", stalls, tmp_path, timeout), 2, tmp_path)
+    assert waiting.error.startswith("ExchangeError")
+    assert "Rank 1 does not answer" in waiting.error
+
+
+class RaisesOrStalls(Callback):
+    """After a step that has started a mean on rank 0 alone, rank 0 raises; rank 1 stalls until that has ended."""
+
+    def __init__(self, folder):
+        self.ended = folder / "ended"
+
+    def on_train_batch_start(self, trainer, *_):
+        if trainer.global_rank == 1:
+            wait_until(self.ended.exists)
+            os._exit(0)
+
+    def on_train_batch_end(self, *_):
+        raises()
+
+
+def fail_with_a_pending_mean(folder):
+    destroyed = []
+    nccl.Group.shutdown = destroyed.append  # which would wait for the whole timeout
+    case = case_of("OverlapLocalSGDStrategy", {"period": 1, "trainer": NO_VALIDATION})
+    with pytest.raises(ValueError, match="out of memory"):
+        fit(case, folder, RaisesOrStalls(folder))
+    (folder / "ended").touch()
+    return len(destroyed), torch.distributed.is_initialized()
+
+
+@pytest.mark.needs("simulated")
+def test_a_failing_rank_aborts_instead_of_waiting_for_pending_operations(tmp_path):
+    failed, _ = on_ranks(partial(fail_with_a_pending_mean, tmp_path), 2, tmp_path)
+    assert (failed.error, failed.result) == ("", (0, False))
+
+
+class Computes(Callback):
+    """Every batch takes a second on the device's clock."""
+
+    def on_train_start(self, trainer, module):
+        self.before = stream.stream.seconds - trainer.strategy.traffic.seconds
+
+    def on_after_backward(self, *_):
+        stream.stream.seconds += 1
+
+    def on_train_batch_end(self, trainer, *_):
+        stream.stream.advance(block=True)
+        self.communicated = stream.stream.seconds - self.before - trainer.global_step
+        self.reported = trainer.strategy.traffic.seconds
+
+
+def blocked_seconds(case, folder):
+    fit(case, folder, clock := Computes())
+    return clock.reported, clock.communicated
+
+
+@pytest.mark.needs("simulated")
+@pytest.mark.parametrize("name", STRATEGIES)
+def test_blocked_time_is_that_of_the_device(name, tmp_path):
+    case = case_of(name, STRATEGIES[name] | {"trainer": NO_VALIDATION})
+    reported, communicated = result_of(partial(blocked_seconds, case, tmp_path), case, tmp_path)
+    assert communicated >= 6 * nccl.SECONDS
+    assert reported == pytest.approx(communicated)
+
+
+@pytest.mark.parametrize("name", ["GossipPGAStrategy", "StochasticSignStrategy"])
+def test_gloo_is_rejected_for_messages_between_gpus(name, tmp_path):
+    case = case_of(name, {"process_group_backend": "gloo"})
+    for outcome in on_ranks(partial(fit, case, tmp_path), 2, tmp_path):
+        assert outcome.error.startswith("ValueError: Expected `process_group_backend`")
+        assert "Omit it to use NCCL" in outcome.error

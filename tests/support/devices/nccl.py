@@ -1,0 +1,177 @@
+"""A process group over gloo that enforces the rules of NCCL.
+
+- Tensors are on the device and dense, and do not change while an operation has them.
+- Tags are ignored: a group runs one operation, or one batch of messages, after the other.
+- A group is used only after the operations of all others have been waited for.
+- ``wait`` neither blocks the host nor raises. An operation whose peer is gone never ends, and a host that blocks
+  on it is where the watchdog would end the process.
+- ``shutdown`` waits for pending operations, ``abort`` does not.
+"""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+
+import torch
+import torch.distributed as dist
+
+from support.devices.kernels import NAME, is_dense, on_host
+from support.devices.stream import reject, stream
+
+BACKEND = "strict"
+INTEGERS = (torch.bool, torch.int8, torch.uint8, torch.int32, torch.int64)
+SECONDS = 1e-3
+"""What an operation takes on the device's clock."""
+
+launched: list[int] = []
+"""For each operation so far, its number of point-to-point messages."""
+
+_not_waited_for: list[Work] = []
+
+
+def _bits(tensor):
+    return tensor.contiguous().view(-1).view(torch.uint8)
+
+
+class Work(dist.Work):
+    """An operation on copies of some tensors, whose results appear when the device's queue reaches its ``wait``."""
+
+    def __init__(self, group, start, read, written, num_messages=0):
+        super().__init__()
+        for tensor in (*read, *written):
+            if tensor.is_cpu:
+                reject("NCCL got a CPU tensor")
+            if not is_dense(tensor) or not (tensor.is_floating_point() or tensor.dtype in INTEGERS):
+                reject(f"NCCL got {tensor.dtype} with strides {tensor.stride()}")
+        if any(work.group is not group and not work.group.is_closed for work in _not_waited_for):
+            reject("two NCCL groups are in flight")
+        stream.advance(block=True)
+        launched.append(num_messages)
+        _not_waited_for.append(self)
+        self.group, self.read, self.written = group, read, written
+        with torch.inference_mode(False):  # in which Lightning evaluates, and gloo fails
+            inputs, self.outputs = ([on_host(x).clone() for x in xs] for xs in (read, written))
+        self.before = [on_host(x).clone() for x in (*read, *written)]
+        self.job = group.thread.submit(lambda: [w.wait() for w in start(inputs, self.outputs)])
+
+    def is_completed(self):
+        return self.job.done()
+
+    def wait(self, timeout=None):
+        if self in _not_waited_for:
+            _not_waited_for.remove(self)
+            stream.pending.append(self._finish)
+        return True
+
+    def _finish(self, is_host_blocked):
+        if self.group.is_closed and not (self.job.done() and not self.job.cancelled()):
+            return True
+        if not self.job.done():
+            return False
+        if error := self.job.exception():
+            if is_host_blocked and not self.group.is_closed:
+                reject(f"NCCL's watchdog ends the process: {error}", SystemExit)
+            return self.group.is_closed
+        for tensor, before in zip((*self.read, *self.written), self.before, strict=True):
+            if not torch.equal(_bits(on_host(tensor)), _bits(before)):
+                reject("a tensor was changed while NCCL had it")
+        for tensor, output in zip(self.written, self.outputs, strict=True):
+            on_host(tensor).copy_(output)
+        stream.seconds += SECONDS
+        return True
+
+    def get_future(self):
+        self.wait()
+        future = torch.futures.Future()
+        future.set_result(self.written)
+        return future
+
+
+class Group(dist.ProcessGroup):
+    """The collectives that the package, DDP and torchmetrics use."""
+
+    _device_types = property(lambda self: [torch.device(NAME)])
+
+    def __init__(self, store, rank, size, timeout):
+        super().__init__(rank, size)
+        self.gloo = dist.ProcessGroupGloo(store, rank, size, timeout)
+        self.thread, self.is_closed = ThreadPoolExecutor(1), False
+
+    def getBackendName(self):  # noqa: N802
+        return BACKEND
+
+    def _get_backend(self, device):
+        return self.gloo
+
+    def allreduce(self, tensors, opts):
+        op = opts.reduceOp.op
+
+        def start(_, out):
+            if op != dist.ReduceOp.AVG:
+                return [self.gloo.allreduce(out, op)]
+            self.gloo.allreduce(out).wait()  # NCCL averages integers, too
+            out[0].copy_(out[0] / self.size())
+            return []
+
+        return Work(self, start, [], tensors)
+
+    def broadcast(self, tensors, opts):
+        root = opts.rootRank
+        return Work(self, lambda _, out: [self.gloo.broadcast(out[0], root)], [], tensors)
+
+    def allgather(self, outputs, inputs, opts):
+        return Work(self, lambda own, out: [self.gloo.allgather([out], own)], inputs, outputs[0])
+
+    def barrier(self, opts):
+        work = Work(self, lambda *_: [self.gloo.barrier()], [], [])
+        work.wait()
+        stream.advance(block=True)
+        return work
+
+    def send(self, tensors, peer, tag):
+        return self.batch([(tensors[0], peer)], [])
+
+    def recv(self, tensors, peer, tag):
+        return self.batch([], [(tensors[0], peer)])
+
+    def batch(self, sends, receives):
+        def start(own, out):
+            sources = zip(out, receives, strict=True)
+            works = [self.gloo.recv([x], peer, 0) for x, (_, peer) in sources]
+            targets = zip(own, sends, strict=True)
+            return works + [self.gloo.send([x], peer, 0) for x, (_, peer) in targets]
+
+        read, written = [x for x, _ in sends], [x for x, _ in receives]
+        return Work(self, start, read, written, len(sends) + len(receives))
+
+    def shutdown(self):
+        for work in [work for work in _not_waited_for if work.group is self]:
+            work.wait()
+        stream.advance(block=True)
+        self.thread.shutdown(wait=True)
+        self.is_closed = True
+
+    def abort(self):
+        self.thread.shutdown(wait=False, cancel_futures=True)
+        self.is_closed = True
+
+
+def register() -> None:
+    """Make this the default backend of the device."""
+    dist.Backend.register_backend(BACKEND, Group, devices=[NAME])
+    dist.Backend.default_device_backend_map[NAME] = BACKEND
+    plain_batch, plain_init = dist.batch_isend_irecv, dist.init_process_group
+
+    def batch(ops):
+        if not isinstance(ops[0].group, Group):
+            if not all(each.tensor.is_cpu for each in ops):
+                reject("gloo sends and receives CPU tensors only")
+            return plain_batch(ops)
+        kinds = (
+            [(x.tensor, x.group_peer) for x in ops if x.op is op] for op in (dist.isend, dist.irecv)
+        )
+        return [ops[0].group.batch(*kinds)]
+
+    dist.batch_isend_irecv = batch
+    # Gloo knows "cuda" but not this device, and so cannot be bound to it.
+    dist.init_process_group = lambda *args, device_id=None, **kwargs: plain_init(*args, **kwargs)

@@ -1,0 +1,111 @@
+"""The queue of the simulated device, and the record of what makes the host wait for it.
+
+Kernels run at once. Only collectives are asynchronous, and what is queued behind them.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections import deque
+from dataclasses import dataclass, field
+
+PACKAGE = "lightning_sgd"
+NOT_THE_PACKAGE = ("lightning.pytorch.loops", f"{PACKAGE}.models.digits")
+
+synchronizations: list[str] = []
+"""The line of the package behind each read, blocking upload and wait for an event."""
+
+violations: list[str] = []
+"""Every broken rule, also if the caller caught the exception."""
+
+
+def caller() -> str:
+    """Name the innermost line of the package on the stack; empty where Lightning or the model is further in."""
+    frame = sys._getframe(1)
+    while frame is not None:
+        module = frame.f_globals.get("__name__", "")
+        if module.startswith(NOT_THE_PACKAGE):
+            break
+        if module.startswith(PACKAGE):
+            return f"{module.partition('.')[2]}:{frame.f_lineno}"
+        frame = frame.f_back
+    return ""
+
+
+def reject(why: str, kind: type[Exception] = RuntimeError) -> None:
+    violations.append(f"{why} {caller()}".strip())
+    raise kind(why)
+
+
+@dataclass
+class Stream:
+    """Operations that the device has not finished.
+
+    Attributes:
+        pending: Functions that try to finish an operation. Their argument says whether the host is blocked on it.
+        downloads: Non-blocking copies to the CPU, which become visible at the next synchronization.
+        seconds: The device's clock, which only collectives and tests advance.
+    """
+
+    pending: deque = field(default_factory=deque)
+    downloads: list = field(default_factory=list)
+    seconds: float = 0.0
+
+    def enqueue(self, action) -> None:
+        """Call a function once the device has come this far."""
+        self.pending.append(lambda _: action() or True)
+        self.advance()
+
+    def advance(self, block: bool = False) -> None:
+        while self.pending:
+            operation = self.pending.popleft()
+            if not operation(block):
+                self.pending.appendleft(operation)
+                if not block:
+                    return
+                time.sleep(1e-4)
+
+    def deliver(self) -> None:
+        while self.downloads:
+            target, values = self.downloads.pop(0)
+            target.copy_(values)
+
+    def synchronize(self) -> None:
+        count_synchronization()
+        self.advance(block=True)
+        self.deliver()
+
+
+stream = Stream()
+
+
+def count_synchronization() -> None:
+    if line := caller():
+        synchronizations.append(line)
+
+
+class Event:
+    """A mark in the queue. Polling one counts as a synchronization, unless it only serves for timing."""
+
+    def __init__(self, enable_timing=False):
+        self.seconds, self.is_counted = None, enable_timing
+
+    def record(self, *_):
+        self.seconds = None
+        stream.enqueue(lambda: setattr(self, "seconds", stream.seconds))
+
+    def query(self):
+        if not self.is_counted:
+            self.is_counted = True
+            count_synchronization()
+        stream.advance()
+        if self.seconds is not None:
+            stream.deliver()
+        return self.seconds is not None
+
+    def synchronize(self):
+        stream.synchronize()
+
+    def elapsed_time(self, end):
+        return 1e3 * (end.seconds - self.seconds)
