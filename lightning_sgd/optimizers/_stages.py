@@ -20,6 +20,7 @@ from lightning_sgd._validation import (
     is_whole,
     warn_no_effect,
 )
+from lightning_sgd.functional.optim.kernels import Lists, portions
 from lightning_sgd.functional.optim.tra import (
     InnerDecay,
     inner_step_size,
@@ -34,7 +35,7 @@ from lightning_sgd.optimizers._base import (
     lr_on,
     refuse_capture,
 )
-from lightning_sgd.optimizers._tensors import Lists, TensorType, portions, tensors_by_type
+from lightning_sgd.optimizers._tensors import TensorType, tensors_by_type
 
 
 class Portion(NamedTuple):

@@ -5,16 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from operator import eq
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.optim.optimizer import Optimizer
 
 from lightning_sgd._distributed import is_flattened, is_sharded
+from lightning_sgd.functional.optim.kernels import Lists
 from lightning_sgd.optimizers._shards import local_gradients, local_parts
-
-Lists: TypeAlias = tuple[list[Tensor], ...]
 
 
 class TensorType(NamedTuple):
@@ -255,42 +254,3 @@ def _saved_states(
         saved = state_dict["state"].get(saved_id, {})
         for name in set(names) & set(saved):
             yield param, name, saved[name]
-
-
-def portions(lists: Lists, limit: int = 2**18) -> Iterator[tuple[list[int], Lists]]:
-    """Split parallel lists into chunks of ``limit`` elements, for updates that need temporary copies.
-
-    On a CPU the copies then stay in the cache and need no fresh memory; elsewhere everything is one portion.
-
-    Args:
-        lists: Lists of equal lengths, tensors of equal shapes at equal places.
-        limit: Number of elements; larger tensors are cut if they are contiguous, and come alone if not.
-
-    Returns:
-        Pairs of list indices and the chunk that holds those tensors, or pieces of them.
-
-    Example:
-        >>> params = [torch.zeros(size) for size in (3, 3, 9, 1)]
-        >>> [indices for indices, _ in portions((params, params), limit=6)]
-        [[0, 1], [2], [2], [3]]
-    """
-    indices: list[int] = []
-    # Elsewhere every further portion would cost launches of kernels and save nothing.
-    if lists[0][0].device.type != "cpu":
-        yield list(range(len(lists[0]))), lists
-        return
-    total = 0
-    for index, row in enumerate(zip(*lists, strict=True)):
-        size = row[0].numel()
-        if indices and total + size > limit:
-            yield indices, tuple([tensors[i] for i in indices] for tensors in lists)
-            indices, total = [], 0
-        # Only a flat view can be cut at any place without a copy.
-        if size > limit and all(tensor.is_contiguous() for tensor in row):
-            pieces = zip(*(tensor.view(-1).split(limit) for tensor in row), strict=True)
-            yield from (([index], tuple([piece] for piece in piece_row)) for piece_row in pieces)
-        else:
-            indices.append(index)
-            total += size
-    if indices:
-        yield indices, tuple([tensors[i] for i in indices] for tensors in lists)

@@ -15,6 +15,7 @@ from lightning_sgd._validation import (
     is_finite_at_least,
     warn_no_effect,
 )
+from lightning_sgd.functional.optim.kernels import Lists, portions
 from lightning_sgd.functional.optim.signprox import (
     BOUNDS,
     STRENGTH,
@@ -30,7 +31,7 @@ from lightning_sgd.functional.optim.signprox import (
 )
 from lightning_sgd.optimizers._base import GroupwiseOptimizer, Kernels, ParamGroup, lr_on
 from lightning_sgd.optimizers._foreign_states import Relative, sgd_relative
-from lightning_sgd.optimizers._tensors import Lists, portions, refuse_flattened, tensors_by_type
+from lightning_sgd.optimizers._tensors import refuse_flattened, tensors_by_type
 
 _KERNELS = Kernels(signprox_for_loop_, signprox_foreach_, signprox_fused_, fused_signprox_works)
 _PORTION = 2**16
@@ -193,9 +194,8 @@ class SignProx(GroupwiseOptimizer):
             # torch's kernel writes no buffer without momentum.
             obstacle = None if momentum else "available without momentum"
             step = self.select_kernel(_KERNELS, group, kind, obstacle)
-            # Rows must stay whole for groups.
             is_group = settings.penalty.regularizer == "group"
-            for part in [lists] if is_group else [part for _, part in portions(lists, _PORTION)]:
+            for _, part in portions(lists, None if is_group else _PORTION, whole_rows=is_group):
                 params, grads, *averages = part
                 step(params, grads, averages[0] if averages else [], lr=lr, settings=settings)
 
@@ -216,7 +216,8 @@ def _begin_averages(is_known: list[bool], lists: Lists, settings: SignProxSettin
     """Let new averages begin with the first gradient: from zero the regulariser would outweigh them for some steps."""
     for known, param, grad, average in zip(is_known, *lists, strict=True):
         if not known:
-            average.copy_(loss_gradient(param, grad, settings))
+            for _, ([weights], [raw], [start]) in portions(([param], [grad], [average]), None):
+                start.copy_(loss_gradient(weights, raw, settings))
 
 
 def _refuse_cut_rows(params: list[Tensor]) -> None:

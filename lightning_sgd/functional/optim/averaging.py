@@ -19,6 +19,7 @@ from typing import Any, Literal, TypeAlias
 import torch
 from torch import Tensor
 
+from lightning_sgd.functional.optim.kernels import converted
 from lightning_sgd.functional.precision import accumulation_dtype
 
 AverageKind: TypeAlias = Literal["tail", "anytime", "ema"]
@@ -80,9 +81,9 @@ class RunningMean:
                 self.merge()
             return
         share = 1 / self.count if weight is None or self.count == 1 else weight
-        wide = [x.to(mean.dtype) for x, mean in zip(tensors, self._values, strict=True)]
         # Not a sum, which grows and loses digits; weight one takes the first model over exactly.
-        torch._foreach_lerp_(self._values, wide, share)
+        for means, wide in converted(self._values, list(tensors)):
+            torch._foreach_lerp_(means, wide, share)
 
     @torch.no_grad()
     def merge(self) -> None:

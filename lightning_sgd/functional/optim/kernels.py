@@ -1,4 +1,4 @@
-"""Work with lists of tensors below the update rules: probes of torch's private kernels, small tensors, norms.
+"""Work with lists of tensors below the update rules: probes of torch's private kernels, portions, small tensors, norms.
 
 A private kernel is trusted after one step of which the result is known. On a CPU a call takes longer than the
 arithmetic of a small tensor, so small tensors of one shape are copied into one piece of memory.
@@ -6,11 +6,14 @@ arithmetic of a small tensor, so small tensors of one shape are copied into one 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from itertools import chain
+from typing import TypeAlias
 
 import torch
 from torch import Tensor
+
+Lists: TypeAlias = tuple[list[Tensor], ...]
 
 NUM_VALUES = 67
 """Enough for vector instructions and a rest: torch 2.13 on a CPU leaves garbage from 16 elements of 16 bits on."""
@@ -66,6 +69,82 @@ def runs(step: Callable[[], None]) -> bool:
     return True
 
 
+DEVICE_PORTION = 2**24
+"""Elements of a temporary copy on an accelerator: little of its memory, and enough to hide the launch of a kernel."""
+
+
+def portions(
+    lists: Lists, cpu_limit: int | None = 2**18, *, whole_rows: bool = False
+) -> Iterator[tuple[list[int], Lists]]:
+    """Split parallel lists into chunks, for updates that need temporary copies.
+
+    On an accelerator a chunk has ``DEVICE_PORTION`` elements. A larger tensor that cannot be cut comes alone.
+
+    Args:
+        lists: Lists of equal lengths, tensors of one device and of equal shapes at equal places.
+        cpu_limit: Elements of a chunk on a CPU, where copies should stay in the cache; ``None`` for a single chunk.
+        whole_rows: Cut tensors only along their first dimension.
+
+    Returns:
+        Pairs of list indices and the chunk that holds those tensors, or pieces of them.
+
+    Example:
+        >>> params = [torch.zeros(size) for size in (3, 3, 9, 1)]
+        >>> [indices for indices, _ in portions((params, params), cpu_limit=6)]
+        [[0, 1], [2], [2], [3]]
+    """
+    # The compiler fuses the operations, so that there are no copies to bound.
+    device_limit = None if torch.compiler.is_compiling() else DEVICE_PORTION
+    limit = cpu_limit if lists[0][0].is_cpu else device_limit
+    if limit is None or sum(map(Tensor.numel, lists[0])) <= limit:
+        yield list(range(len(lists[0]))), lists
+        return
+    indices: list[int] = []
+    total = 0
+    for index, row in enumerate(zip(*lists, strict=True)):
+        size = row[0].numel()
+        if indices and total + size > limit:
+            yield indices, tuple([tensors[i] for i in indices] for tensors in lists)
+            indices, total = [], 0
+        if size > limit:
+            for pieces in zip(*_cut(row, limit, whole_rows), strict=True):
+                yield [index], tuple([piece] for piece in pieces)
+        else:
+            indices.append(index)
+            total += size
+    if indices:
+        yield indices, tuple([tensors[i] for i in indices] for tensors in lists)
+
+
+def _cut(tensors: tuple[Tensor, ...], limit: int, whole_rows: bool) -> list[tuple[Tensor, ...]]:
+    """Cut tensors of one shape into views; those of the first have no gaps, as fused kernels require."""
+    first = tensors[0]
+    if not whole_rows and all(tensor.is_contiguous() for tensor in tensors):
+        return [tensor.view(-1).split(limit) for tensor in tensors]
+    # On a CPU the end of a piece is not vectorized, and would be rounded differently.
+    if first.is_cpu or first.stride(0) < max(first.stride()):
+        return [(tensor,) for tensor in tensors]
+    return [tensor.split(max(1, limit * len(first) // first.numel())) for tensor in tensors]
+
+
+def converted(targets: list[Tensor], sources: list[Tensor]) -> Iterator[Lists]:
+    """Yield chunks of two parallel lists, with each source in the dtype of its target.
+
+    Args:
+        targets: Tensors that the caller updates in place.
+        sources: Tensors of the same shapes. If they need no conversion, there is one chunk.
+
+    Example:
+        >>> list(converted([torch.zeros(1)], [torch.ones(1, dtype=torch.bfloat16)]))
+        [([tensor([0.])], [tensor([1.])])]
+    """
+    if all(x.dtype == target.dtype for x, target in zip(sources, targets, strict=True)):
+        yield targets, sources
+        return
+    for _, (own, given) in portions((targets, sources), cpu_limit=None):
+        yield own, [x.to(target.dtype) for x, target in zip(given, own, strict=True)]
+
+
 SMALL = 2**12
 """Largest number of elements at which copying pays; from 6000 on, single calls were as fast."""
 _PORTION = 2**18
@@ -95,15 +174,15 @@ def small_by_shape(tensors: list[Tensor]) -> tuple[list[list[int]], list[int]]:
             by_shape.setdefault(tensor.shape, []).append(place)
         else:
             others.append(place)
-    portions = []
+    batches = []
     for shape, places in by_shape.items():
         # Copying a single tensor costs a pass over it and saves no call.
         if len(places) == 1:
             others += places
         else:
             num = _PORTION // shape.numel()
-            portions += [places[i : i + num] for i in range(0, len(places), num)]
-    return portions, sorted(others)
+            batches += [places[i : i + num] for i in range(0, len(places), num)]
+    return batches, sorted(others)
 
 
 def stack_scaled(tensors: list[Tensor], factors: Tensor) -> list[Tensor]:
@@ -140,9 +219,9 @@ def squared_norms(tensors: list[Tensor], dtype: torch.dtype) -> Tensor:
     # A GPU adds up in a tree, so its rounding error does not grow with the number of elements as on a CPU.
     if tensors[0].device.type != "cpu":
         return torch.stack(torch._foreach_norm(tensors, 2, dtype)).square()
-    portions, others = small_by_shape(tensors)
-    places = [*chain.from_iterable(portions), *others]
-    norms = [_norms_of_rows([tensors[i] for i in portion], dtype) for portion in portions]
+    batches, others = small_by_shape(tensors)
+    places = [*chain.from_iterable(batches), *others]
+    norms = [_norms_of_rows([tensors[i] for i in batch], dtype) for batch in batches]
     if others:
         norms.append(torch.stack([_norm(tensors[i], dtype) for i in others]))
     squares = (torch.cat(norms) if len(norms) > 1 else norms[0]).square()

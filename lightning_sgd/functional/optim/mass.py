@@ -26,7 +26,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._validation import expect, is_finite_at_least
-from lightning_sgd.functional.optim.kernels import powers_of_two, runs
+from lightning_sgd.functional.optim.kernels import portions, powers_of_two, runs
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,18 +153,18 @@ def mass_foreach_(
 
     The tensors of a list are of one device and dtype.
     """
-    if maximize:
-        grads = list(torch._foreach_neg(grads))
-    if weight_decay:
-        grads = list(torch._foreach_add(grads, params, alpha=weight_decay))
-    torch._foreach_mul_(buffers, coefficients.gamma)
-    torch._foreach_add_(buffers, grads, alpha=coefficients.gain)
-    if isinstance(lr, Tensor):
-        torch._foreach_sub_(params, torch._foreach_mul(grads, lr))
-        torch._foreach_sub_(params, torch._foreach_mul(buffers, lr * coefficients.scale))
-    else:
-        torch._foreach_add_(params, grads, alpha=-lr)
-        torch._foreach_add_(params, buffers, alpha=-lr * coefficients.scale)
+    for _, (weights, raw, momenta) in portions((params, grads, buffers), cpu_limit=None):
+        slopes = list(torch._foreach_neg(raw)) if maximize else raw
+        if weight_decay:
+            slopes = list(torch._foreach_add(slopes, weights, alpha=weight_decay))
+        torch._foreach_mul_(momenta, coefficients.gamma)
+        torch._foreach_add_(momenta, slopes, alpha=coefficients.gain)
+        if isinstance(lr, Tensor):
+            torch._foreach_sub_(weights, torch._foreach_mul(slopes, lr))
+            torch._foreach_sub_(weights, torch._foreach_mul(momenta, lr * coefficients.scale))
+        else:
+            torch._foreach_add_(weights, slopes, alpha=-lr)
+            torch._foreach_add_(weights, momenta, alpha=-lr * coefficients.scale)
 
 
 def mass_fused_(

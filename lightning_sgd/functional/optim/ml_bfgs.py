@@ -18,18 +18,18 @@ the coordinates, are sums of these products.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from lightning_sgd.functional.precision import accumulation_dtype
+from lightning_sgd.functional.optim import kernels
+from lightning_sgd.functional.precision import accumulation_dtype, widest_dtype
 
 _COLUMNS = 2**16
 """Elements of a row that are multiplied at a time on a CPU: they stay in the cache, and their sum is exact to 1e-6."""
-_CONVERTED_COLUMNS = 2**22
-"""The same for half-precision rows on other devices, which bounds the size of their float32 copies."""
 _MIN_QUANTA = 16
 """A typical stored element must be this many times the smallest positive number of its dtype."""
 
@@ -78,6 +78,11 @@ class InverseHessian(NamedTuple):
     inverse: Tensor
     weights: Tensor
 
+    def to(self, device: torch.device) -> InverseHessian:
+        """Copy the matrices from the host to a device, without waiting for it."""
+        inverse, weights = (x.to(device, non_blocking=True) for x in (self.inverse, self.weights))
+        return InverseHessian(self.gamma, inverse, weights)
+
     def coefficients(self, products: Tensor) -> Tensor:
         """Return the weights of the rows of S and Y in the direction.
 
@@ -85,9 +90,8 @@ class InverseHessian(NamedTuple):
             products: S g and Y g, one after the other, of shape (2M,).
         """
         by_step, by_change = products.chunk(2)
-        inverse, weights = self.inverse.to(products.device), self.weights.to(products.device)
-        first = inverse @ by_step
-        steps = inverse.T @ (weights @ first - self.gamma * by_change)
+        first = self.inverse @ by_step
+        steps = self.inverse.T @ (self.weights @ first - self.gamma * by_change)
         return torch.cat([steps, -self.gamma * first])
 
 
@@ -133,13 +137,14 @@ def multiply_rows(rows: Tensor, vectors: Tensor) -> Tensor:
     Returns:
         Of shape (m, k).
     """
-    width = _chunk_width(rows)
     # In float16 the square of 1e-4 is zero, and that of 256 is infinite.
     dtype = accumulation_dtype(vectors.dtype)
-    # MPS has no float64.
-    wide = torch.float32 if rows.device.type == "mps" else torch.float64
-    total = torch.zeros(len(rows), len(vectors), dtype=wide, device=rows.device)
-    for part, other in zip(rows.split(width, dim=1), vectors.split(width, dim=1), strict=True):
+    total = torch.zeros(
+        len(rows), len(vectors), dtype=widest_dtype(rows.device), device=rows.device
+    )
+    for part, other in column_chunks(
+        rows, vectors, copies=not rows.dtype == vectors.dtype == dtype
+    ):
         total += part.to(dtype) @ other.to(dtype).T
     return total
 
@@ -154,15 +159,23 @@ def add_rows_(vector: Tensor, rows: Tensor, coefficients: Tensor, scale: float) 
         scale: Factor of the vector.
     """
     weights = coefficients.to(vector.dtype)
-    width = _chunk_width(rows)
-    for part, columns in zip(vector.split(width), rows.split(width, dim=1), strict=True):
+    for columns, part in column_chunks(rows, vector, copies=rows.dtype != vector.dtype):
         torch.addmv(part, columns.to(part.dtype).T, weights, beta=scale, out=part)
 
 
-def _chunk_width(rows: Tensor) -> int:
-    if rows.device.type == "cpu":
-        return _COLUMNS
-    return _CONVERTED_COLUMNS if rows.itemsize == 2 else max(rows.shape[1], 1)
+def column_chunks(rows: Tensor, other: Tensor, *, copies: bool) -> Iterator[tuple[Tensor, Tensor]]:
+    """Split two tensors at the same columns.
+
+    Args:
+        rows: Of shape (m, n).
+        other: Of shape (n,), or (k, n) with k ≤ m.
+        copies: Whether the caller copies each chunk. If not, an accelerator takes all columns at once.
+    """
+    if rows.is_cpu:
+        width = _COLUMNS
+    else:
+        width = max(kernels.DEVICE_PORTION // max(len(rows), 1) if copies else rows.shape[1], 1)
+    return zip(rows.split(width, dim=-1), other.split(width, dim=-1), strict=True)
 
 
 def is_representable(square: float, num_elements: float, dtype: torch.dtype) -> bool:

@@ -1,4 +1,8 @@
-"""Blocks of parameters that share a Hessian approximation. Cross-rank sums are batched over all blocks."""
+"""Blocks of parameters that share a Hessian approximation. Cross-rank sums are batched over all blocks.
+
+So are reads from the device: a step waits for it once, to learn which gradients are finite, and twice more if it adds a
+curvature pair.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +13,12 @@ from typing import Any, NamedTuple, TypeAlias, TypedDict
 import torch
 from torch import Tensor
 
+from lightning_sgd._devices import to_host
 from lightning_sgd.functional.optim.ml_bfgs import (
     Damping,
     InverseHessian,
     add_rows_,
+    column_chunks,
     grown_scale,
     invert_hessian,
     is_representable,
@@ -85,6 +91,7 @@ class Block:
     def __init__(self, parts: list[Slice], group: Group, record: PairRecord) -> None:
         self.parts, self.group, self.record = parts, group, record
         self.hessian: InverseHessian | None = None
+        self.host_hessian: InverseHessian | None = None
         # A loaded history may have pairs.
         self.is_stale = group["num_steps"] > 2 * group["curvature_every_n_steps"]
         self.gradient_square = self.product = torch.zeros(())
@@ -191,10 +198,12 @@ def learn(blocks: list[Block], states: States) -> None:
     """Update each block's moving averages, and add a curvature pair if one is due."""
     squares = add_up([block.parts for block in blocks], squared_length)
     finite = []
-    for block, square in zip(blocks, squares, strict=True):
+    # Tensors without content cannot be asked.
+    known = to_host([torch.zeros(()) if square.is_meta else square for square in squares])
+    for block, square, value in zip(blocks, squares, known, strict=True):
         block.gradient_square = square
-        # What is not finite would stay in the history for good. Tensors without content cannot be asked.
-        if block.has_history and (square.is_meta or square.isfinite()):
+        # What is not finite would stay in the history for good.
+        if block.has_history and math.isfinite(value):
             finite.append(block)
     for block in finite:
         block.average(states)
@@ -213,7 +222,7 @@ def add_pairs(blocks: list[Block]) -> None:
     """Add a curvature pair to each block from the change in its averages since the last pair."""
     pairs = {part: _difference(block, part) for block in blocks for part in block.parts}
     sums = add_up([block.parts for block in blocks], lambda part: _measure(pairs[part]))
-    for block, measurements in zip(blocks, sums, strict=True):
+    for block, measurements in zip(blocks, to_host(sums), strict=True):
         weight = block.choose_weight(*measurements.tolist())
         if weight is None:
             continue
@@ -228,16 +237,23 @@ def add_pairs(blocks: list[Block]) -> None:
 def _measure(pair: Tensor) -> Tensor:
     """Return sᵀs, sᵀy, yᵀy and the number of nonzero elements of s."""
     products = multiply_rows(pair, pair)
-    return torch.stack([*products[0], products[1, 1], pair[0].count_nonzero().to(products)])
+    # Counting makes a mask.
+    counts = [step.count_nonzero() for _, step in column_chunks(pair, pair[0], copies=True)]
+    return torch.stack([*products[0], products[1, 1], torch.stack(counts).sum().to(products)])
 
 
 def _difference(block: Block, part: Slice) -> Tensor:
-    """Return the step and the change of the gradient, of shape (2, n)."""
-    pair = part.averages[:2] - part.averages[2:]
+    """Return the step and the change of the gradient, of shape (2, n).
+
+    They overwrite the averages of the last pair, which :meth:`Block.begin_pair` replaces next.
+    """
+    pair = torch.sub(part.averages[:2], part.averages[2:], out=part.averages[2:])
     momentum = block.group["pair_momentum"]
     if momentum and block.hessian is not None:
         num_pairs = len(part.pairs) // 2
-        pair.lerp_(part.pairs[num_pairs - 1 :: num_pairs].to(pair.dtype), momentum)
+        last = part.pairs[num_pairs - 1 :: num_pairs]
+        for new, old in column_chunks(pair, last, copies=last.dtype != pair.dtype):
+            new.lerp_(old.to(pair.dtype), momentum)
     return pair
 
 
@@ -248,9 +264,10 @@ def renew_hessians(blocks: list[Block]) -> None:
         [block.parts for block in stale],
         lambda part: multiply_rows(part.pairs, part.pairs[len(part.pairs) // 2 :]),
     )
-    for block, products in zip(stale, sums, strict=True):
-        # On the host, where numbers are compared.
-        block.hessian = invert_hessian(products.cpu())
+    for block, products in zip(stale, to_host(sums), strict=True):
+        # On the host, where numbers are compared. Kept there, because MPS reads it after `to` has returned.
+        block.host_hessian = hessian = invert_hessian(products)
+        block.hessian = None if hessian is None else hessian.to(block.parts[0].vector.device)
         block.is_stale = False
 
 
@@ -285,9 +302,10 @@ def shorten(blocks: list[Block]) -> None:
     lengths = add_up([block.parts for block, _ in limited], squared_length)
     for (block, ratio), square in zip(limited, lengths, strict=True):
         longest = ratio**2 * block.gradient_square
-        # A length that is not a number is not hidden.
-        if square > longest:
-            block.stretch((longest / square).sqrt())
+        # A length that is not a number is not hidden. An accelerator multiplies by 1 instead of being waited for.
+        is_long = square > longest
+        if not is_long.is_cpu or is_long:
+            block.stretch(torch.where(is_long, (longest / square).sqrt(), 1.0))
 
 
 def rescale(blocks: list[Block]) -> None:
@@ -315,14 +333,14 @@ def describe(blocks: list[Block]) -> CurvatureStats:
     measured = [record["measured"] for record in records if record["num_pairs"]]
     damped = [record["damped"] for record in records if record["damped"]]
     lengths = add_up([block.parts for block in blocks], squared_length)
-    direction, gradient, product = (
-        sum(float(value) for value in values)
-        for values in (
-            lengths,
-            [block.gradient_square for block in blocks],
-            [block.product for block in blocks],
-        )
+    values = to_host(
+        [
+            value
+            for block, length in zip(blocks, lengths, strict=True)
+            for value in (length, block.gradient_square, block.product)
+        ]
     )
+    direction, gradient, product = (sum(map(float, values[first::3])) for first in range(3))
     is_moving = direction > 0 and gradient > 0
     return CurvatureStats(
         measured=fmean(measured) if measured else math.nan,

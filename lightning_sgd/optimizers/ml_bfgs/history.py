@@ -15,6 +15,7 @@ from torch import Tensor
 
 from lightning_sgd._distributed import AddsUp
 from lightning_sgd._validation import expect
+from lightning_sgd.functional.optim.kernels import converted
 from lightning_sgd.functional.optim.ml_bfgs import multiply_rows
 from lightning_sgd.optimizers._shards import (
     bucket_of,
@@ -96,8 +97,9 @@ class Slice:
         """Add ``decay`` times the weights to the gradients that are there."""
         there = [index for index, param in enumerate(self.params) if param.grad is not None]
         if decay and there:
-            weights = self._wide([self.params[i] for i in there])
-            torch._foreach_add_([self.views[i] for i in there], weights, alpha=decay)
+            weights, gradients = self._weights_and_gradients(there)
+            for own, wide in converted(gradients, weights):
+                torch._foreach_add_(own, wide, alpha=decay)
 
     def average(self, beta: float, counts: list[int]) -> None:
         """Update the moving averages of the weights and gradients.
@@ -110,7 +112,8 @@ class Slice:
         if old:
             for row, values in enumerate(self._weights_and_gradients(old)):
                 averages = [self.average_views[place][row] for place in old]
-                torch._foreach_lerp_(averages, values, 1 - beta)
+                for own, wide in converted(averages, values):
+                    torch._foreach_lerp_(own, wide, 1 - beta)
         self._begin([place for place, count in enumerate(counts) if count == 1])
 
     def accumulate(self, beta: float, counts: list[int], gradient_scale: float) -> None:
@@ -120,7 +123,8 @@ class Slice:
             for row, values in enumerate(self._weights_and_gradients(old)):
                 sums = [self.average_views[place][row] for place in old]
                 torch._foreach_mul_(sums, beta)
-                torch._foreach_add_(sums, values, alpha=gradient_scale if row else 1.0)
+                for own, wide in converted(sums, values):
+                    torch._foreach_add_(own, wide, alpha=gradient_scale if row else 1.0)
         new = [place for place, count in enumerate(counts) if count == 1]
         self._begin(new, gradient_scale)
 
@@ -129,17 +133,13 @@ class Slice:
         weights, gradients = self._weights_and_gradients(places)
         for place, weight, gradient in zip(places, weights, gradients, strict=True):
             rows = self.average_views[place]
-            for row, value in zip(rows, (weight, gradient * gradient_scale) * 2, strict=True):
-                row.copy_(value)
+            for first in (0, 2):
+                rows[first].copy_(weight)
+                torch.mul(gradient, gradient_scale, out=rows[first + 1])
 
     def _weights_and_gradients(self, places: list[int]) -> tuple[list[Tensor], list[Tensor]]:
-        weights = self._wide([self.params[place] for place in places])
+        weights = local_parts([self.params[place] for place in places])
         return weights, [self.views[place] for place in places]
-
-    def _wide(self, params: list[Tensor]) -> list[Tensor]:
-        """Return the local parts in the type of the averages."""
-        parts = [part.detach() for part in local_parts(params)]
-        return [part.to(self.vector.dtype) for part in parts]
 
 
 def add_up(blocks: list[list[Slice]], measure: Callable[[Slice], Tensor]) -> list[Tensor]:
@@ -202,7 +202,7 @@ def _free_bytes(device: torch.device) -> int | None:
     if device.type != "cpu":
         return None
     try:
-        with Path("/proc/meminfo").open() as lines:
+        with Path("/proc/meminfo").open(encoding="utf-8") as lines:
             (available,) = (line for line in lines if line.startswith("MemAvailable"))
         return int(available.split()[1]) * 1024
     except (OSError, ValueError):

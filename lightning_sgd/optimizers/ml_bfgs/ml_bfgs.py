@@ -21,6 +21,7 @@ from lightning_sgd._validation import (
     is_number,
     warn_no_effect,
 )
+from lightning_sgd.functional.optim.kernels import portions
 from lightning_sgd.functional.optim.momentum_steps import (
     fused_sgd_works,
     sgd_for_loop_,
@@ -104,7 +105,8 @@ class MLBFGS(GroupwiseOptimizer):
     Shapes: parameters of any shape, real floating-point, dense gradients; optionally sharded by FSDP2, where every
     rank keeps the history of its part.
     Cost: 2M + 6 buffers of the size of the parameters, 26 for M = 10, where Adam has two; two passes over the 2M
-    of the history per step, and, if parameters are sharded, three all-reduces of at most 2M numbers.
+    of the history per step, and, if parameters are sharded, three all-reduces of at most 2M numbers. On an
+    accelerator, one host synchronization per step, and three in a step that adds a pair.
 
     Args:
         params: Parameters or parameter groups. A group has its own history and may override any argument below.
@@ -319,15 +321,12 @@ class MLBFGS(GroupwiseOptimizer):
         for kind, (owners, lists) in tensors_by_type(self, group, "momentum_buffer").items():
             params, _, buffers = lists
             step = self.select_kernel(_KERNELS, group, kind)
-            step(
-                params,
-                [self._directions[owner].to(kind.dtype) for owner in owners],
-                buffers,
-                lr=lr_on(kind.device, group["lr"]),
-                momentum=group["momentum"],
-                # It is in the directions already.
-                weight_decay=0.0,
-            )
+            lr = lr_on(kind.device, group["lr"])
+            directions = [self._directions[owner] for owner in owners]
+            for _, (weights, wide, momenta) in portions((params, directions, buffers), None):
+                own = [direction.to(kind.dtype) for direction in wide]
+                # The decay is in the directions already.
+                step(weights, own, momenta, lr=lr, momentum=group["momentum"], weight_decay=0.0)
 
     def finish_loading(self, loaded: StateDict) -> None:
         """Convert the loaded state to the form that ``step`` expects."""
