@@ -32,6 +32,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_sgd import AdversarialTraining, LpAttack
+from lightning_sgd._terminal import speak_to_any_terminal
 
 EPS, STEPS, BATCH = 8 / 255, 10, 32
 STEP_SIZE = 2 / 255
@@ -255,7 +256,9 @@ def save_table(path: Path, table: Table) -> None:
     console = Console(width=120)
     with console.capture() as lines:
         console.print(table)
-    path.write_text("\n".join(map(str.rstrip, lines.get().strip().splitlines())) + "\n")
+    path.write_text(
+        "\n".join(map(str.rstrip, lines.get().strip().splitlines())) + "\n", encoding="utf-8"
+    )
 
 
 def main() -> None:
@@ -276,4 +279,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

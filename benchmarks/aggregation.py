@@ -16,7 +16,6 @@ import importlib.util
 import json
 import platform
 import random
-import resource
 import statistics
 import sys
 import time
@@ -34,6 +33,7 @@ from rich.table import Table
 from torch import Tensor
 
 from lightning_sgd import ALIE, ARC, IPM, NNM, Bucketing, CenteredClipping, Clip, get_aggregator
+from lightning_sgd._terminal import speak_to_any_terminal
 
 Function = Callable[[Tensor], Any]
 
@@ -336,8 +336,12 @@ def large(clock: Callable[[], float]) -> str:
         start = clock()
         get_aggregator(name, 2)(rows)
         seconds = clock() - start
-        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20
-        lines.append(f"{name} {seconds:.1f} s (peak so far {peak:.2f} GiB)")
+        lines.append(f"{name} {seconds:.1f} s")
+        if sys.platform == "linux":  # Windows has no such module, and macOS counts in other units
+            import resource
+
+            peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20
+            lines[-1] += f" (peak so far {peak:.2f} GiB)"
     return "8 rows of 10⁸ numbers, 2.98 GiB: " + ", ".join(lines) + "."
 
 
@@ -358,7 +362,7 @@ def describe(options: argparse.Namespace) -> str:
 
 def _cpu_name() -> str:
     info = Path("/proc/cpuinfo")
-    lines = info.read_text().splitlines() if info.exists() else []
+    lines = info.read_text(encoding="utf-8").splitlines() if info.exists() else []
     names = [line.split(":", 1)[1].strip() for line in lines if line.startswith("model name")]
     return names[0] if names else platform.processor() or platform.machine()
 
@@ -373,7 +377,7 @@ def save(path: Path, tables: list[Table], description: str) -> None:
             console.print(table)
         parts.append("\n".join(map(str.rstrip, lines.get().strip().splitlines())))
     command = " ".join(["python benchmarks/aggregation.py", *sys.argv[1:]])
-    path.write_text("\n\n".join([f"`{command}`", *parts, description]) + "\n")
+    path.write_text("\n\n".join([f"`{command}`", *parts, description]) + "\n", encoding="utf-8")
 
 
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
@@ -417,9 +421,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
         options.output.mkdir(parents=True, exist_ok=True)
         record = {"on": description, "results": [asdict(r) for r in results], "mistakes": wrong}
         text = json.dumps(record, indent=1, ensure_ascii=False)
-        (options.output / "aggregation_cpu.json").write_text(text + "\n")
+        (options.output / "aggregation_cpu.json").write_text(text + "\n", encoding="utf-8")
         save(options.output / "aggregation_cpu.md", tables, description)
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

@@ -30,6 +30,8 @@ from torch import Tensor
 from torch.multiprocessing.spawn import start_processes
 
 from lightning_sgd import get_aggregator
+from lightning_sgd._processes import START_METHOD
+from lightning_sgd._terminal import speak_to_any_terminal
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic, send_traffic
 from lightning_sgd.strategies._base.replica import GradientReplica
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
@@ -151,7 +153,9 @@ def main() -> None:
     parser.add_argument("--output", type=Path, help="Markdown file for the table")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        start_processes(work, args=(args, Path(folder)), nprocs=args.num_ranks, start_method="fork")
+        start_processes(
+            work, args=(args, Path(folder)), nprocs=args.num_ranks, start_method=START_METHOD
+        )
         seconds, sent = torch.load(Path(folder) / "found")
 
     gradient = 4 * args.num_parameters
@@ -174,8 +178,9 @@ def main() -> None:
     )
     if args.output:
         lines = map(str.rstrip, console.export_text().splitlines())  # rich pads every line
-        args.output.write_text("\n".join(lines).strip() + "\n")
+        args.output.write_text("\n".join(lines).strip() + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

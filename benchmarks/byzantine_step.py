@@ -35,6 +35,8 @@ from torch import Tensor, nn
 from torch.multiprocessing.spawn import start_processes
 
 from lightning_sgd import ByzantineStrategy
+from lightning_sgd._processes import START_METHOD
+from lightning_sgd._terminal import speak_to_any_terminal
 
 WARM_UP = 3
 """Steps before those that count: DDP rearranges its buckets in the second."""
@@ -157,7 +159,7 @@ def main() -> None:
             run_module("benchmarks.byzantine_step", args.num_ranks, args.rate, folder)
         else:
             given = (args, folder, f"file://{folder}/meet")
-            start_processes(work, args=given, nprocs=args.num_ranks, start_method="fork")
+            start_processes(work, args=given, nprocs=args.num_ranks, start_method=START_METHOD)
         seconds = torch.load(folder / "found")
     console = Console(width=120, record=True)
     console.print(table_of(seconds))
@@ -168,8 +170,9 @@ def main() -> None:
     )
     if args.output:
         rows = map(str.rstrip, console.export_text().splitlines())  # rich pads every line
-        args.output.write_text("\n".join(rows).strip() + "\n")
+        args.output.write_text("\n".join(rows).strip() + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

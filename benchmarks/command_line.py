@@ -20,6 +20,8 @@ from rich.box import MARKDOWN
 from rich.console import Console
 from rich.table import Table
 
+from lightning_sgd._terminal import speak_to_any_terminal
+
 STEPS = 100_000
 PLAIN = """
 import lightning.pytorch.demos.boring_classes
@@ -39,7 +41,7 @@ def write_metrics(folder: Path) -> None:
         loss = math.exp(-step / STEPS) + 0.1 * math.sin(step)
         validation = f"{loss:.6f}" if step % 1000 == 999 else ""
         lines.append(f"{step},{loss:.6f},{1 - loss / 2:.6f},0.1,{validation}")
-    (folder / "metrics.csv").write_text("\n".join(lines) + "\n")
+    (folder / "metrics.csv").write_text("\n".join(lines) + "\n", encoding="utf-8")
 
 
 def cpu_seconds(command: list[str], folder: Path) -> float:
@@ -82,8 +84,9 @@ def main() -> None:
     lines.print(table)
     if args.output:
         text = "\n".join(line.rstrip() for line in lines.export_text().strip().splitlines())
-        args.output.write_text(text + "\n")
+        args.output.write_text(text + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

@@ -22,6 +22,8 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from torch import Tensor, nn
 
 from lightning_sgd import CommunicationMonitor
+from lightning_sgd._processes import START_METHOD
+from lightning_sgd._terminal import speak_to_any_terminal
 
 WARM_UP, STEPS = 50, 200
 GOAL = 0.005
@@ -57,7 +59,7 @@ def time_step(folder: str, *callbacks: Callback) -> float:
         default_root_dir=folder,
         accelerator="cpu",
         devices=2,
-        strategy="ddp_fork",
+        strategy=f"ddp_{START_METHOD}",
         max_epochs=1,
         callbacks=list(callbacks),
         logger=False,
@@ -93,8 +95,9 @@ def main() -> None:
     )
     print(text)
     if args.output:
-        args.output.write_text(text)
+        args.output.write_text(text, encoding="utf-8")
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

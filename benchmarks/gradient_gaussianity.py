@@ -28,6 +28,7 @@ from scipy import stats
 from torch import Tensor
 
 from lightning_sgd import anderson_darling, gradient_gaussianity, jarque_bera, shapiro_wilk
+from lightning_sgd._terminal import speak_to_any_terminal
 
 PAIRS: dict[str, tuple[Callable[[Tensor], object], Callable[..., object]]] = {
     "Shapiro-Wilk": (shapiro_wilk, stats.shapiro),
@@ -128,8 +129,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     print(f"{on}. CPU times, medians over {rounds} rounds.")
     if options.json:
         record = {"on": on, "results": [asdict(r) for r in results], "verdict_seconds": verdicts}
-        options.json.write_text(json.dumps(record, indent=1) + "\n")
+        options.json.write_text(json.dumps(record, indent=1) + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

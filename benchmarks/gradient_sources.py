@@ -24,6 +24,7 @@ from rich.table import Table
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_sgd import CriticalBatchSizeMonitor
+from lightning_sgd._terminal import speak_to_any_terminal
 
 ACCUMULATE, WIDTH = 4, 65536
 CASES: dict[str, dict[str, Any] | None] = {
@@ -117,11 +118,12 @@ def main() -> None:
     print(text)
     if arguments.output:
         arguments.output.mkdir(parents=True, exist_ok=True)
-        (arguments.output / "gradient_sources_cpu.md").write_text(text)
+        (arguments.output / "gradient_sources_cpu.md").write_text(text, encoding="utf-8")
         (arguments.output / "gradient_sources_cpu.json").write_text(
-            json.dumps(best, indent=1) + "\n"
+            json.dumps(best, indent=1) + "\n", encoding="utf-8"
         )
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

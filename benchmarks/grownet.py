@@ -34,6 +34,7 @@ from sklearn.preprocessing import LabelEncoder, StandardScaler
 from threadpoolctl import threadpool_limits
 from torch import nn
 
+from lightning_sgd._terminal import speak_to_any_terminal
 from lightning_sgd.estimators import GrowNetClassifier, GrowNetRegressor
 
 Metric: TypeAlias = Literal["RMSE", "AUC", "accuracy"]
@@ -201,9 +202,10 @@ def main() -> None:
     lines.print(tabulate(runs, title, "rows_per_second", lambda x: f"{fmean(x) / 1000:.0f}"))
     if args.output:
         text = "\n".join(line.rstrip() for line in lines.export_text().strip().splitlines())
-        args.output.write_text(text + "\n")
-        args.output.with_suffix(".json").write_text(json.dumps(runs) + "\n")
+        args.output.write_text(text + "\n", encoding="utf-8")
+        args.output.with_suffix(".json").write_text(json.dumps(runs) + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

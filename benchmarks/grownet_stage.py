@@ -26,6 +26,7 @@ from torch import Tensor, nn
 from torch.nn.functional import mse_loss
 
 from lightning_sgd import GrowNet
+from lightning_sgd._terminal import speak_to_any_terminal
 from lightning_sgd.estimators import GrowNetRegressor
 
 SIZES = ((2000, 10, 64), (100_000, 30, 2048))
@@ -106,8 +107,9 @@ def main() -> None:
     lines.print(table)
     if args.output:
         text = "\n".join(line.rstrip() for line in lines.export_text().strip().splitlines())
-        args.output.write_text(text + "\n")
+        args.output.write_text(text + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

@@ -37,10 +37,12 @@ from torch.nn.functional import binary_cross_entropy_with_logits as logistic_los
 from torch.utils.data import DataLoader, Dataset
 
 from lightning_sgd import HogwildStrategy
+from lightning_sgd._processes import START_METHOD
+from lightning_sgd._terminal import speak_to_any_terminal
 
 NUM_FEATURES, WIDTH, LR = 20, 16, 2.0
 WARM_UP = 5
-PROCESSES: dict[str, Any] = {"start_method": "fork", "timeout": timedelta(seconds=120)}
+PROCESSES: dict[str, Any] = {"start_method": START_METHOD, "timeout": timedelta(seconds=120)}
 
 Batch: TypeAlias = tuple[torch.Tensor, torch.Tensor]
 Result: TypeAlias = dict[str, float]
@@ -202,7 +204,7 @@ def by_hand(task: Task) -> Result:
     table.share_memory()
     with tempfile.TemporaryDirectory() as folder:
         arguments = table, data, Path(folder)
-        start_processes(work, arguments, nprocs=2, start_method="fork")
+        start_processes(work, arguments, nprocs=2, start_method=START_METHOD)
         return {"speed": speed(Path(folder), task.num_batches), "loss": final_loss(table, data)}
 
 
@@ -294,9 +296,12 @@ def main() -> None:
     print(page)
     if args.output:
         name = f"hogwild_cpu_{args.batch_size}"
-        (args.output / f"{name}.md").write_text(page)
-        (args.output / f"{name}.json").write_text(json.dumps(found, indent=1) + "\n")
+        (args.output / f"{name}.md").write_text(page, encoding="utf-8")
+        (args.output / f"{name}.json").write_text(
+            json.dumps(found, indent=1) + "\n", encoding="utf-8"
+        )
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

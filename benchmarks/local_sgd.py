@@ -37,13 +37,15 @@ from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import (
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_sgd import GossipPGAStrategy, LocalSGDStrategy, OverlapLocalSGDStrategy
+from lightning_sgd._processes import START_METHOD
 from lightning_sgd._protocols import CountsTraffic
+from lightning_sgd._terminal import speak_to_any_terminal
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
 from lightning_sgd.strategies._base.preemption import SIGTERM_HOOK
 
 WARM_UP = 10
 SELDOM = 100
-PROCESSES: dict[str, Any] = {"start_method": "fork", "timeout": timedelta(seconds=60)}
+PROCESSES: dict[str, Any] = {"start_method": START_METHOD, "timeout": timedelta(seconds=60)}
 """Settings of every strategy."""
 
 
@@ -217,7 +219,7 @@ def as_page(table: str, args: argparse.Namespace, num_parameters: int) -> str:
 def processor() -> str:
     """Return the name of the processor."""
     info = Path("/proc/cpuinfo")
-    lines = info.read_text().splitlines() if info.exists() else []
+    lines = info.read_text(encoding="utf-8").splitlines() if info.exists() else []
     names = [line.split(":", 1)[1].strip() for line in lines if line.startswith("model name")]
     return names[0] if names else "unknown processor"
 
@@ -240,8 +242,9 @@ def main() -> None:
     page = as_page(as_table(measure_all(args), ddp_bytes), args, num_parameters)
     print(page)
     if args.output:
-        args.output.write_text(page)
+        args.output.write_text(page, encoding="utf-8")
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

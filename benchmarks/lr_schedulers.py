@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LRScheduler
 
 from lightning_sgd import BiasedSGDLR, BiasedSGDProblem, DiminishingLR
+from lightning_sgd._terminal import speak_to_any_terminal
 
 BASELINE = "LambdaLR"
 CANDIDATES: dict[str, Callable[[Optimizer], LRScheduler]] = {
@@ -84,8 +85,9 @@ def main() -> None:
     table = "\n".join(lines)
     print(table)
     if args.output:
-        args.output.write_text(table + "\n")
+        args.output.write_text(table + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

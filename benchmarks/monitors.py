@@ -37,6 +37,7 @@ from lightning_sgd import (
     TailIndexMonitor,
     TangentKernelMonitor,
 )
+from lightning_sgd._terminal import speak_to_any_terminal
 
 HOOKS = (
     "on_fit_start",
@@ -199,8 +200,11 @@ def main() -> None:
         table.add_row(r.job, r.monitor, *times, f"{r.share:.2%}")
     Console(width=100).print(table)
     if arguments.json:
-        arguments.json.write_text(json.dumps([asdict(r) for r in results], indent=2) + "\n")
+        arguments.json.write_text(
+            json.dumps([asdict(r) for r in results], indent=2) + "\n", encoding="utf-8"
+        )
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

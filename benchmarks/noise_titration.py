@@ -24,6 +24,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from lightning_sgd import DigitsClassifier, PatchTrigger, noise_probes, titration_curve
+from lightning_sgd._terminal import speak_to_any_terminal
 
 TARGET = 3
 NUM_CLASSES = 10
@@ -143,7 +144,7 @@ def main() -> None:
     lines.print(table(results))
     if args.output:
         text = "\n".join(line.rstrip() for line in lines.export_text().strip().splitlines())
-        args.output.write_text(text + "\n")
+        args.output.write_text(text + "\n", encoding="utf-8")
     print(f"A curve takes {cost:.2f} times as long as its forward passes alone.")
 
 
@@ -159,4 +160,5 @@ def table(results: Sequence[Result]) -> Table:
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

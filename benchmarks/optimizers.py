@@ -34,6 +34,7 @@ from torch.optim.swa_utils import AveragedModel
 from torch.utils._pytree import tree_leaves
 
 from lightning_sgd import MLBFGS, TRSGD, MaSS, NovoGrad, SignProx, TRAdam
+from lightning_sgd._terminal import speak_to_any_terminal
 from lightning_sgd.functional.optim.averaging import AverageKind, IterateAverage
 
 if TYPE_CHECKING:
@@ -405,7 +406,7 @@ def describe(method: str, device: torch.device) -> str:
 def cpu_name() -> str:
     """What the machine calls its processor."""
     info = Path("/proc/cpuinfo")
-    lines = info.read_text().splitlines() if info.exists() else []
+    lines = info.read_text(encoding="utf-8").splitlines() if info.exists() else []
     names = [line.split(":", 1)[1].strip() for line in lines if line.startswith("model name")]
     return names[0] if names else platform.processor() or platform.machine()
 
@@ -419,7 +420,7 @@ def write_markdown(path: Path, table: Table, description: str) -> None:
     with console.capture() as lines:
         console.print(table)
     command = " ".join(["python benchmarks/optimizers.py", *sys.argv[1:]])
-    path.write_text(f"`{command}`\n\n{lines.get().strip()}\n\n{description}\n")
+    path.write_text(f"`{command}`\n\n{lines.get().strip()}\n\n{description}\n", encoding="utf-8")
 
 
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
@@ -461,10 +462,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     print(description)
     if options.json:
         record = {"on": description, "results": [asdict(result) for result in results]}
-        options.json.write_text(json.dumps(record, indent=1) + "\n")
+        options.json.write_text(json.dumps(record, indent=1) + "\n", encoding="utf-8")
     if options.markdown:
         write_markdown(options.markdown, table, description)
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

@@ -46,6 +46,8 @@ from lightning_sgd import (
     PrioritySampling,
     SumTree,
 )
+from lightning_sgd._processes import START_METHOD
+from lightning_sgd._terminal import speak_to_any_terminal
 
 BATCH = 256
 STEPS_PER_TURN = 4
@@ -252,7 +254,7 @@ def work(rank: int, num_ranks: int, folder: str, num_steps: int) -> None:
             1e6 * waited / num_steps,
             num_steps * BATCH / num_ranks / total,
         ]
-        Path(folder, f"{num_ranks}.json").write_text(json.dumps(times))
+        Path(folder, f"{num_ranks}.json").write_text(json.dumps(times), encoding="utf-8")
     dist.destroy_process_group()
 
 
@@ -265,8 +267,10 @@ def by_ranks(quick: bool) -> Table:
     with tempfile.TemporaryDirectory() as folder:
         for num_ranks in (1, 2, 4):
             arguments = (num_ranks, folder, num_steps)
-            start_processes(work, args=arguments, nprocs=num_ranks, start_method="fork")
-            cpu, waited, speed = json.loads(Path(folder, f"{num_ranks}.json").read_text())
+            start_processes(work, args=arguments, nprocs=num_ranks, start_method=START_METHOD)
+            cpu, waited, speed = json.loads(
+                Path(folder, f"{num_ranks}.json").read_text(encoding="utf-8")
+            )
             there = (num_ranks - 1) * (LATENCY + 4 * BATCH / num_ranks / BANDWIDTH)
             table.add_row(
                 str(num_ranks), f"{cpu:.0f}", f"{waited:.0f}", f"{1e6 * there:.0f}", f"{speed:,.0f}"
@@ -292,7 +296,9 @@ def save_table(path: Path, table: Table) -> None:
     console = Console(width=120)
     with console.capture() as lines:
         console.print(table)
-    path.write_text("\n".join(map(str.rstrip, lines.get().strip().splitlines())) + "\n")
+    path.write_text(
+        "\n".join(map(str.rstrip, lines.get().strip().splitlines())) + "\n", encoding="utf-8"
+    )
 
 
 def main() -> None:
@@ -324,4 +330,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

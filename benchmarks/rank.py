@@ -40,6 +40,7 @@ from rich.table import Table
 from torch import nn
 
 from lightning_sgd import RankMonitor
+from lightning_sgd._terminal import speak_to_any_terminal
 from lightning_sgd.functional.spectra.spectral_stats import spectral_stats_of
 from lightning_sgd.functional.spectra.weight_matrices import find_weight_matrices
 
@@ -267,8 +268,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     print(description)
     if options.json:
         record = {"on": description, "results": [asdict(result) for result in results]}
-        options.json.write_text(json.dumps(record, indent=1) + "\n")
+        options.json.write_text(json.dumps(record, indent=1) + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

@@ -34,10 +34,12 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_sgd import MLBFGS, ShardedStepStrategy
+from lightning_sgd._processes import START_METHOD
+from lightning_sgd._terminal import speak_to_any_terminal
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic, broadcast_traffic
 
 WARM_UP = 5
-PROCESSES: dict[str, Any] = {"start_method": "fork", "timeout": timedelta(seconds=60)}
+PROCESSES: dict[str, Any] = {"start_method": START_METHOD, "timeout": timedelta(seconds=60)}
 OPTIMIZERS: dict[str, tuple[type[Optimizer], dict[str, Any]]] = {
     "AdamW": (torch.optim.AdamW, {"lr": 1e-3}),
     # So that the history is full, and steps are as slow as they get, from the twelfth on.
@@ -196,8 +198,9 @@ def main() -> None:
     page = f"`{command}`\n\n{as_table(runs, 4 * num_parameters)}\n\n{fill(conditions, 120)}\n"
     print(page)
     if args.output:
-        args.output.write_text(page)
+        args.output.write_text(page, encoding="utf-8")
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

@@ -31,6 +31,8 @@ from torch.multiprocessing.spawn import start_processes
 from torch.nn.parallel import DistributedDataParallel
 
 from lightning_sgd import StoSign, majority_vote, pack_signs
+from lightning_sgd._processes import START_METHOD
+from lightning_sgd._terminal import speak_to_any_terminal
 from lightning_sgd.functional.distributed.sign_votes import unpack_signs
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
 from lightning_sgd.strategies._base.replica import GradientReplica
@@ -199,7 +201,7 @@ def main() -> None:
             run_module("benchmarks.stochastic_sign", args.num_ranks, args.rate, folder)
         else:
             given = (args, folder, f"file://{folder}/meet")
-            start_processes(work, args=given, nprocs=args.num_ranks, start_method="fork")
+            start_processes(work, args=given, nprocs=args.num_ranks, start_method=START_METHOD)
         found, num_bytes = torch.load(folder / "found")
     together = Table(box=MARKDOWN)
     together.add_column("one gradient")
@@ -217,8 +219,9 @@ def main() -> None:
     )
     if args.output:
         lines = map(str.rstrip, console.export_text().splitlines())  # rich pads every line
-        args.output.write_text("\n".join(lines).strip() + "\n")
+        args.output.write_text("\n".join(lines).strip() + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

@@ -12,7 +12,6 @@ import argparse
 import gc
 import importlib
 import multiprocessing
-import resource
 import sys
 import tempfile
 import time
@@ -27,6 +26,8 @@ import pyarrow as pa
 from pyarrow import csv
 
 from lightning_sgd import TableDataModule
+from lightning_sgd._processes import START_METHOD
+from lightning_sgd._terminal import speak_to_any_terminal
 from lightning_sgd.data.tables.reading import read_table
 
 pandas = importlib.import_module("pandas")  # it has no type information
@@ -73,8 +74,13 @@ def first_batch(path: Path) -> object:
 
 def measure(task: Callable[[Path], object], path: Path, small: Path) -> tuple[float, float, int]:
     """Return wall-clock seconds, CPU seconds and the growth of the resident set in bytes."""
+    import resource  # not on Windows
+
     task(small)  # loads the code
-    before = int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
+    before = (
+        int(Path("/proc/self/statm").read_text(encoding="utf-8").split()[1])
+        * resource.getpagesize()
+    )
     wall, cpu = time.perf_counter(), time.process_time()
     task(path)
     wall, cpu = time.perf_counter() - wall, time.process_time() - cpu
@@ -83,7 +89,7 @@ def measure(task: Callable[[Path], object], path: Path, small: Path) -> tuple[fl
 
 def forked(function: Callable[..., Any], *args: Any) -> Any:
     """Call a function in a new process, so that no freed memory is left over for the next one."""
-    with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
+    with ProcessPoolExecutor(1, multiprocessing.get_context(START_METHOD)) as pool:
         return pool.submit(function, *args).result()
 
 
@@ -93,6 +99,8 @@ def main() -> None:
     parser.add_argument("--rows", type=int, default=1_000_000, help="rows (default: a million)")
     parser.add_argument("--rounds", type=int, default=5, help="timing rounds (default: 5)")
     args = parser.parse_args()
+    if START_METHOD != "fork":
+        parser.error("this benchmark needs Linux: it forks, and reads memory use from /proc")
     tasks = {
         "`pandas.read_csv`": pandas.read_csv,
         "Read and convert": read,
@@ -122,4 +130,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

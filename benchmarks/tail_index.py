@@ -26,6 +26,7 @@ from rich.table import Table
 from torch import Tensor
 
 from lightning_sgd import dyadic_tail_index, sample_stable
+from lightning_sgd._terminal import speak_to_any_terminal
 
 ALPHA = 1.5
 
@@ -135,8 +136,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     print(f"{on}. Medians over {rounds} rounds.")
     if options.json:
         record = {"on": on, "results": [asdict(result) for result in results]}
-        options.json.write_text(json.dumps(record, indent=1) + "\n")
+        options.json.write_text(json.dumps(record, indent=1) + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

@@ -25,6 +25,7 @@ from torch import Tensor, nn
 from torch.func import functional_call, jacrev, vmap
 
 from lightning_sgd import DescentStep, ErrorCurve, TangentKernelOperator, lanczos_topk
+from lightning_sgd._terminal import speak_to_any_terminal
 
 T = TypeVar("T")
 NUM_OUTPUTS, TIMES = 10, (0, 10, 19, 30)
@@ -130,8 +131,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     print(f"{on}. CPU times, medians over {rounds} rounds.")
     if options.json:
         record = {"on": on, "results": [asdict(r) for r in results]}
-        options.json.write_text(json.dumps(record, indent=1) + "\n")
+        options.json.write_text(json.dumps(record, indent=1) + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from torch.optim import SGD, Adam, Optimizer
 
 from lightning_sgd import MLBFGS, TRSGD, MaSS, NovoGrad, abs_population_loss, make_teacher
+from lightning_sgd._terminal import speak_to_any_terminal
 from lightning_sgd.functional.teacher_student.alignment import align
 from lightning_sgd.functional.teacher_student.initialization import initial_students
 
@@ -96,9 +97,10 @@ def main() -> None:
     lines.print(table)
     if options.output:
         text = "\n".join(line.rstrip() for line in lines.export_text().strip().splitlines())
-        options.output.write_text(text + "\n")
+        options.output.write_text(text + "\n", encoding="utf-8")
     print(f"Loss and gradient of 64 students, 8 teachers, 100 inputs: {milliseconds():.2f} ms")
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

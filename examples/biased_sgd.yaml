@@ -15,7 +15,7 @@ lr_scheduler:
   init_args:
     problem:
       m: 0.1                        # the weight decay
-      L: 12.2                       # cross-entropy of a linear layer: (‖image‖² + 1)/2 + decay, and ‖image‖² ≤ 23.1
+      L: 12.2                       # cross-entropy of a linear layer: (|image|^2 + 1)/2 + decay, and |image|^2 <= 23.1
       assumption: strongly_convex   # a convex loss with weight decay
       G2: 0.56                      # mean squared norm of a mini-batch gradient at the optimum
     U0: 15.0                        # squared distance of the initial weights from the optimum

@@ -9,12 +9,12 @@ optimizer:
     lr: 1.0                         # set by the scheduler; only ratios between parameter groups matter
     weight_decay: 0.03
 
-# The learning rate starts at 1/(2L) and is halved after 4L/μ = 1613 steps.
+# The learning rate starts at 1/(2L) and is halved after 4L/mu = 1613 steps.
 lr_scheduler:
   class_path: lightning_sgd.DiminishingLR
   init_args:
     mu: 0.03                        # the weight decay
-    L: 12.1                         # cross-entropy of a linear layer: (‖image‖² + 1)/2 + decay, and ‖image‖² ≤ 23.1
+    L: 12.1                         # cross-entropy of a linear layer: (|image|^2 + 1)/2 + decay, and |image|^2 <= 23.1
 
 model:
   class_path: lightning_sgd.DigitsClassifier

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 from lightning_sgd import PrioritySampling, RankMonitor, param_groups
 
 LENGTH, WIDTH = 64, 64
-LINES = (Path(__file__).parents[1] / "LICENSE").read_text().splitlines()
+LINES = (Path(__file__).parents[1] / "LICENSE").read_text(encoding="utf-8").splitlines()
 LETTERS = sorted({letter for line in LINES for letter in line})
 
 

@@ -8,7 +8,7 @@ optimizer:
   class_path: lightning_sgd.MaSS
   init_args:
     lr: 0.1                         # start at 1/3 to 1/2 of the highest stable learning rate of plain SGD
-    alpha: 0.05                     # the authors' value, acceleration γ = 0.905
+    alpha: 0.05                     # the authors' value, acceleration gamma = 0.905
     kappa_tilde: 2.0                # 1 would be Nesterov, 1/alpha = 20 plain SGD
 
 model:

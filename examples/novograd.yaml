@@ -7,7 +7,7 @@ seed_everything: 0                  # seeds the weights; the data module has its
 optimizer:
   class_path: lightning_sgd.NovoGrad
   init_args:
-    lr: 0.03                        # layers move by up to 20 × lr per step: not comparable to Adam's lr
+    lr: 0.03                        # layers move by up to 20 * lr per step: not comparable to Adam's lr
     weight_decay: 0.001
 # Learning rate decay is part of the authors' recipe: (1 - progress)^2, updated every epoch.
 lr_scheduler:

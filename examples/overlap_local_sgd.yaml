@@ -28,7 +28,7 @@ trainer:
       period: 2                     # steps that overlap with each all-reduce
       pullback: 0.6
       anchor_momentum: 0.7
-      lr_compensation: true         # otherwise the effective learning rate is 0.69 × lr
+      lr_compensation: true         # otherwise the effective learning rate is 0.69 * lr
   log_every_n_steps: 10
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger

@@ -14,6 +14,8 @@ from pathlib import Path
 
 import yaml
 
+from lightning_sgd._processes import START_METHOD
+from lightning_sgd._terminal import speak_to_any_terminal
 from lightning_sgd.cli.jobs import QUICK_SECONDS, Job, run_jobs
 
 FOLDER = Path(__file__).resolve().parent
@@ -22,10 +24,11 @@ DEMO = "local_sgd.yaml"  # keeps Lightning's default launcher
 
 
 def shortened(config: Path) -> list[str]:
-    """Return the options that limit a config to two epochs and fork its ranks, which saves their imports."""
+    """Return the options that limit a config to two epochs and, on Linux, fork its ranks to save their imports."""
     trainer = yaml.safe_load(config.read_text(encoding="utf-8"))["trainer"]
     options = ["--trainer.max_epochs=2"] if trainer.get("max_epochs", -1) > 2 else []
-    if "strategy" in trainer and config.name != DEMO:
+    # Elsewhere they start as usual: spawned ranks would lose the optimizer that LightningCLI has configured.
+    if START_METHOD == "fork" and "strategy" in trainer and config.name != DEMO:
         options.append("--trainer.strategy.start_method=fork")
     return options
 
@@ -49,6 +52,7 @@ def main() -> None:
     parser.add_argument("names", nargs="*", help="file names; all examples by default")
     parser.add_argument("--quick", action="store_true", help="train each config for two epochs")
     args = parser.parse_args()
+    speak_to_any_terminal()
     found, failures = commands(args.quick), 0
     with tempfile.TemporaryDirectory() as logs:
         jobs = [Job(name, found[name], Path(logs, name)) for name in args.names or found]

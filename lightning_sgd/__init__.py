@@ -10,9 +10,17 @@ Each subpackage lists its public names in its own ``__all__``.
 import sys
 from importlib import import_module
 from importlib.metadata import version
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from lightning_sgd._commands import asks_for_text, fast_imports
+
+if Path(__file__).with_name("callbacks").is_file():
+    raise ImportError(
+        f"lightning_sgd cannot be imported from {Path(__file__).parents[1]}: the checkout has text files in place of "
+        "symbolic links. Install it with `pip install .` (without `--editable`) and run Python from another folder, "
+        "or clone with `git clone -c core.symlinks=true` (on Windows, enable Developer Mode first)."
+    )
 
 __version__ = version("lightning-sgd")
 

@@ -5,8 +5,11 @@ from __future__ import annotations
 import doctest
 import gc
 import importlib
+import os
 import pkgutil
+import re
 import runpy
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -125,6 +128,21 @@ def distributions(tmp_path_factory, root):
     return next(out.glob("*.tar.gz")), next(out.glob("*.whl"))
 
 
+@pytest.fixture
+def without_links(tmp_path, root):
+    """The sources as git checks them out with ``core.symlinks=false``."""
+    checkout, ignore = tmp_path / "checkout", shutil.ignore_patterns("__pycache__")
+    for name in ("lightning_sgd", *(target.removeprefix("../") for target in LINKS.values())):
+        shutil.copytree(root / name, checkout / name, symlinks=True, ignore=ignore)
+    for name in ("pyproject.toml", "MANIFEST.in", "README.md", "LICENSE"):
+        shutil.copy(root / name, checkout)
+    for link in filter(Path.is_symlink, list(checkout.rglob("*"))):
+        target = link.readlink()
+        link.unlink()
+        link.write_text(str(target))
+    return checkout
+
+
 @pytest.mark.ranks
 def test_the_wheel_holds_real_files_and_nothing_generic(distributions):
     with zipfile.ZipFile(distributions[1]) as wheel:
@@ -141,6 +159,43 @@ def test_the_wheel_holds_real_files_and_nothing_generic(distributions):
         "lightning_sgd/reproductions/mass_digits.py",
     ):
         assert expected in names
+
+
+@pytest.mark.ranks
+def test_a_checkout_without_links_builds_the_same_wheel(
+    distributions, without_links, root, tmp_path
+):
+    build = "from setuptools.build_meta import build_wheel; build_wheel('dist')"
+    subprocess.run(
+        [sys.executable, "-c", build], cwd=without_links, check=True, capture_output=True
+    )
+    with (
+        zipfile.ZipFile(next(without_links.glob("dist/*.whl"))) as wheel,
+        zipfile.ZipFile(distributions[1]) as usual,
+    ):
+        names = set(wheel.namelist())
+        assert names == set(usual.namelist())
+        wheel.extractall(tmp_path / "site")
+    assert {name for name in names if name.startswith("lightning_sgd/")} == {
+        Path(folder, file).relative_to(root).as_posix()
+        for folder, _, files in os.walk(root / "lightning_sgd", followlinks=True)
+        for file in files
+        if "__pycache__" not in folder
+    }
+    code = (
+        "import sys; sys.argv = ['lightning-sgd', 'explain', 'mass']; "
+        "from lightning_sgd import cli; cli.main(); print(cli.__file__)"
+    )
+    shown = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path / "site", text=True)
+    assert "MaSS" in shown
+    assert str(tmp_path / "site") in shown
+
+
+@pytest.mark.ranks
+def test_importing_a_checkout_without_links_names_the_remedy(without_links):
+    command = [sys.executable, "-c", "import lightning_sgd"]
+    result = subprocess.run(command, cwd=without_links, capture_output=True, text=True)
+    assert re.search(r"ImportError: .*`pip install \.`.*core\.symlinks=true", result.stderr)
 
 
 @pytest.mark.ranks

@@ -13,6 +13,8 @@ import tempfile
 from pathlib import Path
 from typing import Any, NoReturn
 
+from lightning_sgd._terminal import speak_to_any_terminal
+
 from . import launch, report
 from .losses import NEAR, summaries
 from .network import Network, running, why_not
@@ -109,4 +111,5 @@ def _leave(*_: object) -> NoReturn:
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

@@ -50,4 +50,4 @@ def parse(text: str, interface: str) -> Sent:
 
 def read(interface: str) -> Sent:
     """Read what this process's network namespace has sent over the interface."""
-    return parse(Path("/proc/self/net/dev").read_text(), interface)
+    return parse(Path("/proc/self/net/dev").read_text(encoding="utf-8"), interface)

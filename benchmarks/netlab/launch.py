@@ -72,7 +72,7 @@ def run(
         ]
         _wait(nodes, folder, time.monotonic() + seconds)
     ranks = range(network.num_hosts)
-    rows = means([json.loads((folder / f"{i}.json").read_text()) for i in ranks])
+    rows = means([json.loads((folder / f"{i}.json").read_text(encoding="utf-8")) for i in ranks])
     for index, row in enumerate(rows):
         row["curve"] = curve([torch.load(folder / f"{i}-{index}.pt") for i in ranks])
     return rows
@@ -129,7 +129,7 @@ def _wait(nodes: list[subprocess.Popen[bytes]], folder: Path, end: float) -> Non
         time.sleep(0.1)
     bad = [i for i, node in enumerate(nodes) if node.poll() != 0]
     if bad:
-        said = (folder / f"{bad[0]}.log").read_text(errors="replace")[-3000:]
+        said = (folder / f"{bad[0]}.log").read_text(errors="replace", encoding="utf-8")[-3000:]
         raise RuntimeError(
             f"Host {bad[0]} failed or was too slow. The end of what it said:\n{said}"
         )

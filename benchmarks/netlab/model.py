@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 from scipy.optimize import nnls
 
+from lightning_sgd._terminal import speak_to_any_terminal
 from lightning_sgd.functional.distributed.step_time import Costs, Link
 
 from .simulation import PATTERNS, Pattern, mean_step, slow_steps
@@ -163,9 +164,10 @@ def main() -> None:
         "--results", type=Path, default=Path("docs/results"), help="directory with netlab.json"
     )
     folder = parser.parse_args().results
-    text = page(json.loads((folder / "netlab.json").read_text()))
-    (folder / "netlab_model.md").write_text(text + "\n")
+    text = page(json.loads((folder / "netlab.json").read_text(encoding="utf-8")))
+    (folder / "netlab_model.md").write_text(text + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

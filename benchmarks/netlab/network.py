@@ -124,7 +124,7 @@ def running(network: Network, rate: str | None) -> Iterator[Network]:
     """
     try:
         for command in network.commands() + network.limits(rate):
-            subprocess.run(command, check=True, capture_output=True, text=True)
+            subprocess.run(command, check=True, capture_output=True, text=True, encoding="utf-8")
         yield network
     finally:
         remove(network)
@@ -145,7 +145,9 @@ def remove(network: Network) -> None:
 
 def existing() -> list[str]:
     """List the named namespaces."""
-    listed = subprocess.run(["ip", "netns", "list"], check=True, capture_output=True, text=True)
+    listed = subprocess.run(
+        ["ip", "netns", "list"], check=True, capture_output=True, text=True, encoding="utf-8"
+    )
     return [line.split()[0] for line in listed.stdout.splitlines() if line]
 
 
@@ -166,6 +168,6 @@ def _end_processes(name: str, seconds: float = 3.0) -> None:
 def processes(name: str) -> list[int]:
     """List the processes in a namespace, all of which the lab has started."""
     found = subprocess.run(
-        ["ip", "netns", "pids", name], check=False, capture_output=True, text=True
+        ["ip", "netns", "pids", name], check=False, capture_output=True, text=True, encoding="utf-8"
     )
     return [int(pid) for pid in found.stdout.split()]

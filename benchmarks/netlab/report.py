@@ -83,14 +83,14 @@ def write(rows: list[Row], note: str, facts: dict[str, Any], folder: Path) -> No
         folder: Where to.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    (folder / "netlab.md").write_text(f"{table(rows)}\n\n{note}\n")
+    (folder / "netlab.md").write_text(f"{table(rows)}\n\n{note}\n", encoding="utf-8")
     plain = [
         {k: None if isinstance(v, float) and math.isnan(v) else v for k, v in row.items()}
         for row in rows
     ]
     head = json.dumps({"note": note, **facts})
     lines = ",\n".join(map(json.dumps, plain))
-    (folder / "netlab.json").write_text(f'{head[:-1]}, "rows": [\n{lines}\n]}}\n')
+    (folder / "netlab.json").write_text(f'{head[:-1]}, "rows": [\n{lines}\n]}}\n', encoding="utf-8")
     plot(rows, folder / "netlab.svg")
 
 

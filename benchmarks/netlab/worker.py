@@ -35,7 +35,7 @@ def main() -> None:
             meter = train(LINES[label](), straggles, args.num_hosts, args.num_steps, args.warm_up)
             torch.save(meter.snapshots, args.folder / f"{rank}-{len(results)}.pt")
             results.append({"label": label, "straggles": straggles, **meter.result})
-    (args.folder / f"{rank}.json").write_text(json.dumps(results))
+    (args.folder / f"{rank}.json").write_text(json.dumps(results), encoding="utf-8")
 
 
 if __name__ == "__main__":

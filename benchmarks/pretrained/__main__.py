@@ -25,6 +25,8 @@ from lightning.pytorch.profilers import SimpleProfiler
 import lightning_sgd
 from benchmarks.pretrained.measure import QUIET, Cost, measure
 from benchmarks.pretrained.workloads import WORKLOADS, FineTune
+from lightning_sgd._processes import START_METHOD
+from lightning_sgd._terminal import speak_to_any_terminal
 from lightning_sgd.catalogue import Plugin, plugins
 
 SETTINGS: dict[str, dict[str, Any]] = {
@@ -112,7 +114,11 @@ def overhead(module: FineTune) -> Iterator[str]:
             max_steps=LONG_RUN, callbacks=[*monitors], logger=logger, profiler=profiler, **QUIET
         ).fit(module)
         total = time.perf_counter() - start
-        rows = list(csv.DictReader(Path(logger.log_dir, "metrics.csv").read_text().splitlines()))
+        rows = list(
+            csv.DictReader(
+                Path(logger.log_dir, "metrics.csv").read_text(encoding="utf-8").splitlines()
+            )
+        )
     hooks = profiler.recorded_durations
     spent = [sum(sum(hooks[hook]) for hook in hooks if name in hook) for name in BUDGETED]
     training = total - sum(spent)
@@ -136,6 +142,8 @@ def main() -> None:
     )
     parser.add_argument("--output", type=Path, metavar="FOLDER", help="keep the tables as Markdown")
     args = parser.parse_args()
+    if START_METHOD != "fork":
+        parser.error("this benchmark needs Linux: it forks, and reads memory use from /proc")
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")
     logging.disable(logging.WARNING)
@@ -163,4 +171,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    speak_to_any_terminal()
     main()

@@ -19,6 +19,7 @@ from lightning.pytorch.utilities import rank_zero_only
 from torch.multiprocessing.spawn import start_processes
 
 from lightning_sgd import NoEffectWarning
+from lightning_sgd._processes import START_METHOD
 
 WARM_UP = 2
 QUIET: dict[str, Any] = {
@@ -43,7 +44,9 @@ class Cost:
 
 
 def _counter(file: str, name: str) -> int:
-    return int(re.findall(rf"{name}:\s*(\d+)", Path("/proc/self", file).read_text())[0])
+    return int(
+        re.findall(rf"{name}:\s*(\d+)", Path("/proc/self", file).read_text(encoding="utf-8"))[0]
+    )
 
 
 class Meter(Callback):
@@ -73,7 +76,7 @@ def measure(
     module: LightningModule, configure: Callable[[], dict[str, Any]], num_ranks: int, num_steps: int
 ) -> Cost | str:
     """Return the cost of a run with the Trainer arguments of ``configure``, or why the plug-in does not apply."""
-    results, port = mp.get_context("fork").SimpleQueue(), str(find_free_network_port())
+    results, port = mp.get_context(START_METHOD).SimpleQueue(), str(find_free_network_port())
 
     def run_rank(rank: int, folder: str) -> None:
         # As under torchrun: Lightning's own fork launcher would clone the model, and hide smaller peaks.
@@ -86,7 +89,7 @@ def measure(
             results.put(str(error))
 
     with tempfile.TemporaryDirectory() as folder:
-        start_processes(run_rank, (folder,), num_ranks, start_method="fork")
+        start_processes(run_rank, (folder,), num_ranks, start_method=START_METHOD)
     by_rank = [results.get() for _ in range(num_ranks)]
     if isinstance(by_rank[0], str):
         return by_rank[0]

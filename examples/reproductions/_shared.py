@@ -16,6 +16,8 @@ from rich.console import Console
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
+from lightning_sgd._terminal import speak_to_any_terminal
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -54,6 +56,7 @@ def arguments(
 
     ``--output`` is ``runs/<folder>`` by default; without a ``folder`` nothing is written unless it is given.
     """
+    speak_to_any_terminal()  # for the help and the tables; a pipe on Windows is cp1252
     parser = argparse.ArgumentParser(description=description)
     default = None if folder is None else Path("runs") / folder
     help_text = f"folder for tables, numbers and figures (default: {default or 'write nothing'})"
@@ -76,7 +79,7 @@ def markdown(table: Table, width: int = 120) -> str:
 
 def save_table(path: Path, table: Table, width: int = 120) -> None:
     """Write the table as Markdown that the documentation can include; ``width`` in characters."""
-    path.write_text(markdown(table, width))
+    path.write_text(markdown(table, width), encoding="utf-8")
 
 
 def bias_free_mlp() -> nn.Sequential:

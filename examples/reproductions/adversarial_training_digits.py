@@ -229,7 +229,9 @@ def main() -> None:
             Console(width=130).print(table)
             save_table(options.output / f"adversarial_training_{name}.md", table, width=140)
     numbers = json.dumps([asdict(run) for run in runs])
-    (options.output / "adversarial_training_digits.json").write_text(numbers + "\n")
+    (options.output / "adversarial_training_digits.json").write_text(
+        numbers + "\n", encoding="utf-8"
+    )
     print(f"Written to {options.output}")
 
 

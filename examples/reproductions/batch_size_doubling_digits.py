@@ -143,7 +143,9 @@ def main() -> None:
     Console(width=120).print(as_table(rows))
     options.output.mkdir(parents=True, exist_ok=True)
     stem = options.output / "batch_size_doubling_digits"
-    stem.with_suffix(".json").write_text(json.dumps([asdict(row) for row in rows], indent=1) + "\n")
+    stem.with_suffix(".json").write_text(
+        json.dumps([asdict(row) for row in rows], indent=1) + "\n", encoding="utf-8"
+    )
     save_table(stem.with_suffix(".md"), as_table(rows))
     print(f"Written to {options.output}")
 

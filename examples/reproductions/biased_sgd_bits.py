@@ -192,7 +192,7 @@ def main() -> None:
         options.output.mkdir(parents=True, exist_ok=True)
         save_table(options.output / "biased_sgd_bits.md", table)
         numbers = json.dumps([asdict(row) for row in rows], indent=1) + "\n"
-        (options.output / "biased_sgd_bits.json").write_text(numbers)
+        (options.output / "biased_sgd_bits.json").write_text(numbers, encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -232,7 +232,9 @@ def main() -> None:
     found = {setting: train(setting, digits) for setting in track(runs, transient=True)}
     options.output.mkdir(parents=True, exist_ok=True)
     record = [{**asdict(s), "accuracy": round(a, 4)} for s, a in found.items()]
-    (options.output / "byzantine_digits.json").write_text(json.dumps(record, indent=1) + "\n")
+    (options.output / "byzantine_digits.json").write_text(
+        json.dumps(record, indent=1) + "\n", encoding="utf-8"
+    )
     for name in dict.fromkeys(setting.table for setting in found):
         table = as_table(found, name)
         Console(width=140).print(table)

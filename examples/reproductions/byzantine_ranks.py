@@ -43,6 +43,7 @@ from lightning_sgd import (
     Mimic,
     partition_by_label,
 )
+from lightning_sgd._processes import START_METHOD
 
 LR, MOMENTUM, BATCH_SIZE, NUM_CLASSES, NUM_TRAIN = 0.5, 0.9, 32, 10, 1437
 FACTORS = {"sign flip × 100": -100.0, "NaN": math.nan, "infinity": math.inf}
@@ -158,7 +159,7 @@ def deal(setting: Setting, labels: Tensor) -> list[Tensor]:
 
 def strategy(setting: Setting) -> Strategy:
     """DDP, or the rule, with a drill where the attack is one."""
-    processes: dict[str, Any] = {"start_method": "fork", "timeout": timedelta(seconds=60)}
+    processes: dict[str, Any] = {"start_method": START_METHOD, "timeout": timedelta(seconds=60)}
     if setting.rule == "DDP":
         return DDPStrategy(**processes)
     attack, wrong = DRILLS.get(setting.attack), setting.num_wrong
@@ -262,13 +263,13 @@ def main() -> None:
     if args.output:
         args.output.mkdir(parents=True, exist_ok=True)
         for dealt, text in tables.items():
-            (args.output / f"byzantine_ranks_{dealt}.md").write_text(text)
+            (args.output / f"byzantine_ranks_{dealt}.md").write_text(text, encoding="utf-8")
         runs = [
             {**asdict(s), "accuracy": None if math.isnan(a) else round(a, 4)}
             for s, a in results.items()
         ]
         (args.output / "byzantine_ranks.json").write_text(
-            json.dumps(runs, indent=1, ensure_ascii=False) + "\n"
+            json.dumps(runs, indent=1, ensure_ascii=False) + "\n", encoding="utf-8"
         )
 
 

@@ -163,7 +163,9 @@ def main() -> None:
     found = estimates()
     options.output.mkdir(parents=True, exist_ok=True)
     record = {"regression": [asdict(c) for c in curves], "estimates": [asdict(e) for e in found]}
-    (options.output / "byzantine_regression.json").write_text(json.dumps(record) + "\n")
+    (options.output / "byzantine_regression.json").write_text(
+        json.dumps(record) + "\n", encoding="utf-8"
+    )
     tables = {"regression": regression_table(curves), "estimates": estimates_table(found)}
     for name, table in tables.items():
         Console(width=140).print(table)

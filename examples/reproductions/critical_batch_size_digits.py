@@ -302,7 +302,7 @@ def main() -> None:
         "recursion": [asdict(row) for row in exact],
     }
     stem = options.output / "critical_batch_size_digits"
-    stem.with_suffix(".json").write_text(json.dumps(numbers, indent=1) + "\n")
+    stem.with_suffix(".json").write_text(json.dumps(numbers, indent=1) + "\n", encoding="utf-8")
     save_table(stem.with_suffix(".md"), digits_table(rows))
     save_table(options.output / "critical_batch_size_recursion.md", recursion_table(exact))
     if not options.quick:

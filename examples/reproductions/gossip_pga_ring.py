@@ -113,7 +113,7 @@ def main() -> None:
     runs = [run(*setting, options.split) for setting in track(settings, transient=True)]
     options.output.mkdir(parents=True, exist_ok=True)
     lines = ",\n".join(json.dumps(asdict(each)) for each in runs)
-    (options.output / "gossip_pga_ring.json").write_text(f"[\n{lines}\n]\n")
+    (options.output / "gossip_pga_ring.json").write_text(f"[\n{lines}\n]\n", encoding="utf-8")
     table = as_table(runs)
     Console(width=120).print(table)
     save_table(options.output / "gossip_pga_ring.md", table)

@@ -182,7 +182,7 @@ def main() -> None:
     ]
     options.output.mkdir(parents=True, exist_ok=True)
     numbers = json.dumps([asdict(curve) for curve in curves])
-    (options.output / "gossip_pga_transient.json").write_text(numbers + "\n")
+    (options.output / "gossip_pga_transient.json").write_text(numbers + "\n", encoding="utf-8")
     for name, window in (("", 9), ("_end", num_steps // WINDOW - 1)):
         table = as_table(curves, window)
         Console(width=140).print(f"Steps {window * WINDOW} to {(window + 1) * WINDOW}", table)

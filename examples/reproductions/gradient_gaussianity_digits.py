@@ -239,7 +239,9 @@ def main() -> None:
     Console(width=140).print(table)
     options.output.mkdir(parents=True, exist_ok=True)
     numbers = json.dumps([asdict(row) for row in rows], indent=1)
-    (options.output / "gradient_gaussianity_digits.json").write_text(numbers + "\n")
+    (options.output / "gradient_gaussianity_digits.json").write_text(
+        numbers + "\n", encoding="utf-8"
+    )
     save_table(options.output / "gradient_gaussianity_digits.md", table, 160)
     if not options.quick:
         ink = by_ink()

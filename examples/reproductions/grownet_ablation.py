@@ -162,7 +162,11 @@ def train_trees(data: str, seed: int) -> Run:
 
 def run_all(path: Path, num_seeds: int, num_learners: int) -> list[Run]:
     """Train everything that the file does not hold yet, and write it after every run."""
-    runs = [Run(**run) for run in json.loads(path.read_text())] if path.exists() else []
+    runs = (
+        [Run(**run) for run in json.loads(path.read_text(encoding="utf-8"))]
+        if path.exists()
+        else []
+    )
     done = {(run.data, run.variant, run.seed) for run in runs}
     for seed in range(num_seeds):
         for data in SETS:
@@ -175,7 +179,9 @@ def run_all(path: Path, num_seeds: int, num_learners: int) -> list[Run]:
                     train_trees(data, seed) if is_tree else train(data, variant, seed, num_learners)
                 )
                 runs.append(run)
-                path.write_text(json.dumps([asdict(run) for run in runs], indent=1) + "\n")
+                path.write_text(
+                    json.dumps([asdict(run) for run in runs], indent=1) + "\n", encoding="utf-8"
+                )
     return runs
 
 
@@ -221,7 +227,7 @@ def main() -> None:
     path = args.output / f"grownet_ablation{'_quick' * args.quick}.json"
     runs = run_all(path, 1 if args.quick else args.seeds, 2 if args.quick else 20)
     table = tabulate(runs)
-    (args.output / "grownet_ablation.md").write_text(markdown(table))
+    (args.output / "grownet_ablation.md").write_text(markdown(table), encoding="utf-8")
     Console().print(table)
 
 

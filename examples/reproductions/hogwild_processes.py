@@ -33,6 +33,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_sgd import HogwildStrategy
+from lightning_sgd._processes import START_METHOD
 
 EPOCHS, SEEDS = 10, 5
 SIZES = {8: 200_000, 1000: 200_000, 200_000: 4000}
@@ -95,7 +96,7 @@ def train(num_processes: int, lockstep: bool, seed: int, epochs: int) -> tuple[f
     seed_everything(seed, verbose=False)
     model = Classifier()
     strategy = HogwildStrategy(
-        num_processes, start_method="fork", lockstep=lockstep, timeout=timedelta(minutes=1)
+        num_processes, start_method=START_METHOD, lockstep=lockstep, timeout=timedelta(minutes=1)
     )
     trainer = Trainer(
         accelerator="cpu",
@@ -133,7 +134,7 @@ def add_ones(_: int, numbers: Tensor, times: int) -> None:
 def kept(size: int, times: int) -> float:
     """Return the share of additions that two processes leave of all that they make."""
     numbers = torch.zeros(size).share_memory_()
-    start_processes(add_ones, (numbers, times), nprocs=2, start_method="fork")
+    start_processes(add_ones, (numbers, times), nprocs=2, start_method=START_METHOD)
     return float(numbers.mean()) / (2 * times)
 
 
@@ -185,7 +186,7 @@ def main() -> None:
     if options.output:
         numbers = {"processes": [asdict(row) for row in rows], "races": races}
         text = json.dumps(numbers, indent=1) + "\n"
-        (options.output / "hogwild_processes.json").write_text(text)
+        (options.output / "hogwild_processes.json").write_text(text, encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -136,7 +136,7 @@ def main() -> None:
         options.output.mkdir(parents=True, exist_ok=True)
         save_table(options.output / "hogwild_steps.md", table)
         numbers = json.dumps([asdict(row) for row in rows], indent=1) + "\n"
-        (options.output / "hogwild_steps.json").write_text(numbers)
+        (options.output / "hogwild_steps.json").write_text(numbers, encoding="utf-8")
 
 
 if __name__ == "__main__":

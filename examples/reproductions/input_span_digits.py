@@ -171,7 +171,9 @@ def main() -> None:
         {**asdict(run), "norms": run.norms[::20], "deviations": run.deviations[::20]}
         for run in runs
     ]
-    (options.output / "input_span_digits.json").write_text(json.dumps(numbers) + "\n")
+    (options.output / "input_span_digits.json").write_text(
+        json.dumps(numbers) + "\n", encoding="utf-8"
+    )
     table.title = None
     save_table(options.output / "input_span_digits.md", table)
     if not options.quick:

@@ -219,8 +219,8 @@ def main() -> None:
             for (method, dealt), (loss, accuracy) in results.items()
         ]
         numbers = json.dumps({"digits": rows, "least_squares": risks}, indent=1)
-        (options.output / "local_sgd_digits.json").write_text(numbers + "\n")
-        (options.output / "local_sgd_digits.md").write_text(text)
+        (options.output / "local_sgd_digits.json").write_text(numbers + "\n", encoding="utf-8")
+        (options.output / "local_sgd_digits.md").write_text(text, encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -196,7 +196,7 @@ def main() -> None:
     Console().print(table)
     options.output.mkdir(parents=True, exist_ok=True)
     numbers = json.dumps([asdict(run) for run in runs])
-    (options.output / "mass_digits.json").write_text(numbers + "\n")
+    (options.output / "mass_digits.json").write_text(numbers + "\n", encoding="utf-8")
     save_table(options.output / "mass_digits.md", table)
     if not options.quick:
         draw(options.output / "mass_digits.svg", runs)

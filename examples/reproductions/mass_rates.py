@@ -263,7 +263,9 @@ def draw(path: Path) -> None:
 
 def save_tables(path: Path, blocks: Mapping[str, Block]) -> None:
     """Write the tables as fragments that documentation can include."""
-    path.write_text("\n\n".join(markdown(block.table()) for block in blocks.values()))
+    path.write_text(
+        "\n\n".join(markdown(block.table()) for block in blocks.values()), encoding="utf-8"
+    )
 
 
 def main() -> None:
@@ -277,7 +279,9 @@ def main() -> None:
     options.output.mkdir(parents=True, exist_ok=True)
     save_tables(options.output / "mass_rates.md", blocks)
     numbers = {name: dict(block.lines) for name, block in blocks.items()}
-    (options.output / "mass_rates.json").write_text(json.dumps(numbers, indent=1) + "\n")
+    (options.output / "mass_rates.json").write_text(
+        json.dumps(numbers, indent=1) + "\n", encoding="utf-8"
+    )
     if not options.quick:
         draw(options.output / "mass_rates.svg")
     print(f"Written to {options.output}")

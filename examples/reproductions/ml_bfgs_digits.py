@@ -111,7 +111,7 @@ def main() -> None:
     Console(width=140).print(table)
     options.output.mkdir(parents=True, exist_ok=True)
     numbers = json.dumps([asdict(run) for run in runs])
-    (options.output / "ml_bfgs_digits.json").write_text(numbers + "\n")
+    (options.output / "ml_bfgs_digits.json").write_text(numbers + "\n", encoding="utf-8")
     table.title = None
     save_table(options.output / "ml_bfgs_digits.md", table, 140)
     print(f"Written to {options.output}")

@@ -215,7 +215,7 @@ def main() -> None:
         found = {name: measure(name, 10, NUM_CONTROLS) for name in get_args(Architecture)}
     args.output.mkdir(parents=True, exist_ok=True)
     content = json.dumps([asdict(row) for rows in found.values() for row in rows], indent=1)
-    (args.output / "noise_titration_digits.json").write_text(f"{content}\n")
+    (args.output / "noise_titration_digits.json").write_text(f"{content}\n", encoding="utf-8")
     for name, rows in found.items():
         Console().print(name.upper(), table(rows))
         save_table(args.output / f"noise_titration_digits_{name}.md", table(rows), width=140)

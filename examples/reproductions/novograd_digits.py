@@ -166,7 +166,7 @@ def main() -> None:
     Console().print(table)
     options.output.mkdir(parents=True, exist_ok=True)
     numbers = json.dumps([asdict(run) for run in runs])
-    (options.output / "novograd_digits.json").write_text(numbers + "\n")
+    (options.output / "novograd_digits.json").write_text(numbers + "\n", encoding="utf-8")
     table.title = None
     save_table(options.output / "novograd_digits.md", table, 140)
     if not options.quick:

@@ -182,7 +182,7 @@ def best(runs: Sequence[Run], method: str) -> list[Run]:
 
 def read(path: Path) -> list[Run]:
     """Read the runs in a file."""
-    return [Run(**json.loads(line)) for line in path.read_text().splitlines()]
+    return [Run(**json.loads(line)) for line in path.read_text(encoding="utf-8").splitlines()]
 
 
 class Log:
@@ -205,7 +205,7 @@ class Log:
             return
         run = train(method, lr, seed, self.num_steps)
         self.runs.append(run)
-        with self.path.open("a") as file:
+        with self.path.open("a", encoding="utf-8") as file:
             file.write(json.dumps(asdict(run)) + "\n")
         print(f"{method:14} lr {lr:<6g} seed {seed}: {run.final:.3f}", flush=True)
 

@@ -202,7 +202,11 @@ class Run:
 def run_all(file: Path, num_seeds: int, *, quick: bool) -> list[Run]:
     """Train every task by every method with every step size, but for what is in the file already."""
     settings = list(product(TASKS, METHODS, FACTORS[:1] if quick else FACTORS, range(num_seeds)))
-    runs = [Run(**run) for run in json.loads(file.read_text())] if file.exists() else []
+    runs = (
+        [Run(**run) for run in json.loads(file.read_text(encoding="utf-8"))]
+        if file.exists()
+        else []
+    )
     made = {(run.task, run.method, run.factor, run.seed) for run in runs}
     for name, method, factor, seed in track(settings, transient=True):
         if (name, method, factor, seed) in made:
@@ -212,7 +216,7 @@ def run_all(file: Path, num_seeds: int, *, quick: bool) -> list[Run]:
         losses = train(METHODS[method], task, factor * task.lr, seed, steps)
         runs.append(Run(name, method, factor, seed, *losses))
         lines = ",\n".join(json.dumps(asdict(run)) for run in runs)
-        file.write_text(f"[\n{lines}\n]\n")
+        file.write_text(f"[\n{lines}\n]\n", encoding="utf-8")
     return runs
 
 

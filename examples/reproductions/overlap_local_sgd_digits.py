@@ -254,7 +254,7 @@ def main() -> None:
     runs = train_all(*((1, 8) if options.quick else (options.seeds, NUM_EPOCHS)))
     options.output.mkdir(parents=True, exist_ok=True)
     numbers = json.dumps([asdict(run) for run in runs])
-    (options.output / "overlap_local_sgd_digits.json").write_text(numbers + "\n")
+    (options.output / "overlap_local_sgd_digits.json").write_text(numbers + "\n", encoding="utf-8")
     table = as_table(runs)
     Console().print(table)
     save_table(options.output / "overlap_local_sgd_digits.md", table)

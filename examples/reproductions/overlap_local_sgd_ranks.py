@@ -51,12 +51,13 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, Dataset
 
 from lightning_sgd import LocalSGDStrategy, OverlapLocalSGDStrategy
+from lightning_sgd._processes import START_METHOD
 from lightning_sgd.strategies._base.parameter_averaging import ParameterAveragingStrategy
 from lightning_sgd.strategies._base.replica import Replica, clone_all, copy_all_
 from lightning_sgd.strategies._comm.collectives import Purpose
 
 NUM_RANKS = 4
-PROCESSES: dict[str, Any] = {"start_method": "fork", "timeout": timedelta(seconds=60)}
+PROCESSES: dict[str, Any] = {"start_method": START_METHOD, "timeout": timedelta(seconds=60)}
 OURS: dict[str, Any] = {**PROCESSES, "sigterm_every_n_batches": 0}
 
 
@@ -288,7 +289,9 @@ def main() -> None:
     runs = run_all(*(quick if options.quick else full))
     options.output.mkdir(parents=True, exist_ok=True)
     lines = ",\n".join(json.dumps(asdict(run)) for run in runs)
-    (options.output / "overlap_local_sgd_ranks.json").write_text(f"[\n{lines}\n]\n")
+    (options.output / "overlap_local_sgd_ranks.json").write_text(
+        f"[\n{lines}\n]\n", encoding="utf-8"
+    )
     table = as_table(runs)
     Console().print(table)
     save_table(options.output / "overlap_local_sgd_ranks.md", table)

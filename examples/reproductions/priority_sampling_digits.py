@@ -333,7 +333,7 @@ def main() -> None:
     runs = [train(*task) for task in track(tasks, transient=True)]
     options.output.mkdir(parents=True, exist_ok=True)
     numbers = json.dumps([asdict(run) for run in runs])
-    (options.output / "priority_sampling_digits.json").write_text(numbers + "\n")
+    (options.output / "priority_sampling_digits.json").write_text(numbers + "\n", encoding="utf-8")
     tables = {"digits": clean_table, "rates": rates_table, "noise": noisy_table}
     for stem, tabulate in tables.items():
         table = tabulate(runs)

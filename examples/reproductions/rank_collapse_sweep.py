@@ -275,7 +275,7 @@ def main() -> None:
     Console().print(table)
     options.output.mkdir(parents=True, exist_ok=True)
     numbers = json.dumps({"initial": initial, "runs": [run.as_dict() for run in runs]})
-    (options.output / "rank_collapse_sweep.json").write_text(numbers + "\n")
+    (options.output / "rank_collapse_sweep.json").write_text(numbers + "\n", encoding="utf-8")
     save_table(options.output / "rank_collapse_sweep.md", table)
     if not options.quick:
         draw(options.output / "rank_collapse_sweep.svg", runs, initial["effective_rank"])

@@ -239,7 +239,7 @@ def main() -> None:
         Console(width=100).print(table)
         save_table(options.output / f"signprox_{penalty}.md", table)
     numbers = ",\n".join(json.dumps(asdict(run)) for run in runs)
-    (options.output / "signprox_lasso.json").write_text(f"[{numbers}]\n")
+    (options.output / "signprox_lasso.json").write_text(f"[{numbers}]\n", encoding="utf-8")
     print(f"Written to {options.output}")
 
 

@@ -240,7 +240,7 @@ def main() -> None:
         Console(width=120).print(table)
         save_table(options.output / f"{name}.md", table)
     numbers = ",\n".join(json.dumps(asdict(run)) for run in runs)
-    (options.output / "stochastic_sign_digits.json").write_text(f"[{numbers}]\n")
+    (options.output / "stochastic_sign_digits.json").write_text(f"[{numbers}]\n", encoding="utf-8")
     print(f"Written to {options.output}")
 
 

@@ -159,7 +159,9 @@ def main() -> None:
     rows = run((0.03,), 2, 1) if options.quick else run(LRS, NUM_EPOCHS, options.seeds)
     options.output.mkdir(parents=True, exist_ok=True)
     stem = options.output / "tail_averaging_digits"
-    stem.with_suffix(".json").write_text(json.dumps([asdict(row) for row in rows], indent=1) + "\n")
+    stem.with_suffix(".json").write_text(
+        json.dumps([asdict(row) for row in rows], indent=1) + "\n", encoding="utf-8"
+    )
     tables = {"accuracies": ("", 100.0, 1), "losses": ("_loss", 1.0, 3)}
     for what, (suffix, scale, digits) in tables.items():
         table = as_table(rows, what, scale, digits)

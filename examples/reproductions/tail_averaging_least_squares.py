@@ -35,6 +35,7 @@ from lightning_sgd import (
     critical_batch_size,
     max_learning_rate,
 )
+from lightning_sgd._processes import START_METHOD
 from lightning_sgd.functional.step_size.batch_doubling import doubling_plan
 from lightning_sgd.functional.step_size.least_squares import constants_of_moments
 from lightning_sgd.functional.step_size.tail_averaging import ExactRisk, exact_risk_gaussian
@@ -200,7 +201,7 @@ def one_shot(num_ranks: int, steps: int) -> Row:
     """Average the tails of ranks that train alone."""
     lr = max_learning_rate(constants_of(SPECTRUM), 8) / 2
     module = LeastSquares(SPECTRUM, 8, lr)
-    strategy = LocalSGDStrategy(period=None, average="tail", start_method="fork")
+    strategy = LocalSGDStrategy(period=None, average="tail", start_method=START_METHOD)
     fit(module, steps, steps * num_ranks, strategy=strategy, devices=num_ranks)
     settings = {"num_steps": steps, "tail_start": steps // 2, "num_ranks": num_ranks}
     start = torch.ones_like(SPECTRUM)
@@ -241,7 +242,9 @@ def main() -> None:
     Console(width=140).print(as_table(rows))
     options.output.mkdir(parents=True, exist_ok=True)
     stem = options.output / "tail_averaging_least_squares"
-    stem.with_suffix(".json").write_text(json.dumps([asdict(row) for row in rows], indent=1) + "\n")
+    stem.with_suffix(".json").write_text(
+        json.dumps([asdict(row) for row in rows], indent=1) + "\n", encoding="utf-8"
+    )
     save_table(stem.with_suffix(".md"), as_table(rows), width=140)
     print(f"Written to {options.output}")
 

@@ -174,7 +174,7 @@ def main() -> None:
     Console(width=120).print(table)
     options.output.mkdir(parents=True, exist_ok=True)
     numbers = json.dumps([asdict(row) for row in rows], indent=1)
-    (options.output / "tail_index_digits.json").write_text(numbers + "\n")
+    (options.output / "tail_index_digits.json").write_text(numbers + "\n", encoding="utf-8")
     save_table(options.output / "tail_index_digits.md", table)
     if not options.quick:
         draw(options.output / "tail_index_digits.svg", rows)

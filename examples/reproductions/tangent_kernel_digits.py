@@ -98,7 +98,7 @@ def main() -> None:
     Console().print(as_table(rows))
     args.output.mkdir(parents=True, exist_ok=True)
     content = json.dumps([asdict(row) for row in rows], indent=1)
-    (args.output / "tangent_kernel_digits.json").write_text(f"{content}\n")
+    (args.output / "tangent_kernel_digits.json").write_text(f"{content}\n", encoding="utf-8")
     save_table(args.output / "tangent_kernel_digits.md", as_table(rows))
 
 

@@ -132,7 +132,7 @@ def main() -> None:
     print(f"Steps of the narrow network outside of the proved bounds: {outside}")
     args.output.mkdir(parents=True, exist_ok=True)
     content = json.dumps([asdict(row) for row in rows], indent=1, ensure_ascii=False)
-    (args.output / "tangent_kernel_sphere.json").write_text(f"{content}\n")
+    (args.output / "tangent_kernel_sphere.json").write_text(f"{content}\n", encoding="utf-8")
     save_table(args.output / "tangent_kernel_sphere.md", as_table(rows))
 
 

@@ -216,9 +216,11 @@ def main() -> None:
     for each in tables:
         Console(width=140).print(each)
     options.output.mkdir(parents=True, exist_ok=True)
-    (options.output / "teacher_student.md").write_text("\n".join(markdown(t, 140) for t in tables))
+    (options.output / "teacher_student.md").write_text(
+        "\n".join(markdown(t, 140) for t in tables), encoding="utf-8"
+    )
     numbers = json.dumps([asdict(look) for look in looks])
-    (options.output / "teacher_student.json").write_text(numbers + "\n")
+    (options.output / "teacher_student.json").write_text(numbers + "\n", encoding="utf-8")
     if not options.quick:
         draw(options.output / "teacher_student.svg", looks)
     print(f"Written to {options.output}")

@@ -154,7 +154,7 @@ def main() -> None:
     Console().print(table)
     options.output.mkdir(parents=True, exist_ok=True)
     numbers = json.dumps([asdict(run) for run in runs])
-    (options.output / "tra_digits.json").write_text(numbers + "\n")
+    (options.output / "tra_digits.json").write_text(numbers + "\n", encoding="utf-8")
     save_table(options.output / "tra_digits.md", table)
     print(f"Written to {options.output}")
 

@@ -101,6 +101,9 @@ def about_lightning(installed: str) -> Finding:
 
 
 def _about_gpus() -> Finding:
+    if torch.backends.mps.is_available():
+        text = "Apple MPS; strategies with several ranks need `accelerator: cpu`"
+        return Finding("ok", "GPU", text)
     if not torch.cuda.is_available():
         return Finding("ok", "GPU", "none; training runs on the CPU")
     properties = [torch.cuda.get_device_properties(i) for i in range(torch.cuda.device_count())]

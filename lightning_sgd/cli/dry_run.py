@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import subprocess
 import sys
 import tempfile
@@ -92,15 +93,21 @@ def dry_run_on_ranks(*words: str) -> list[Finding]:
         log = Path(folder, "log")
         with log.open("wb") as output:
             command = [sys.executable, "-m", __name__, folder, *words]
+            environment = {**os.environ, "PYTHONIOENCODING": "utf-8"}
             try:
                 subprocess.run(  # noqa: S603  # this module
-                    command, stdout=output, stderr=output, timeout=MAX_SECONDS, check=False
+                    command,
+                    stdout=output,
+                    stderr=output,
+                    env=environment,
+                    timeout=MAX_SECONDS,
+                    check=False,
                 )
             except subprocess.TimeoutExpired:
                 return [Finding("problem", "dry run", f"no result after {MAX_SECONDS} s")]
         if reports := sorted(Path(folder).glob("*.json")):
             return [Finding(*row) for row in json.loads(reports[0].read_bytes())]
-        last = _one_line(log.read_text(errors="replace"))[-300:]
+        last = _one_line(log.read_text(errors="replace", encoding="utf-8"))[-300:]
     return [Finding("problem", "dry run", f"the process died, possibly out of memory: {last}")]
 
 
@@ -159,7 +166,7 @@ def _run_rank(folder: str, *words: str) -> None:
         strategy._start_method = "popen"
         strategy._configure_launcher()
     rows = [astuple(finding) for finding in dry_run(built)]
-    Path(folder, f"{built.trainer.global_rank}.json").write_text(json.dumps(rows))
+    Path(folder, f"{built.trainer.global_rank}.json").write_text(json.dumps(rows), encoding="utf-8")
 
 
 if __name__ == "__main__":

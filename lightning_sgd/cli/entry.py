@@ -12,6 +12,7 @@ from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any, NoReturn, get_args
+from zipimport import zipimporter
 
 from lightning_sgd._commands import COMMANDS, OWN_COMMANDS, PROG, TRAINING_COMMANDS
 from lightning_sgd._terminal import printable, speak_to_any_terminal
@@ -42,6 +43,8 @@ def main(args: Sequence[str] | None = None) -> None:
         if _command(words) in TRAINING_COMMANDS:
             from lightning_sgd.cli.training import CommandLine
 
+            if args is None:
+                _let_ranks_restart_the_launcher()
             CommandLine(args=None if args is None else words)
         else:
             _run_own_command(words)
@@ -51,6 +54,15 @@ def main(args: Sequence[str] | None = None) -> None:
             time.sleep(SECONDS_FOR_RANK_ZERO)
         sys.stderr.write(f"{PROG}: error: {printable(error)}\n")
         raise SystemExit(2) from None
+
+
+def _let_ranks_restart_the_launcher() -> None:
+    """Present Windows's ``lightning-sgd.exe``, a zip archive, as a script: Lightning would run ``-m __main__``."""
+    module = sys.modules["__main__"]
+    loader = getattr(module.__spec__, "loader", None)
+    if isinstance(loader, zipimporter):
+        sys.argv[0], module.__spec__ = loader.archive, None
+        del module.__file__  # a path inside the archive, which spawned processes would try to open
 
 
 def _command(words: Sequence[str]) -> str | None:

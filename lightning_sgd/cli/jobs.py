@@ -1,6 +1,6 @@
 """Runs scripts, each in a process of its own: the reproductions, and the examples.
 
-The processes are forked from one that has imported the libraries, because importing takes longer than a short script.
+On Linux they are forked from one that has imported the libraries, because importing takes longer than a short script.
 """
 
 from __future__ import annotations
@@ -21,8 +21,11 @@ from dataclasses import dataclass
 from importlib import import_module
 from multiprocessing.connection import wait
 from pathlib import Path
+from typing import Any
 
 import torch
+
+from lightning_sgd._processes import START_METHOD
 
 PRELOADED = (
     "torch._dynamo",
@@ -33,7 +36,8 @@ PRELOADED = (
 """Slow imports that most scripts come to; torch makes the first with its first optimizer."""
 QUICK_SECONDS = 900
 """Hang guard for an example or a quick run, far above what a slow machine needs."""
-CAN_FORK = hasattr(os, "fork")
+HAS_PROCESS_GROUPS = hasattr(os, "killpg")
+"""False on Windows, where the ranks of a job that is ended are left to finish or time out."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +72,7 @@ def run_jobs(
     So the caller can draw its progress without a thread, whose locks a fork would copy. Closing the generator ends
     the jobs that still run.
     """
-    for module in PRELOADED if jobs and CAN_FORK else ():
+    for module in PRELOADED if jobs and START_METHOD == "fork" else ():
         with suppress(ImportError):  # a script that needs it says so
             import_module(module)
     waiting = list(jobs)
@@ -95,11 +99,7 @@ class _Running:
         self._scratch = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)
         job.log.parent.mkdir(parents=True, exist_ok=True)
         job.log.write_bytes(b"")
-        context = (
-            multiprocessing.get_context("fork")
-            if CAN_FORK
-            else multiprocessing.get_context("spawn")
-        )
+        context: Any = multiprocessing.get_context(START_METHOD)
         self.process = context.Process(target=_execute, args=(job, self._scratch.name))
         self.process.start()
 
@@ -111,7 +111,7 @@ class _Running:
         """End the process and all ranks that it has started."""
         status = self.process.exitcode
         self.process.kill()
-        if CAN_FORK and self.process.pid:
+        if HAS_PROCESS_GROUPS and self.process.pid:
             with suppress(
                 ProcessLookupError, PermissionError
             ):  # none is left; macOS says the latter
@@ -127,13 +127,16 @@ class _Running:
 
 def _execute(job: Job, scratch: str) -> None:
     """Do in this process what Python does with the arguments of the job."""
-    if CAN_FORK:
+    if HAS_PROCESS_GROUPS:
         # A group of its own can be ended with its ranks. And Ctrl-C does not reach it: a training that is
         # interrupted must not go on to write a result.
         os.setsid()
         threading.Thread(target=_end_with_parent, daemon=True).start()
     gc.freeze()  # or every full collection walks through the libraries, and copies their pages
     torch.set_num_threads(1)  # as for the published numbers
+    os.environ.update(
+        OMP_NUM_THREADS="1", PYTHONIOENCODING="utf-8"
+    )  # for ranks that are not forked
     sys.stdout = sys.stderr = job.log.open("a", buffering=1, encoding="utf-8")
     for descriptor in (1, 2):
         os.dup2(sys.stdout.fileno(), descriptor)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import locale
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +30,9 @@ class ContinueLog(Callback):
         for logger in trainer.loggers:
             if isinstance(logger, CSVLogger) and _has(logger.log_dir, METRICS):
                 path = f"{logger.log_dir}/{METRICS}"
-                with get_filesystem(path).open(path, "r", newline="", errors="replace") as file:
+                encoding = locale.getpreferredencoding(False)  # as Lightning has written it
+                files = get_filesystem(path)
+                with files.open(path, "r", encoding=encoding, newline="", errors="replace") as file:
                     self.rows.append((logger, list(csv.DictReader(file))))
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:  # noqa: ARG002  # as Lightning calls it

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import locale
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -102,7 +103,8 @@ def check_configs(words: Sequence[str]) -> None:
     """Validate the config files before the parser reads them.
 
     Raises:
-        UsageError: If a file is not valid YAML, has a duplicate key, or is too large or too deeply nested.
+        UsageError: If a file is not valid YAML, has a duplicate key, is too large or too deeply nested, or would be
+            read in the wrong encoding.
     """
     for name, value in _options(words):
         # Not a pipe, as the shell makes it for `<(…)`: it can be read only once.
@@ -111,8 +113,26 @@ def check_configs(words: Sequence[str]) -> None:
         with suppress(OSError):  # an inline value may be too long for a file name
             if is_config and (Path(value).is_file() or Path(value).is_dir()):
                 _read_yaml(value)
+                _check_encoding(value)
             elif value.endswith((".yaml", ".yml")) and Path(value).is_file():
                 _check_depth(Path(value).read_bytes(), f"config file '{value}'")
+                _check_encoding(value)
+
+
+def _check_encoding(file: str) -> None:
+    """Reject a UTF-8 file that LightningCLI would misread: it uses the locale's encoding, often cp1252 on Windows."""
+    content, encoding = Path(file).read_bytes(), locale.getpreferredencoding(False)
+
+    def values(codec: str) -> list[object] | None:
+        with suppress(UnicodeDecodeError, yaml.YAMLError):
+            tokens = yaml.scan(content.decode(codec), yaml.SafeLoader)
+            return [getattr(token, "value", None) for token in tokens]
+        return None
+
+    if not content.isascii() and values("utf-8") not in (None, values(encoding)):
+        raise UsageError(
+            f"config file '{file}' is UTF-8, but would be read as {encoding}: set the environment variable PYTHONUTF8=1"
+        )
 
 
 def too_deep(source: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -91,7 +92,8 @@ class HogwildStrategy(EqualReplicasStrategy):
         timeout: How long a process waits for the others before raising an error.
 
     Raises:
-        ValueError: If an argument is out of range, there is more than one host, or a device is not a CPU.
+        ValueError: If an argument is out of range, there is more than one host, a device is not a CPU, or the system
+            is Windows.
 
     Example:
         >>> from lightning.pytorch import Trainer
@@ -132,6 +134,11 @@ class HogwildStrategy(EqualReplicasStrategy):
         sigterm_every_n_batches: int = 1,
         timeout: timedelta = timedelta(minutes=30),
     ) -> None:
+        remedy = "It needs POSIX file locks and shared memory; use LocalSGDStrategy, or WSL."
+        is_posix = sys.platform != "win32"
+        expect(
+            is_posix, "sys.platform", "Linux or macOS with HogwildStrategy", sys.platform, remedy
+        )
         super().__init__(
             buffers="local" if share_buffers else "mean",
             initial_weights="broadcast",

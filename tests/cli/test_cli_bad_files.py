@@ -163,6 +163,17 @@ def test_a_non_breaking_space_is_named(complaint):
     assert "line 2: replace the non-breaking space" in complaint("fit", "--config", "a.yaml")
 
 
+@pytest.mark.parametrize("option", ["--config", "--model"])
+def test_a_config_that_the_locale_would_garble_is_rejected(complaint, monkeypatch, option):
+    monkeypatch.setattr("locale.getpreferredencoding", lambda *_: "cp1252")
+    # cp1252 reads another name in the first, and has no character for a byte of the second.
+    for text in ("name: Größe", "name: x  # β₁"):
+        Path("a.yaml").write_text(text, encoding="utf-8")
+        assert "PYTHONUTF8=1" in complaint("fit", option, "a.yaml")
+    Path("a.yaml").write_text("name: x  # Größe", encoding="utf-8")
+    check_configs([option, "a.yaml"])
+
+
 def test_the_nesting_limit_is_exact():
     deepest = "[" * MAX_DEPTH + "]" * MAX_DEPTH
     check_configs(["--model", deepest])

@@ -417,6 +417,13 @@ def test_devices_other_than_cpus_are_refused():
         strategy._configure_launcher()
 
 
+def test_windows_is_rejected(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("sys.platform", "win32")
+        with pytest.raises(ValueError, match=r"HogwildStrategy, got 'win32'\. .*LocalSGDStrategy"):
+            HogwildStrategy()
+
+
 def test_shared_buffers_in_lockstep_are_refused():
     with pytest.raises(
         ValueError, match=r"`share_buffers` to be False in lockstep, got True\. Concurrent"
