@@ -19,9 +19,9 @@ from lightning_sgd._validation import expect_lightning
 class RandomStates(Callback):
     """Save and restore the global RNG states, so that dropout and shuffling resume exactly.
 
-    Lightning does not save the RNG states of PyTorch (CPU and GPU), NumPy and Python, so a resumed run gets different
-    dropout masks and a different sample order in the next epoch. This callback saves each rank's states and restores
-    them when resuming on the same number of ranks. To also restore the position in the data, use
+    Lightning does not save the RNG states of PyTorch (CPU and accelerator), NumPy and Python, so a resumed run gets
+    different dropout masks and a different sample order in the next epoch. This callback saves each rank's states and
+    restores them when resuming on the same number of ranks. To also restore the position in the data, use
     :class:`~lightning_sgd.ResumableDataLoader`.
 
     ``lightning-sgd fit`` adds this callback automatically. It has no effect with this package's strategies, which save
@@ -49,7 +49,7 @@ class RandomStates(Callback):
         if isinstance(trainer.strategy, KeepsRandomStates):
             return
         content = io.BytesIO()
-        torch.save(random_states(), content)
+        torch.save(random_states(trainer.strategy.root_device), content)
         num_ranks = 1 if trainer.interrupted else trainer.world_size
         parts = gather_bytes(content.getvalue(), num_ranks, trainer.strategy.root_device)
         ranks = [torch.load(io.BytesIO(part), weights_only=True) for part in parts]

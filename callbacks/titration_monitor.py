@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from lightning_sgd._arguments import check_arguments
 from lightning_sgd._batches import ModelCall, find_continuous_inputs, value_at
 from lightning_sgd._distributed import reduce_sum, refuse_sharded_model
+from lightning_sgd._random_states import random_states_kept
 from lightning_sgd._validation import Words, expect, expect_one_of, expect_whole
 from lightning_sgd.callbacks._monitoring.extra_batches import (
     draws_from_all_rows,
@@ -28,7 +29,7 @@ from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.forward_cost import seconds_per_sample
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
 from lightning_sgd.callbacks._monitoring.look_schedule import Sizes
-from lightning_sgd.callbacks._monitoring.module_state import random_states_kept
+from lightning_sgd.callbacks._monitoring.module_state import training_devices
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.functional.classification import expect_layout
 from lightning_sgd.functional.evaluation_mode import evaluating
@@ -219,7 +220,7 @@ class TitrationMonitor(Monitor):
     ) -> tuple[ModelCall, Tensor]:
         """Load the same samples on every rank and at every measurement, and bind the model to them."""
         seed = self.settings.seed
-        seed_transforms(seed)
+        seed_transforms(seed, training_devices(trainer))
         generator = torch.Generator().manual_seed(seed)
         num_rows = len(loader.dataset)  # type: ignore[arg-type]  # map-style
         rows = torch.randperm(num_rows, generator=generator)[: self.num_probes].tolist()
@@ -361,7 +362,7 @@ def _validation_loader(trainer: Trainer) -> DataLoader[Any] | None:
     if trainer.val_dataloaders is None and trainer.enable_validation:
         # Lightning makes it for the next validation, which may be epochs away, above all after a resume; or before the
         # first step, where it restores the random states, too.
-        with random_states_kept(), _validating(trainer):
+        with random_states_kept(training_devices(trainer)), _validating(trainer):
             trainer.fit_loop.epoch_loop.val_loop.setup_data()
     loaders = trainer.val_dataloaders
     if isinstance(loaders, Mapping):

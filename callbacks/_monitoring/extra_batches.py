@@ -25,7 +25,10 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from lightning_sgd._batches import loader_batch_size, loss_of
+from lightning_sgd._batches import clone_batch, loader_batch_size, loss_of
+from lightning_sgd._devices import seed_torch, to_host
+from lightning_sgd._distributed import reduce_max
+from lightning_sgd._random_states import random_states, set_random_states
 from lightning_sgd.callbacks._monitoring.module_state import iterator_in, module_state_kept
 from lightning_sgd.data.resumable import RepeatableSampler, ResumableDataLoader
 from lightning_sgd.sampling.priority_loader import PriorityDataLoader
@@ -33,10 +36,13 @@ from lightning_sgd.sampling.priority_sampler import PrioritySampler
 
 LossFunction: TypeAlias = Callable[[LightningModule, Any], Tensor]
 
+BACKOFF = 16.0
+"""Divides the loss scale after an overflow; more than a GradScaler's 2, because every try takes a pass."""
 
-def seed_transforms(seed: int) -> None:
+
+def seed_transforms(seed: int, devices: Iterable[torch.device]) -> None:
     """Make random transforms repeat at every measurement; the monitor restores the RNG states afterwards."""
-    torch.manual_seed(seed)
+    seed_torch(seed, devices)
     random.seed(seed)
     np.random.seed(seed % 2**32)  # noqa: NPY002  # the generator that transforms draw from
 
@@ -216,14 +222,48 @@ def gradient_of(
 
     By ``torch.autograd.grad``, which leaves ``.grad`` and the hooks of DDP alone. ``None`` where the step skips the
     batch, as Lightning allows.
+
+    With a GradScaler the loss is scaled as in training, and all ranks must call this together. A pass that overflows is
+    repeated with a lower scale: dropping it would hide the largest gradients. The scaler's state does not change.
     """
+    scale, device = loss_scale(trainer), trainer.strategy.root_device
+    while scale > 1:
+        states = random_states(device)
+        found = _gradient_at_scale(trainer, module, clone_batch(batch), loss_fn, scale)
+        # Ranks repeat together, because a pass may contain collectives.
+        if not reduce_max(trainer, [float(not _is_finite(found or []))])[0]:
+            return found
+        set_random_states(states, device)  # for the same dropout masks
+        found, scale = None, max(scale / BACKOFF, 1.0)
+    return _gradient_at_scale(trainer, module, batch, loss_fn, scale)
+
+
+def loss_scale(trainer: Trainer) -> float:
+    """Return the factor by which a GradScaler multiplies the loss, or 1; this waits for the device."""
+    scaler = getattr(trainer.precision_plugin, "scaler", None)
+    return 1.0 if scaler is None else float(scaler.get_scale())
+
+
+def _is_finite(gradients: list[Tensor]) -> bool:
+    # By sums, which sparse tensors have too.
+    return all(each.isfinite() for each in to_host([gradient.sum() for gradient in gradients]))
+
+
+@torch.enable_grad()
+def _gradient_at_scale(
+    trainer: Trainer,
+    module: LightningModule,
+    batch: Any,
+    loss_fn: LossFunction | None,
+    scale: float,
+) -> list[Tensor] | None:
     params = [param for param in module.parameters() if param.requires_grad]
     loss = compute_loss(trainer, module, batch, loss_fn)
     if loss is None:
         return None
     found: Sequence[Tensor | None]
     if not _has_reentrant_checkpoint(loss):
-        found = torch.autograd.grad(loss, params, allow_unused=True)
+        found = torch.autograd.grad(scale * loss, params, allow_unused=True)
     else:
         # Such a checkpoint knows only `backward`. Its gradients go to other leaves that share the memory of the
         # parameters, so that neither `.grad` nor hooks of the parameters see anything.
@@ -232,12 +272,14 @@ def gradient_of(
             loss = compute_loss(trainer, module, batch, loss_fn)
             if loss is None:
                 return None
-            loss.backward()
+            (scale * loss).backward()
         found = [leaf.grad for leaf in leaves]
-    return [
+    gradients = [
         torch.zeros_like(param) if gradient is None else gradient.detach()
         for param, gradient in zip(params, found, strict=True)
     ]
+    # Not in place: autograd may return one tensor for two parameters.
+    return gradients if scale == 1 else [gradient / scale for gradient in gradients]
 
 
 @torch.no_grad()

@@ -18,6 +18,7 @@ from torch.nn.parameter import is_lazy
 from torch.utils.data import DataLoader
 
 from lightning_sgd._batches import batch_size_of, loader_batch_size
+from lightning_sgd._devices import seed_torch
 from lightning_sgd._distributed import is_sharded
 from lightning_sgd._validation import expect, expect_one_of, warn_no_effect
 from lightning_sgd.callbacks._monitoring.extra_batches import (
@@ -28,7 +29,7 @@ from lightning_sgd.callbacks._monitoring.extra_batches import (
     obstacle_to_extra_batches,
     side_effect_free,
 )
-from lightning_sgd.callbacks._monitoring.module_state import snapshot_bytes
+from lightning_sgd.callbacks._monitoring.module_state import snapshot_bytes, training_devices
 from lightning_sgd.callbacks._monitoring.replicas import common_weights, ranks_agree
 from lightning_sgd.callbacks._monitoring.step_gradients import StepGradients, gather_interleaved
 from lightning_sgd.functional.noise.gradient_sample import (
@@ -64,7 +65,7 @@ class GradientCollector:
 
     With the source ``extra``, extra batches are drawn with replacement, by a generator that is seeded from ``seed`` and
     the optimizer step, so that a checkpoint needs no state of it. Ranks share the work. Gradients come from
-    ``torch.autograd.grad``, which leaves ``.grad``, the hooks of DDP and a GradScaler alone. Buffers, attributes and
+    ``torch.autograd.grad``, which leaves ``.grad``, DDP's hooks and a GradScaler's state alone. Buffers, attributes and
     metrics of the module are restored, also after an exception; the monitor restores random states.
 
     The two other sources take no extra pass. ``microbatches`` are the gradients of the batches that one optimizer step
@@ -257,7 +258,8 @@ class GradientCollector:
         drawn_size = size if draws_from_all_rows(trainer, loader) else None
         step, rank, num_ranks = trainer.global_step, trainer.global_rank, trainer.world_size
         generator = torch.Generator().manual_seed(_mixed(self.seed, step, 0))
-        torch.manual_seed(_mixed(self.seed, step, rank + 1))  # dropout and augmentation
+        # For dropout and augmentation.
+        seed_torch(_mixed(self.seed, step, rank + 1), training_devices(trainer))
         wide = wide_dtype(param for param in pl_module.parameters() if param.requires_grad)
         shape = math.ceil(self.num_gradients / num_ranks), coordinates.num_coordinates + 1
         table = torch.full(shape, math.nan, dtype=wide, device=pl_module.device)

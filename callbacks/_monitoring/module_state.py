@@ -1,4 +1,4 @@
-"""Restore a module, a data loader and the random states after passes that only measure."""
+"""Restore a module and a data loader after passes that only measure."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ import numpy as np
 import torch
 from lightning.pytorch import Callback, LightningDataModule, Trainer
 from lightning.pytorch.loggers import Logger
-from lightning.pytorch.utilities.seed import isolate_rng
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils.data import DataLoader, Dataset, Sampler
@@ -209,7 +208,7 @@ def _restore_tensor(tensor: Tensor, data: Tensor, content: Tensor | None) -> Non
         return
     # By content: `.data` and batch normalisation change values without incrementing the version counter. On an
     # accelerator the comparison would wait for the device, and copying the same values changes nothing.
-    if (data.device.type == "cuda" and not _overlaps(data)) or not torch.equal(data, content):
+    if (not data.is_cpu and not _overlaps(data)) or not torch.equal(data, content):
         data.copy_(content)
 
 
@@ -261,17 +260,9 @@ def _is(first: object, second: object) -> bool:
     return first is second
 
 
-@contextmanager
-def random_states_kept() -> Iterator[None]:
-    """Restore all random states afterwards, also after an exception.
-
-    ``isolate_rng`` of Lightning has no ``finally``, so the exception is raised again outside of it.
-    """
-    failure: BaseException | None = None
-    with isolate_rng():
-        try:
-            yield
-        except BaseException as error:
-            failure = error
-    if failure is not None:
-        raise failure
+def training_devices(trainer: Trainer) -> set[torch.device]:
+    """Return the devices on which this rank computes."""
+    return {
+        trainer.strategy.root_device,
+        *(p.device for p in trainer.lightning_module.parameters()),
+    }

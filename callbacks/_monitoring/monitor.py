@@ -17,13 +17,14 @@ from lightning.pytorch.utilities import rank_zero_info
 from lightning_sgd._compat.aliases import without_duplicates
 from lightning_sgd._distributed import reduce_max
 from lightning_sgd._preflight import ENOUGH_LOOKS, preflight
+from lightning_sgd._random_states import random_states_kept
 from lightning_sgd._run_log import announce, keep_metrics, log_metrics, logger_names
 from lightning_sgd._training_length import num_training_steps
 from lightning_sgd._validation import expect, expect_lightning
 from lightning_sgd.callbacks._monitoring import messages
 from lightning_sgd.callbacks._monitoring.figures import Logged, draw_logged
 from lightning_sgd.callbacks._monitoring.look_schedule import NUM_PARTS, LookKind, LookSchedule
-from lightning_sgd.callbacks._monitoring.module_state import random_states_kept
+from lightning_sgd.callbacks._monitoring.module_state import training_devices
 from lightning_sgd.callbacks._monitoring.replicas import common_weights
 from lightning_sgd.callbacks._monitoring.worker_results import WorkerResults
 
@@ -421,7 +422,7 @@ class Monitor(Callback):
         # Strategies merge their replicas only after the callbacks' `on_train_end`.
         merged = self._is_final and self.measures_weights
         with (
-            random_states_kept(),
+            random_states_kept(training_devices(trainer)),
             torch.no_grad(),
             common_weights(trainer) if merged else nullcontext(),
         ):

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from lightning_sgd._batches import batch_size_of, loader_batch_size
 from lightning_sgd._distributed import gather
 from lightning_sgd._validation import expect
+from lightning_sgd.callbacks._monitoring.extra_batches import loss_scale
 from lightning_sgd.callbacks._monitoring.replicas import ranks_agree
 from lightning_sgd.functional.noise.gradient_sample import Columns, GradientSample, wide_dtype
 
@@ -89,7 +90,7 @@ class StepGradients:
         if self._hooks is not None and self._hooks.step == trainer.global_step:
             return
         self.abandon()
-        self._factor = trainer.accumulate_grad_batches / _loss_scale(trainer)
+        self._factor = trainer.accumulate_grad_batches / loss_scale(trainer)
         num_rows, step = trainer.accumulate_grad_batches, trainer.global_step
         self._hooks = GradientHooks(params, columns, num_rows, step)
 
@@ -211,8 +212,3 @@ def _mean_of_batches(rows: Tensor, sizes: Tensor) -> tuple[Tensor, Tensor, int]:
     is_even = bool((sizes[:num_batches] == sizes[0]).all())
     mean = rows[:num_batches].mean(dim=0, keepdim=True)
     return mean if is_even else mean * torch.nan, sizes[:1], num_batches
-
-
-def _loss_scale(trainer: Trainer) -> float:
-    scaler = getattr(trainer.precision_plugin, "scaler", None)
-    return 1.0 if scaler is None else float(scaler.get_scale())

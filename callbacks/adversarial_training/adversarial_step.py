@@ -24,6 +24,7 @@ from lightning_sgd._batches import (
     value_at,
     with_value_at,
 )
+from lightning_sgd._devices import upload
 from lightning_sgd._validation import Words, expect, warn_at_user_line
 from lightning_sgd.callbacks._training.patched_attributes import PatchedAttributes
 from lightning_sgd.functional.adversarial.criterion import Criterion, model_outputs
@@ -176,7 +177,7 @@ class AdversarialStep:
         batch = given[name]
         places, model = self.read(batch)
         inputs = value_at(batch, places.inputs)
-        rows = self._chosen(len(inputs), torch.Generator().manual_seed(seed)).to(inputs.device)
+        rows = self._chosen(len(inputs), torch.Generator().manual_seed(seed), inputs.device)
         objective = {
             "madry": self._madry,
             "fast": self._fast,
@@ -188,12 +189,12 @@ class AdversarialStep:
         )
         return objective(train_on, attacked, self.attack.scaled(eps))
 
-    def _chosen(self, num_samples: int, generator: torch.Generator) -> Tensor:
+    def _chosen(self, num_samples: int, generator: torch.Generator, device: torch.device) -> Tensor:
         """Draw the samples to perturb; a broken number is rounded up as often as makes the mean right."""
         if self.ratio == 1:
-            return torch.arange(num_samples)
+            return torch.arange(num_samples, device=device)
         wanted = self.ratio * num_samples + float(torch.rand((), generator=generator))
-        return torch.randperm(num_samples, generator=generator)[: int(wanted)]
+        return upload(torch.randperm(num_samples, generator=generator)[: int(wanted)], device)
 
     # Objectives.
 
@@ -231,7 +232,7 @@ class AdversarialStep:
     def _trades(self, train_on: TrainOn, batch: AttackedBatch, attack: LpAttack) -> Any:
         """Minimise the loss on the inputs as they are, and how far worst-case ones change the outputs."""
         model = batch.model_of_rows
-        with frozen(self.module, attack.mode):
+        with frozen(self.module, attack.mode, batch.rows.device):
             with torch.no_grad():
                 clean = model_outputs(model(batch.inputs))
             criterion = _classifier(attack, clean, batch.targets)

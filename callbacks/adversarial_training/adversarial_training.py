@@ -8,6 +8,7 @@ from dataclasses import asdict
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
+import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
@@ -198,7 +199,9 @@ class AdversarialTraining(Callback):
     ) -> None:
         """Log the radius."""
         if not self._is_passive:
-            pl_module.log("robust/eps", self.schedule.factor(trainer) * self.attack.eps)
+            eps = float(self.schedule.factor(trainer) * self.attack.eps)
+            # Lightning would copy a number to the device, and wait for that.
+            pl_module.log("robust/eps", torch.full((), eps, device=pl_module.device))
 
     def _run(self, trainer: Trainer, original: Callable[..., Any], *args: Any) -> Any:
         assert self._step is not None

@@ -21,6 +21,7 @@ from torch.utils.data import DataLoader
 from lightning_sgd._arguments import check_arguments
 from lightning_sgd._batches import clone_batch
 from lightning_sgd._distributed import reduce_max, reduce_sum, refuse_sharded_model
+from lightning_sgd._random_states import random_states_kept
 from lightning_sgd._validation import expect, warn_outside_intended_use
 from lightning_sgd.callbacks._monitoring.extra_batches import (
     compute_loss,
@@ -30,7 +31,7 @@ from lightning_sgd.callbacks._monitoring.extra_batches import (
     spread_batches,
 )
 from lightning_sgd.callbacks._monitoring.gradient_collector import holds_whole_model
-from lightning_sgd.callbacks._monitoring.module_state import random_states_kept
+from lightning_sgd.callbacks._monitoring.module_state import training_devices
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.callbacks.input_span_monitor.layer_inputs import (
     Layer,
@@ -277,7 +278,7 @@ class InputSpanMonitor(Monitor):
         """Return the Gram matrices of the inputs over the batches of all ranks."""
         loader: DataLoader[Any] = trainer.train_dataloader  # type: ignore[assignment]  # see `_obstacle`
         # So that augmentation and dropout are those of the last measurement.
-        seed_transforms(trainer.global_rank)
+        seed_transforms(trainer.global_rank, training_devices(trainer))
         batches = spread_batches(trainer, loader, self.max_batches)
         with (
             side_effect_free(pl_module, True, loader),
@@ -304,7 +305,7 @@ class InputSpanMonitor(Monitor):
     def _plan(self, trainer: Trainer, pl_module: LightningModule, batch: Any) -> SpanPlan:
         """Choose layers and samples from one forward pass; a collective with the same result on all ranks."""
         layers, begin = self._trainable(), time.perf_counter()
-        with random_states_kept():
+        with random_states_kept(training_devices(trainer)):
             rows, operations = count_rows(
                 pl_module, partial(compute_loss, trainer, pl_module, batch, self.loss_fn)
             )

@@ -10,8 +10,9 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from lightning_sgd._batches import worker_settings
+from lightning_sgd._random_states import random_states_kept
 from lightning_sgd.callbacks._monitoring.extra_batches import seed_transforms
-from lightning_sgd.callbacks._monitoring.module_state import module_state_kept, random_states_kept
+from lightning_sgd.callbacks._monitoring.module_state import module_state_kept
 from lightning_sgd.sampling.row_values import as_array, value_leaves
 
 Fingerprint: TypeAlias = dict[str, int]
@@ -20,7 +21,7 @@ Fingerprint: TypeAlias = dict[str, int]
 NUM_PROBES = 16
 
 
-def fingerprint_of(loader: Any) -> Fingerprint:
+def fingerprint_of(loader: Any, device: torch.device) -> Fingerprint:
     """Read evenly spaced samples twice with one seed, and keep the checksums of the fields that repeat."""
     last = len(loader.dataset) - 1
     indices = sorted({last * probe // (NUM_PROBES - 1) for probe in range(NUM_PROBES)})
@@ -31,7 +32,7 @@ def fingerprint_of(loader: Any) -> Fingerprint:
         generator=torch.Generator(),
         **worker_settings(loader) | {"num_workers": min(loader.num_workers, 1)},
     )
-    with random_states_kept(), module_state_kept(nn.Module(), probes):
+    with random_states_kept([device]), module_state_kept(nn.Module(), probes):
         _, first, second = probes
     return {field: checksum for field, checksum in first.items() if second.get(field) == checksum}
 
@@ -51,5 +52,5 @@ def _checksums(items: Any) -> Fingerprint:
             elif (array := as_array(leaf)) is not None:
                 found[field] = zlib.crc32(array.tobytes(), found.get(field, 0))
     # For the next batch: a `collate_fn` runs in the process that reads the samples.
-    seed_transforms(0)
+    seed_transforms(0, devices=())
     return found

@@ -411,7 +411,8 @@ class PrioritySampling(Callback):
             return
         self._is_data_checked, run = True, self._running
         expect_equal_sizes(trainer, run.sampler.num_in_dataset)
-        before, run.fingerprint = run.fingerprint, fingerprint_of(trainer.train_dataloader)
+        before = run.fingerprint
+        run.fingerprint = fingerprint_of(trainer.train_dataloader, trainer.strategy.root_device)
         # Rank 0 decides, because checkpoints hold its fingerprint and all ranks must keep equal scores.
         if not gather_numbers(trainer, [float(differ(before, run.fingerprint))])[0][0]:
             return

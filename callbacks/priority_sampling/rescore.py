@@ -12,8 +12,9 @@ from torch.utils.data import DataLoader
 
 from lightning_sgd._batches import worker_settings
 from lightning_sgd._distributed import gather
+from lightning_sgd._random_states import random_states_kept
 from lightning_sgd.callbacks._monitoring.extra_batches import to_device
-from lightning_sgd.callbacks._monitoring.module_state import random_states_kept
+from lightning_sgd.callbacks._monitoring.module_state import training_devices
 from lightning_sgd.callbacks.priority_sampling.borrowed import side_effect_free_eval
 from lightning_sgd.callbacks.priority_sampling.run import PriorityRun
 from lightning_sgd.callbacks.priority_sampling.transfer import has_transfer_hooks
@@ -29,7 +30,7 @@ def refreshed_scores(trainer: Trainer, module: LightningModule, run: PriorityRun
     first = run.sampler.rank * num_each
     own = torch.arange(first, first + num_each).clamp(max=num - 1)
     with (
-        random_states_kept(),
+        random_states_kept(training_devices(trainer)),
         side_effect_free_eval(module),
         trainer.precision_plugin.train_step_context(),
     ):

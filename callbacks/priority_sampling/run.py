@@ -11,6 +11,7 @@ from lightning.pytorch import LightningModule
 from torch import Tensor
 
 from lightning_sgd._batches import clone_batch, take_rows
+from lightning_sgd._devices import to_host
 from lightning_sgd._distributed import gather
 from lightning_sgd._validation import warn_at_user_line
 from lightning_sgd.callbacks.priority_sampling.borrowed import side_effect_free_eval
@@ -86,6 +87,8 @@ class PriorityRun:
         self._weights: Tensor | None = None
         self._scores: Tensor | None = None
         self._token_losses: Tensor | None = None
+        self._labels: Tensor | None = None
+        self._labels_are_comparable = False
         self._numbers = torch.zeros(0)
         self._selects = False
         self._needs_graph = score == "grad_norm"
@@ -110,7 +113,7 @@ class PriorityRun:
             rows: The samples of the rows; by default one row each, in order.
         """
         draw, sampler = self.sampler.take(), self.sampler
-        self._draw, self._scores, self._token_losses = draw, None, None
+        self._draw, self._scores, self._token_losses, self._labels = draw, None, None, None
         num_drawn = draw.indices.numel() // sampler.num_replicas
         self._rows = self.transfer.take() or (rows or BatchRows(0)).for_draw(num_drawn)
         self._weights = draw.weights(sampler.num_in_dataset, beta, norm)
@@ -154,10 +157,11 @@ class PriorityRun:
             raise RuntimeError(
                 "Expected the strategy to call `training_step`, got one that bypasses it. Remove PrioritySampling."
             )
-        scores, token_losses = self._exchange(self._scores, self._token_losses)
+        scores, token_losses = self._read(*self._exchange(self._scores, self._token_losses))
+        self._note_classes()
         if token_losses is not None:
-            self._keep_token_losses(draw.indices, token_losses.flatten().cpu())
-        scores = self._reduced(scores.flatten().cpu(), draw.indices)
+            self._keep_token_losses(draw.indices, token_losses.flatten())
+        scores = self._reduced(scores.flatten(), draw.indices)
         values = self._values(draw, scores) if wants_values else {}
         num_before = sampler.num_not_finite
         sampler.update(draw, scores)
@@ -179,8 +183,16 @@ class PriorityRun:
             return scores, losses
         # Always both: a rank that skipped its step cannot know whether the others saw tokens.
         both = torch.stack([scores, torch.full_like(scores, UNKNOWN) if losses is None else losses])
-        gathered = gather(both.flatten(), self.sampler.num_replicas).cpu().view(-1, *both.shape)
+        gathered = gather(both.flatten(), self.sampler.num_replicas).view(-1, *both.shape)
         return gathered[:, 0], gathered[:, 1]
+
+    def _read(self, scores: Tensor, losses: Tensor | None) -> tuple[Tensor, Tensor | None]:
+        """Copy scores, losses per token and the batch's labels to the CPU in one transfer."""
+        given = [scores, losses, self._labels]
+        copies = iter(to_host([each for each in given if each is not None]))
+        scores = next(copies)
+        losses, self._labels = (None if each is None else next(copies) for each in given[1:])
+        return scores, losses
 
     def _keep_token_losses(self, indices: Tensor, losses: Tensor) -> None:
         known = losses.isfinite()
@@ -315,7 +327,10 @@ class PriorityRun:
             precision = self.module.trainer.precision_plugin
             with side_effect_free_eval(self.module), precision.train_step_context():
                 looked_at = self.measured(trial, batch, num_rows)
-            scores = finite(self._reduced(looked_at.cpu(), self._of_rows(self._draw.indices)))
+            scores, losses = self._read(looked_at, self._token_losses)
+            if self.sampler.num_replicas == 1:  # a collective needs them on the device
+                looked_at, self._token_losses = scores, losses
+            scores = finite(self._reduced(scores, self._of_rows(self._draw.indices)))
             rows, weights = self.selection.choose(scores, self._of_rows(self._numbers))
             part, num = take_rows(batch, rows, num_rows, self.is_ragged), len(rows)
         elif num_rows > self.sampler.batch_size:  # candidates, but it was switched off meanwhile
@@ -342,7 +357,8 @@ class PriorityRun:
         exact = self.score == "grad_norm"
         params = [p for p in self.module.parameters() if p.requires_grad] if exact else []
         logged = self.listener.logged or frozenset()
-        recorder = LossRecorder(num_rows, self.score, weights, batch, params, logged)
+        scaler = getattr(self.module.trainer.precision_plugin, "scaler", None)
+        recorder = LossRecorder(num_rows, self.score, weights, batch, params, logged, scaler)
         # A step that runs once more may have taken its batch apart.
         return recorder, self.listener.run(
             step, clone_batch(batch) if is_trial else batch, recorder, is_trial
@@ -351,10 +367,14 @@ class PriorityRun:
     def _found(self, recorder: LossRecorder, output: Any) -> Tensor:
         scores = recorder.scores
         if scores is not None:
-            self._note_classes(recorder)
             # The first pass sees the whole batch; a later one may see a selection.
-            if self._token_losses is None and recorder.num_samples == len(self._rows):
+            is_whole = recorder.num_samples == len(self._rows)
+            if self._token_losses is None and is_whole:
                 self._token_losses = recorder.token_losses
+            if self._labels is None and is_whole:
+                self._labels = recorder.classes
+                # MixUp's second loss and a selection see the labels in another order by design.
+                self._labels_are_comparable = recorder.num_losses == 1 and self.selection is None
             return scores
         # A module skips a step by None, for which ByzantineStrategy puts a constant without a graph.
         is_constant = isinstance(output, Tensor) and output.grad_fn is None
@@ -376,18 +396,14 @@ class PriorityRun:
             "each sample, in place of losses.mean()."
         )
 
-    def _note_classes(self, recorder: LossRecorder) -> None:
-        if self._draw is None or recorder.classes is None:
+    def _note_classes(self) -> None:
+        if self._draw is None or self._labels is None:
             return
         own = self._of_rows(self._draw.indices).numpy()
-        if len(own) != recorder.num_samples:
-            return
-        before, now = self.classes[own], recorder.classes.cpu().numpy()
+        before, now = self.classes[own], self._labels.numpy()
         self.classes[own] = now
-        # MixUp's second loss and a selection see the labels in another order by design.
-        is_comparable = recorder.num_losses == 1 and self.selection is None
         has_changed = (before != now) & (before >= 0) & (now >= 0)
-        if is_comparable and not self._warned_of_labels and has_changed.any():
+        if self._labels_are_comparable and not self._warned_of_labels and has_changed.any():
             self._warned_of_labels = True
             warn_at_user_line(
                 "PrioritySampling saw the label of a sample change. Unless labels are meant to vary, scores are going "

@@ -6,20 +6,21 @@ from collections.abc import Collection
 from contextlib import closing
 from typing import Any, Literal, TypeAlias
 
-import torch
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.trainer.states import TrainerFn
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import DataLoader
 
+from lightning_sgd._devices import seed_torch
+from lightning_sgd._random_states import random_states_kept
 from lightning_sgd.callbacks._monitoring.extra_batches import (
     forward_pass,
     obstacle_to_extra_batches,
     side_effect_free,
     spread_batches,
 )
-from lightning_sgd.callbacks._monitoring.module_state import random_states_kept
+from lightning_sgd.callbacks._monitoring.module_state import training_devices
 from lightning_sgd.callbacks.tail_averaging.averaged_weights import average_over_ranks
 
 BatchNormPolicy: TypeAlias = Literal["recalibrate", "average", "keep"]
@@ -152,9 +153,10 @@ def estimate_statistics(
         frozen: Names of layers that keep their statistics.
     """
     loader: DataLoader[Any] = trainer.train_dataloader  # type: ignore[assignment]  # a single one, see the caller
-    with random_states_kept(), side_effect_free(module, train_mode=False, loader=loader):
+    devices = training_devices(trainer)
+    with random_states_kept(devices), side_effect_free(module, train_mode=False, loader=loader):
         # Augmentation is the same every time, so that a resumed training finds the same statistics.
-        torch.manual_seed(trainer.global_rank)
+        seed_torch(trainer.global_rank, devices)
         for layer in batch_norms(module, frozen).values():
             # Without momentum a layer averages over all batches, and the first one replaces the old statistics. They
             # are not reset, so that a layer which evaluation skips, such as an auxiliary head, keeps them.

@@ -22,6 +22,7 @@ from lightning_sgd.callbacks._monitoring.extra_batches import (
     seed_transforms,
     to_device,
 )
+from lightning_sgd.callbacks._monitoring.module_state import training_devices
 from lightning_sgd.functional.classification import Labels, aligned_targets, read_labels
 from lightning_sgd.functional.tangent_kernel.losses import LossName
 from lightning_sgd.functional.tangent_kernel.operator import ForwardFunction, TangentKernelOperator
@@ -45,7 +46,7 @@ def obstacle_to_samples(trainer: Trainer) -> str | None:
 def load_batch(trainer: Trainer, num_samples: int, seed: int) -> Any:
     """Load the same samples, with the same random transforms, at every measurement and on every rank."""
     loader: DataLoader[Any] = trainer.train_dataloader  # type: ignore[assignment]  # else there is an obstacle
-    seed_transforms(seed)
+    seed_transforms(seed, training_devices(trainer))
     num_rows = len(loader.dataset)  # type: ignore[arg-type]  # map-style
     generator = torch.Generator().manual_seed(seed)
     rows = torch.randperm(num_rows, generator=generator)[:num_samples].tolist()

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import chain
+from itertools import chain, compress
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor
 from torch.optim import SGD, Adam, Optimizer
 
+from lightning_sgd._devices import to_host
 from lightning_sgd.callbacks.weight_rescaling.normalized_layers import (
     NormalizedLayer,
     scale_with_weights_,
@@ -94,14 +95,15 @@ class RescaledOptimizer:
     def rescale(self) -> bool:
         """Set all norms that are known; return whether there were any."""
         self.num_since = 0
-        for layer in self.layers:
-            # A layer without a gradient so far has no equilibrium yet, rather than one at zero.
-            if (
-                layer.target is None
-                and layer.squares is not None
-                and bool((layer.squares > 0).all())
-            ):
-                layer.target = self._equilibrium(layer, layer.squares / layer.num_squares)
+        waiting = [
+            (layer, layer.squares)
+            for layer in self.layers
+            if layer.target is None and layer.squares is not None
+        ]
+        # A layer without a gradient so far has no equilibrium yet, rather than one at zero.
+        have_gradients = to_host([(squares > 0).all() for _, squares in waiting])
+        for layer, squares in compress(waiting, have_gradients):
+            layer.target = self._equilibrium(layer, squares / layer.num_squares)
         layers = [layer for layer in self.layers if layer.target is not None]
         if not layers:
             return False
@@ -109,8 +111,11 @@ class RescaledOptimizer:
         weights = [layer.weight for layer in layers]
         scales = rescale_weights_(weights, targets, self.settings.granularity)
         scale_with_weights_(layers, scales)
+        if self.settings.lr_compensation:
+            for layer, scale in zip(layers, to_host(scales), strict=True):
+                layer.total *= float(scale)
         for layer, scale in zip(layers, scales, strict=True):
-            self._update_steps(layer, scale)
+            self._update_momentum(layer, scale)
         return True
 
     def rates(self) -> dict[str, tuple[Tensor, Tensor]]:
@@ -182,10 +187,8 @@ class RescaledOptimizer:
         norm = equilibrium_norm(lr, group["weight_decay"], mean_square.sqrt(), group["momentum"])
         return torch.as_tensor(norm)
 
-    def _update_steps(self, layer: NormalizedLayer, scale: Tensor) -> None:
-        """Let momentum and learning rate follow a weight that was multiplied by a scale."""
-        if self.settings.lr_compensation:
-            layer.total *= float(scale)
+    def _update_momentum(self, layer: NormalizedLayer, scale: Tensor) -> None:
+        """Let the momentum follow a weight that was multiplied by a scale."""
         if self.settings.momentum == "keep":
             return
         for param in layer.params:

@@ -10,6 +10,7 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from torch import Tensor
 
 from lightning_sgd._arguments import check_arguments
+from lightning_sgd._devices import to_host
 from lightning_sgd._preflight import preflight
 from lightning_sgd._run_log import announce, is_log_due, log_metrics, logger_names
 from lightning_sgd._validation import (
@@ -357,7 +358,9 @@ class WeightRescaling(Callback):
         log_metrics(trainer, values, num_uncounted=1)
 
     def _norms_and_rates(self) -> dict[str, tuple[Tensor, Tensor]]:
-        return {name: pair for own in self._optimizers for name, pair in own.rates().items()}
+        found = {name: pair for own in self._optimizers for name, pair in own.rates().items()}
+        values = to_host([value for pair in found.values() for value in pair])
+        return dict(zip(found, zip(values[::2], values[1::2], strict=True), strict=True))
 
     def _warn_of_eps(self) -> None:
         """Warn where outputs have become so small that the constant of a normalisation is not."""

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 import torch
+from torch import Tensor
 
 
 def accumulation_dtype(dtype: torch.dtype) -> torch.dtype:
@@ -16,6 +17,27 @@ def accumulation_dtype(dtype: torch.dtype) -> torch.dtype:
         (torch.float32, torch.float64)
     """
     return torch.promote_types(dtype, torch.float32)
+
+
+def has_float64(device: torch.device) -> bool:
+    """Return whether a device supports float64; MPS does not."""
+    return device.type != "mps"
+
+
+def widest_dtype(device: torch.device) -> torch.dtype:
+    """Return float64 where the device supports it, else float32: for computations that must stay on the device."""
+    return torch.float64 if has_float64(device) else torch.float32
+
+
+def float64_device(device: torch.device) -> torch.device:
+    """Return the device itself if it supports float64, else the CPU."""
+    return device if has_float64(device) else torch.device("cpu")
+
+
+def to_float64(tensor: Tensor) -> Tensor:
+    """Convert to float64, on :func:`float64_device`."""
+    # In two steps, because MPS cannot convert while it copies.
+    return tensor.to(float64_device(tensor.device)).double()
 
 
 @contextmanager

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import expect, is_finite_at_least
+from lightning_sgd.functional.precision import to_float64, widest_dtype
 from lightning_sgd.functional.spectra.gram import gram_singular_values
 from lightning_sgd.functional.spectra.rank_measures import rankme
 from lightning_sgd.metrics._scalar_metric import ScalarMetric
@@ -76,7 +77,7 @@ class RankMe(ScalarMetric):
         expect(features.ndim == 2, "features", "of shape (N, K)", shape, "Flatten or pool them.")
         # In float64, because singular values come from squares: in float32 those below 3e-4 of the largest would be
         # lost.
-        Z = features.detach().double()
+        Z = to_float64(features.detach())
         # Not in place: a scalar cannot broadcast itself to the shape of the first update.
         self.gram = self.gram + Z.mT @ Z
         self.total = self.total + Z.sum(dim=0)
@@ -85,11 +86,12 @@ class RankMe(ScalarMetric):
     def compute(self) -> Tensor:
         """Compute RankMe of all features so far; 0 if all are zero, NaN if there are none or some are not finite."""
         if self.gram.ndim == 0:
-            return torch.full_like(self.gram, torch.nan)
+            return torch.full((), torch.nan, dtype=widest_dtype(self.device), device=self.device)
         gram = self.gram
         if self.center:
             # In float64: with a large mean this difference loses digits.
             gram = gram - torch.outer(self.total, self.total) / self.num_samples
         # RankMe counts zeros, too, but only as many as an N × K matrix has; the Gram matrix has K.
         count = min(len(gram), int(self.num_samples))
-        return rankme(gram_singular_values(gram)[:count], eps=self.eps)
+        value = rankme(gram_singular_values(gram)[:count], eps=self.eps)
+        return value.to(widest_dtype(self.device)).to(self.device)

@@ -89,7 +89,7 @@ class TailIndex(ScalarMetric):
                 of coordinates.
         """
         sums, rest = self._ladder(self._after_rest(samples))
-        zeros = (samples == 0).sum()
+        zeros = (samples == 0).sum().to(sums.num_zeros.device)
         sums = replace(sums, num_samples=sums.num_samples + zeros, num_zeros=sums.num_zeros + zeros)
         self._set(self._sums() + sums)
         self.rest = [rest.clone()] if len(rest) else []  # a view would keep all samples
@@ -101,7 +101,7 @@ class TailIndex(ScalarMetric):
         # After ranks were combined, their remaining samples together may fill blocks.
         rest = self.rest if isinstance(self.rest, Tensor) else torch.cat(self.rest)
         sums = self._sums()
-        zero_fraction = float(sums.num_zeros / (sums.num_samples + rest.count_nonzero()))
+        zero_fraction = float(sums.num_zeros / (sums.num_samples + int(rest.count_nonzero())))
         return replace(tail_index_of(sums + self._ladder(rest)[0]), zero_fraction=zero_fraction)
 
     def compute(self) -> Tensor:

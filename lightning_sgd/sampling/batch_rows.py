@@ -13,6 +13,7 @@ from torch.utils.data import default_collate
 from torch.utils.data._utils.pin_memory import pin_memory
 
 from lightning_sgd._batches import map_leaves, packed_lengths
+from lightning_sgd._devices import upload
 from lightning_sgd.sampling.collate_follower import CollateFollower
 
 
@@ -59,7 +60,7 @@ class BatchRows:
         return torch.where(counts > 0, sums / counts, missing)
 
     def _index(self, like: Tensor) -> Tensor:
-        return torch.tensor(self.order, dtype=torch.int64, device=like.device)
+        return upload(torch.tensor(self.order, dtype=torch.int64), like.device)
 
 
 @dataclass(slots=True)

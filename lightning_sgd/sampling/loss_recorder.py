@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Literal, TypeAlias
 
 import torch
@@ -14,6 +15,7 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from lightning_sgd._batches import loss_of, packed_lengths
+from lightning_sgd._devices import upload
 from lightning_sgd._validation import expect
 from lightning_sgd.functional.sampling.sample_losses import (
     RULES,
@@ -32,6 +34,7 @@ from lightning_sgd.functional.sampling.sample_scores import (
     last_layer_score,
     output_gradient_score,
     parameter_gradient_score,
+    with_loss_scale,
 )
 from lightning_sgd.functional.sampling.token_losses import TokenLoss, has_class_targets
 
@@ -57,6 +60,7 @@ class LossRecorder:
         batch: What a score function gets first.
         params: For ``grad_norm``.
         logged: Numbers of the losses, in the order of the step, that only go to a log: they get no weights.
+        scaler: The GradScaler of the run, for scores that take a backward pass.
     """
 
     def __init__(
@@ -67,9 +71,11 @@ class LossRecorder:
         batch: Any = None,
         params: Sequence[Tensor] = (),
         logged: AbstractSet[int] = frozenset(),
+        scaler: torch.amp.GradScaler | None = None,
     ) -> None:
         self.num_samples, self.score, self.weights = num_samples, score, weights
         self.batch, self.params, self.logged = batch, list(params), logged
+        self.scaler = scaler
         self.classes: Tensor | None = None
         self.unreached: set[int] = set()
         self.inputs: list[Tensor] = []
@@ -255,13 +261,20 @@ class LossRecorder:
                 return self.score(self.batch, outputs.detach())
         assert losses is not None
         if self.score == "grad_norm":
-            return parameter_gradient_score(losses, self.params)
+            return self._scaled(partial(parameter_gradient_score, params=self.params), losses)
         if self.score in _LOSS_SCORES or outputs is None:
             return losses
         if not torch.is_grad_enabled():
             raise NeedsGraph
-        score = output_gradient_score(losses, outputs)
+        score = self._scaled(partial(output_gradient_score, outputs=outputs), losses)
         return self._with_inputs(score, outputs) if self.score == "last_layer" else score
+
+    def _scaled(self, score: Callable[[Tensor], Tensor], losses: Tensor) -> Tensor:
+        # The factor that a sample's loss has in the scaled mean; `get_scale` would wait for the device.
+        share = torch.full((), 1 / self.num_samples, dtype=torch.float32, device=losses.device)
+        return with_loss_scale(
+            score, losses, None if self.scaler is None else self.scaler.scale(share)
+        )
 
     def _with_inputs(self, score: Tensor, outputs: Tensor) -> Tensor:
         linear = self._linear
@@ -282,7 +295,7 @@ class LossRecorder:
 
     def _weights_on(self, like: Tensor) -> Tensor:
         assert self.weights is not None
-        return self.weights.to(like.device, non_blocking=True)
+        return upload(self.weights, like.device)
 
 
 def _is_trained(arguments: Arguments) -> bool:

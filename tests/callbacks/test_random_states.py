@@ -14,6 +14,7 @@ from support.waiting import HANG_TIMEOUT
 from torch.utils.data import DataLoader
 
 from lightning_sgd import LocalSGDStrategy, RandomStates, ResumableDataLoader
+from lightning_sgd._random_states import random_states, set_random_states
 
 
 class Draws(Regression):
@@ -127,3 +128,24 @@ def test_a_test_in_between_leaves_the_generators_alone(tmp_path):
     run.test(module, batches(), ckpt_path=tmp_path / "end.ckpt", verbose=False)
     assert "process_dataloader" not in vars(run.strategy)
     assert "on_run_start" not in vars(run.fit_loop.epoch_loop)
+
+
+@pytest.fixture
+def gpus(monkeypatch):
+    """The generator states of two pretended GPUs; using one without naming it fails."""
+    states = {0: "first", 1: "second"}
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "get_rng_state", lambda device: states[device.index])
+    monkeypatch.setattr(torch.cuda, "set_rng_state", lambda new, to: states.update({to.index: new}))
+    return states
+
+
+def test_only_the_generator_of_the_own_device_is_saved_and_restored(gpus):
+    cpu, gpu = torch.device("cpu"), torch.device("cuda", 1)
+    assert random_states(cpu).keys() == random_states().keys() == {"torch", "numpy", "python"}
+    assert random_states(gpu)["cuda"] == "second"
+    saved = {**random_states(cpu), "cuda": "saved"}  # as in every checkpoint of a GPU
+    set_random_states(saved, cpu)
+    assert gpus == {0: "first", 1: "second"}
+    set_random_states(saved, gpu)
+    assert gpus == {0: "first", 1: "saved"}

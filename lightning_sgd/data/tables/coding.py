@@ -249,7 +249,7 @@ class TargetCoding:
         Args:
             outputs: Scores of shape (n, number of outputs) or (n,): before a sigmoid or softmax.
         """
-        outputs = outputs.detach().double().cpu()
+        outputs = outputs.detach().cpu().double()
         scores = outputs.reshape(len(outputs), -1)
         # Two classes may have one score, as for a sigmoid, or two, as for a softmax.
         allowed = {self.num_outputs, len(self.classes) or 1}

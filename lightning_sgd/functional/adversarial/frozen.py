@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from lightning_sgd._batches import ModelCall
+from lightning_sgd._devices import torch_generators_kept
 
 Mode: TypeAlias = Literal["eval", "train"]
 
@@ -31,20 +32,23 @@ def module_of(model: Callable[..., Any]) -> nn.Module | None:
 
 
 @contextmanager
-def frozen(module: nn.Module | None, mode: Mode = "eval") -> Iterator[None]:
+def frozen(
+    module: nn.Module | None, mode: Mode = "eval", device: torch.device | None = None
+) -> Iterator[None]:
     """Restore afterwards, also after an exception, what forward passes change, and compute no gradients of parameters.
 
     Args:
         module: The module; ``None`` restores the random states of torch only.
         mode: ``eval`` evaluates; ``train`` leaves dropout and batch normalisation as they are, and restores buffers.
+        device: Of the inputs. Its random state is restored, like those of the CPU and the parameters' devices.
     """
     parts = {} if module is None else {part: part.training for part in module.modules()}
     params = [] if module is None else [p for p in module.parameters() if p.requires_grad]
     buffers: list[Tensor] = [] if module is None or mode == "eval" else list(module.buffers())
     copies = [buffer.clone() for buffer in buffers]
-    devices = {p.device for p in params if p.device.type == "cuda"}
+    devices = {p.device for p in params} | ({device} if device else set())
     # `torch.Generator` of others is not restored, nor are the states of NumPy and Python.
-    with torch.random.fork_rng([device.index for device in devices]):
+    with torch_generators_kept(devices):
         try:
             # By the attribute: modules of users may override `train` and `eval`.
             for part in parts:

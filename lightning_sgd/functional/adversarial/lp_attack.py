@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from lightning_sgd._arguments import check_arguments
 from lightning_sgd._batches import IGNORE_INDEX
+from lightning_sgd._devices import upload
 from lightning_sgd._validation import (
     Words,
     expect,
@@ -171,7 +172,7 @@ class LpAttack:
             criterion = criterion or criterion_of(self, outputs, targets)
             return criterion.losses(outputs)
 
-        with frozen(module_of(model), self.mode):
+        with frozen(module_of(model), self.mode, inputs.device):
             return self.search(losses, inputs, generator=generator, keep_best=keep_best)
 
     def search(
@@ -279,7 +280,7 @@ def perturbation_set(attack: LpAttack, inputs: Tensor) -> PerturbationSet:
     if attack.bounds is None:
         return make(inputs, attack.eps, None, unit)
     _expect_within(attack.bounds, inputs / unit + shift, dtype)
-    lower, upper = ((inputs.new_tensor(bound) - shift) * unit for bound in attack.bounds)
+    lower, upper = ((inputs.new_full((), bound) - shift) * unit for bound in attack.bounds)
     return make(inputs, attack.eps, (lower, upper), unit)
 
 
@@ -287,7 +288,7 @@ def _expect_within(bounds: tuple[float, float], values: Tensor, dtype: torch.dty
     if not values.numel():  # of a small batch no sample may be chosen
         return
     low, high = bounds
-    least, largest = (float(value) for value in values.aminmax())
+    least, largest = torch.stack(values.aminmax()).tolist()
     # Normalisation rounds, most of all in half precision.
     slack = (high - low) * max(1e-4, 4 * torch.finfo(dtype).eps)
     expect(
@@ -368,4 +369,6 @@ def _by_channel(values: Sequence[float], inputs: Tensor) -> Tensor:
     remedy = "Pass the per-channel values used to normalize your data."
     fits = len(values) in (1, num_channels)
     expect(fits, "mean", f"a list of {num_channels}, one for each channel", list(values), remedy)
-    return inputs.new_tensor(values).view(-1, *(1 for _ in inputs.shape[2:]))
+    return upload(torch.tensor(values, dtype=inputs.dtype), inputs.device).view(
+        -1, *(1 for _ in inputs.shape[2:])
+    )

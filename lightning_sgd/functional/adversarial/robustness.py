@@ -52,7 +52,7 @@ def _evaluate(
     attack: LpAttack, model: Callable[[Tensor], Tensor], inputs: Tensor, targets: Tensor
 ) -> tuple[Tensor, Tensor]:
     """Return the three sums for these inputs, and which samples have a target."""
-    with frozen(module_of(model)):
+    with frozen(module_of(model), device=inputs.device):
         outputs = model_outputs(model(inputs))
     criterion = criterion_of(attack, outputs, targets)
     counts = criterion.counts(outputs)

@@ -11,6 +11,7 @@ from torch.nn.functional import cross_entropy, one_hot, softplus
 
 from lightning_sgd._validation import Words, expect
 from lightning_sgd.functional.boosting.newton import total_weight
+from lightning_sgd.functional.precision import to_float64
 
 
 class BoostingLoss(ABC):
@@ -274,11 +275,10 @@ def like_scores(targets: Tensor, scores: Tensor) -> Tensor:
 
 def weighted_mean(targets: Tensor, weights: Tensor | None) -> Tensor:
     """Average over the rows, in float64; the result has shape (O,)."""
-    rows = targets.reshape(len(targets), -1).double()
-    means = (
-        rows.mean(dim=0) if weights is None else weights.double() @ rows / weights.double().sum()
-    )
-    return means.to(torch.get_default_dtype())
+    rows = to_float64(targets.reshape(len(targets), -1))
+    weights = None if weights is None else to_float64(weights)
+    means = rows.mean(dim=0) if weights is None else weights @ rows / weights.sum()
+    return means.to(torch.get_default_dtype()).to(targets.device)
 
 
 def some(targets: Tensor) -> Words:

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._validation import expect
+from lightning_sgd.functional.precision import float64_device, to_float64
 
 CHUNK = 2**19
 """Samples at a time: enough to hide the cost of calls, few enough for the cache."""
@@ -91,14 +92,14 @@ def pooled_sums(samples: Tensor, levels: int) -> tuple[LadderSums, Tensor]:
         samples: The sequence; any shape, read in memory order.
         levels: Number of doublings.
     """
-    flat = samples.detach().flatten()
+    flat, device = samples.detach().flatten(), float64_device(samples.device)
     whole = flat.numel() >> levels << levels
-    sums = LadderSums.empty(levels, flat.device)
+    sums = LadderSums.empty(levels, device)
     size = min(whole, max(CHUNK, 1 << levels))
     # Reused memory causes no page faults, which would take longer than the arithmetic.
-    memory = torch.empty(2, size, dtype=torch.float64, device=flat.device)
+    memory = torch.empty(2, size, dtype=torch.float64, device=device)
     for chunk in torch.split(flat[:whole], size) if whole else ():
-        sums = sums + _pooled_chunk(chunk, levels, memory)
+        sums = sums + _pooled_chunk(chunk.to(device), levels, memory)
     return sums, flat[whole:]
 
 
@@ -159,8 +160,8 @@ def coordinate_sums(rows: Tensor, levels: int, weighted: bool = False) -> tuple[
             columns share a block.
     """
     whole = len(rows) >> levels << levels
-    values = rows.detach()[:whole].double().reshape(-1, 1 << levels, rows.shape[1])
-    means, alive = [], torch.ones((), dtype=torch.bool, device=rows.device)
+    values = to_float64(rows.detach()[:whole]).reshape(-1, 1 << levels, rows.shape[1])
+    means, alive = [], torch.ones((), dtype=torch.bool, device=values.device)
     num_zeros = int((values == 0).sum())
     for level in range(levels + 1):
         nonzero = values != 0
@@ -170,10 +171,10 @@ def coordinate_sums(rows: Tensor, levels: int, weighted: bool = False) -> tuple[
         if level < levels:
             values = values[:, 0::2] + values[:, 1::2]
     # Blocks in which no column is alive have no logarithm at all.
-    found = alive.any(1) if whole else torch.zeros(0, dtype=torch.bool, device=rows.device)
+    found = alive.any(1) if whole else torch.zeros(0, dtype=torch.bool, device=values.device)
     table = torch.where(alive, torch.stack(means), 0.0).sum(2) / alive.sum(1)
     # As many as there are sums at each level, so that the fit weighs levels as in a pooled sequence.
-    counts = 0.5 ** torch.arange(levels + 1, dtype=torch.float64, device=rows.device) * 2**levels
+    counts = 0.5 ** torch.arange(levels + 1, dtype=torch.float64, device=values.device) * 2**levels
     counts = counts.expand(int(found.sum()), -1)
     if weighted:
         counts = counts * alive[found].double().mean(1, keepdim=True)

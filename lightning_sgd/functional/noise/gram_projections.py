@@ -14,6 +14,7 @@ from torch import Tensor
 
 from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import expect
+from lightning_sgd.functional.precision import float64_device, to_float64
 from lightning_sgd.functional.spectra.gram import gram_matrix
 
 CHUNK = 4096
@@ -36,7 +37,7 @@ def noise_gram(rows: Tensor) -> Tensor:
     """
     remedy = "Pass one gradient per row."
     expect(rows.ndim == 2, "rows", "of shape (m, d)", tuple(rows.shape), remedy)
-    rows = rows.detach().cpu() if rows.device.type == "mps" else rows.detach()
+    rows = rows.detach().to(float64_device(rows.device))
     gram = rows.new_zeros(len(rows), len(rows), dtype=torch.float64)
     for part in torch.split(rows, CHUNK, dim=1):
         wide = part.double()
@@ -77,6 +78,7 @@ def gram_projections(
     expect(num_directions >= 1, "num_directions", "at least 1", num_directions, remedy)
     expect(gram.ndim == 2, "gram", "of shape (m, m)", tuple(gram.shape), _GIVE_PRODUCTS)
     _check_square(gram)
+    gram = gram.to(float64_device(gram.device))
     normal = torch.randn(num_directions, len(gram), generator=generator, dtype=torch.float64)
     if not bool(gram.isfinite().all()):
         return torch.full_like(normal, torch.nan).to(gram.device)
@@ -115,7 +117,7 @@ def effective_dimension(gram: Tensor) -> Tensor:
         (7.0, 1.0)
     """
     _check_square(gram)
-    wide = gram.double()
+    wide = to_float64(gram)
     # Scaled, because squares of large and small numbers leave the range of float64. By a power of two, which changes no
     # digit; 0/0 marks a matrix of zeros.
     wide = wide / wide.abs().amax(dim=(-2, -1), keepdim=True).log2().floor().exp2()

@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._validation import expect
+from lightning_sgd.functional.precision import to_float64
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +82,7 @@ def gradient_noise(rows: Tensor, batch_size: int) -> GradientNoise:
     m = len(rows)
     remedy = "A variance estimate needs at least two."
     expect(m >= 2, "rows", "of two gradients or more", tuple(rows.shape), remedy)
-    wide = rows.double()
+    wide = to_float64(rows)
     gram = wide @ wide.T
     own, total = gram.diagonal(), gram.sum()
     trace, gradient_sq = _estimates(own.sum(), total, m, batch_size)

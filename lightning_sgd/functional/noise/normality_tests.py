@@ -18,6 +18,7 @@ from torch import Tensor
 
 from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import expect
+from lightning_sgd.functional.precision import float64_device
 
 MIN_SAMPLES, MAX_SAMPLES = 3, 5000
 
@@ -183,7 +184,7 @@ def _rows(samples: Tensor, dim: int, largest: float) -> Tensor:
     num, bound = samples.shape[dim], "at least 3" if math.isinf(largest) else "3 to 5000"
     expect(MIN_SAMPLES <= num <= largest, "samples", f"{bound} values in each row", num, remedy)
     rows = samples.detach().movedim(dim, -1)
-    return rows.cpu() if rows.device.type == "mps" else rows  # which has no float64
+    return rows.to(float64_device(rows.device))
 
 
 def _sorted(samples: Tensor, dim: int, largest: float = math.inf) -> Tensor:

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from lightning_sgd._arguments import check_arguments
 from lightning_sgd._validation import expect
+from lightning_sgd.functional.precision import to_float64
 
 # Computed with SciPy for symmetric laws instead of copied from the published table.
 _QUANTILE_RATIOS = {
@@ -137,7 +138,7 @@ def mcculloch_tail_index(samples: Tensor) -> float:
         >>> round(mcculloch_tail_index(torch.linspace(-1.57, 1.57, 999).tan()), 2)  # Cauchy
         1.0
     """
-    flat = samples.detach().flatten().double().sort().values
+    flat = to_float64(samples.detach().flatten()).sort().values
     expect(len(flat) >= 20, "samples", "at least 20 numbers", len(flat), "Pass more samples.")
     if not bool(flat.isfinite().all()):  # sorting puts NaN above all numbers, as if it were large
         return math.nan
@@ -170,7 +171,7 @@ def ecf_tail_index(samples: Tensor, arguments: tuple[float, float] = (0.2, 1.0))
     is_pair = len(set(arguments)) == len(arguments) == 2 and min(arguments) > 0
     expect(is_pair, "arguments", "two different positive numbers", arguments, "Try (0.2, 1).")
     first, second = arguments
-    flat = samples.detach().flatten().double()
+    flat = to_float64(samples.detach().flatten())
     # The median: a heavy tail has no standard deviation to scale by.
     scale = flat.abs().median()
     decays = [
@@ -238,7 +239,7 @@ def _log_excesses(samples: Tensor, num_largest: int) -> Tensor:
 
 def _largest(samples: Tensor, num_largest: int, num_needed: int) -> Tensor:
     """Return the largest magnitudes in descending order; NaN if a sample is not finite."""
-    magnitudes = samples.detach().flatten().double().abs()
+    magnitudes = to_float64(samples.detach().flatten()).abs()
     magnitudes = magnitudes[magnitudes != 0]
     expect(
         num_largest >= 1 and num_needed <= len(magnitudes),

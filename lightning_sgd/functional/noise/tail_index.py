@@ -25,6 +25,7 @@ from lightning_sgd.functional.noise.dyadic_ladder import (
     pooled_sums,
     stream_sums,
 )
+from lightning_sgd.functional.precision import to_float64
 
 Verdict: TypeAlias = Literal["stable", "finite variance", "undecided"]
 MAX_LEVELS = 12
@@ -92,7 +93,7 @@ def log_moment_tail_index(
         Umut Şimşekli, Levent Sagun, Mert Gürbüzbalaban. A Tail-Index Analysis of Stochastic Gradient Noise in Deep
         Neural Networks. ICML, 2019. https://arxiv.org/abs/1901.06053
     """
-    flat = samples.detach().flatten().double()
+    flat = to_float64(samples.detach().flatten())
     length = _block_length(flat.numel(), block_length)
     # Subtracting the mean of the same samples makes sums too small, hence α too large.
     blocks = (flat - flat.mean() if center else flat)[: flat.numel() // length * length]

@@ -37,6 +37,7 @@ from lightning_sgd.functional.classification import (
 )
 from lightning_sgd.functional.evaluation_mode import evaluating
 from lightning_sgd.functional.noise._positions import Positions, choose_positions
+from lightning_sgd.functional.precision import to_float64
 
 Model: TypeAlias = Callable[[Tensor], Tensor]
 
@@ -432,7 +433,7 @@ def _logits(model: Model, inputs: Tensor, origins: Tensor, num_probes: int) -> T
 
 
 def _by_level(numbers: Tensor) -> tuple[float, ...]:
-    return tuple(numbers.double().mean(dim=(0, 2)).tolist())
+    return tuple(to_float64(numbers).mean(dim=(0, 2)).tolist())
 
 
 def _interval(histograms: Tensor, seed: int) -> tuple[float, float]:

@@ -18,6 +18,8 @@ from typing import Literal, TypeAlias
 import torch
 from torch import Tensor
 
+from lightning_sgd.functional.precision import to_float64
+
 WeightNorm: TypeAlias = Literal["none", "mean", "max"]
 
 
@@ -74,7 +76,7 @@ def priority_values(scores: Tensor, offset: float, alpha: float) -> Tensor:
         offset: Keeps samples with a score of 0 in play [ε].
         alpha: 1 for in proportion, 0 for uniform [α].
     """
-    return (scores.double() + offset) ** alpha
+    return (to_float64(scores) + offset) ** alpha
 
 
 def effective_sample_size(weights: Tensor) -> float:
@@ -84,7 +86,7 @@ def effective_sample_size(weights: Tensor) -> float:
         >>> round(effective_sample_size(torch.tensor([1.0, 1.0, 1.0, 5.0])), 6)
         2.285714
     """
-    doubles = weights.double()
+    doubles = to_float64(weights)
     total, squares = doubles.sum().item(), (doubles * doubles).sum().item()
     return total * total / squares if squares > 0 else float(len(weights))
 
@@ -130,7 +132,7 @@ def gradient_variance(norms: Tensor, probabilities: Tensor, mean_norm: float) ->
         >>> gradient_variance(norms, torch.full((4,), 0.25), 2.5)
         1.25
     """
-    second_moment = (norms.double() ** 2 / probabilities.double()).sum() / len(norms) ** 2
+    second_moment = (to_float64(norms) ** 2 / to_float64(probabilities)).sum() / len(norms) ** 2
     return float(second_moment) - mean_norm**2
 
 

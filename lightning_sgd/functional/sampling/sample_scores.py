@@ -7,6 +7,8 @@ masked or a sample has several, the norm is taken over all that count. All score
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import torch
 from torch import Tensor
 from torch.autograd import grad
@@ -110,6 +112,25 @@ def parameter_gradient_score(losses: Tensor, params: list[Tensor]) -> Tensor:
         squares = [part.float().square().sum() for part in parts if part is not None]
         norms.append(torch.stack(squares).sum().sqrt())
     return torch.stack(norms)
+
+
+def with_loss_scale(
+    score: Callable[[Tensor], Tensor], losses: Tensor, scale: Tensor | None
+) -> Tensor:
+    """Compute gradient norms from scaled losses, so that small float16 gradients do not underflow.
+
+    A sample whose scaled gradient overflows gets the unscaled result. Both are computed, since finding out whether the
+    second is needed would wait for the device.
+
+    Args:
+        score: Maps losses to the norms of their gradients.
+        losses: Of shape (b,), with a graph.
+        scale: The factor; ``None`` for none.
+    """
+    if scale is None:
+        return score(losses)
+    scaled = score(losses.float() * scale) / scale
+    return scaled.where(scaled.isfinite(), score(losses))
 
 
 def _pull(

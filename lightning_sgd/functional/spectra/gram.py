@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._validation import expect
+from lightning_sgd.functional.precision import float64_device
 
 
 def gram_singular_values(grams: Tensor) -> Tensor:
@@ -75,8 +76,7 @@ def as_wide(matrix: Tensor, dtype: torch.dtype) -> Tensor:
     # Called for every matrix at every measurement, and the messages are needed only where something is wrong.
     if matrix.is_complex() or matrix.ndim < 2 or matrix.numel() == 0:
         _refuse(matrix)
-    if matrix.device.type == "mps":  # has neither float64 nor eigenvalues
-        matrix = matrix.cpu()
+    matrix = matrix.to(float64_device(matrix.device))  # for float32, too: MPS has no eigenvalues
     return matrix.detach().to(torch.promote_types(matrix.dtype, dtype))
 
 

@@ -27,6 +27,7 @@ from torch.nn.modules.conv import _ConvNd, _ConvTransposeNd
 from torch.nn.modules.linear import NonDynamicallyQuantizableLinear
 
 from lightning_sgd.functional.layers import is_linear, is_transposed_linear
+from lightning_sgd.functional.precision import float64_device
 
 MAX_ELEMENTS = 2**20
 """Elements of input vectors that are converted at a time: 8 MB in float64."""
@@ -141,8 +142,9 @@ class InputGram:
         self.layer, self.fraction, self.num_rows = layer, fraction, 0
         self._generator = torch.Generator().manual_seed(0)
         groups, size, _ = layer_dimensions(layer)
-        device = torch.device("cpu") if device.type == "mps" else device
-        self.gram = torch.zeros(groups, size, size, dtype=torch.float64, device=device)
+        self.gram = torch.zeros(
+            groups, size, size, dtype=torch.float64, device=float64_device(device)
+        )
 
     def add(self, x: Tensor) -> None:
         """Add the inputs of one forward pass."""

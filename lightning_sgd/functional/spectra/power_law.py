@@ -50,7 +50,7 @@ def fit_power_law(values: Tensor, min_tail: int = 10) -> PowerLaw:
         >>> round(law.exponent, 1), round(law.error, 1)
         (2.0, 0.1)
     """
-    kept = values[torch.isfinite(values) & (values > 0)].double()
+    kept = values[torch.isfinite(values) & (values > 0)].cpu().double()
     logs = kept.log().sort().values
     best = PowerLaw(math.nan, math.nan, math.nan, math.inf)
     for first in range(len(logs) - min_tail + 1):

@@ -10,7 +10,9 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._arguments import check_arguments
+from lightning_sgd._devices import to_host
 from lightning_sgd._validation import expect, expect_one_of
+from lightning_sgd.functional.precision import widest_dtype
 from lightning_sgd.functional.step_size.biased_sgd import BiasedSGDProblem
 
 Compressor: TypeAlias = Callable[[Tensor], Tensor]
@@ -108,7 +110,7 @@ def compression_sums(gradients: Iterable[Tensor], compress: Compressor) -> Tenso
     Raises:
         ValueError: If the compressor changes a shape.
     """
-    total = torch.zeros(3, dtype=torch.float64)
+    sums: list[Tensor] = []
     for gradient in gradients:
         values = gradient.coalesce().values() if gradient.is_sparse else gradient
         # A copy, because a compressor may work in place, and the gradient is still needed by the optimizer.
@@ -121,11 +123,10 @@ def compression_sums(gradients: Iterable[Tensor], compress: Compressor) -> Tenso
             "Return the decompressed gradient.",
         )
         # In float64: the error is a difference of nearly equal numbers, and its squares underflow in half precision.
-        # MPS has none.
-        wide = torch.float32 if values.device.type == "mps" else torch.float64
+        wide = widest_dtype(values.device)
         u, e = values.to(wide), compressed.to(wide) - values.to(wide)
-        total += torch.stack([(u * u).sum(), (e * e).sum(), (u * e).sum()]).cpu().double()
-    return total
+        sums.append(torch.stack([(u * u).sum(), (e * e).sum(), (u * e).sum()]))
+    return sum((each.double() for each in to_host(sums)), torch.zeros(3, dtype=torch.float64))
 
 
 def relative_error(sums: Sequence[float]) -> float:

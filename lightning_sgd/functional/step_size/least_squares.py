@@ -25,6 +25,7 @@ from torch import Tensor
 from lightning_sgd._arguments import check_arguments
 from lightning_sgd._batches import leaves
 from lightning_sgd._validation import Words, expect
+from lightning_sgd.functional.precision import to_float64
 
 _NOTHING = "Check the dataset and the feature extraction."
 
@@ -210,7 +211,7 @@ def least_squares_constants(
         ValueError: If the shapes are incompatible or all features are zero.
     """
     x = features.detach().flatten(1)
-    r = residuals.detach().flatten().double()
+    r = to_float64(residuals.detach().flatten())
     remedy = "Pass one residual (target minus prediction) per row of features."
     expect(len(x) == len(r) > 0, "residuals", f"{len(x)} numbers", tuple(residuals.shape), remedy)
     finite = bool(x.isfinite().all() and r.isfinite().all())
@@ -244,14 +245,14 @@ def constants_of_moments(
         >>> round(constants.R2, 3), round(critical_batch_size(constants), 2)
         (6.499, 7.5)
     """
-    w, v = torch.linalg.eigh(second.double())
+    w, v = torch.linalg.eigh(to_float64(second))
     # Strictly, so that eigenvalues of zero go even for `rtol=0`.
     kept = rtol * w[-1] < w
     expect(bool(kept.any()), "second", "not zero", Words("only zeros"), _NOTHING)
     w, v = w[kept], v[:, kept]
     whitened = v / w.sqrt()
-    r2 = float(torch.linalg.eigvalsh(whitened.T @ fourth.double() @ whitened)[-1])
-    return _constants(w, r2, v.T @ noise.double() @ v)
+    r2 = float(torch.linalg.eigvalsh(whitened.T @ to_float64(fourth) @ whitened)[-1])
+    return _constants(w, r2, v.T @ to_float64(noise) @ v)
 
 
 class _Decomposition(NamedTuple):
@@ -279,7 +280,7 @@ class _Decomposition(NamedTuple):
 def _decompose(x: Tensor, rtol: float | None) -> _Decomposition:
     # Of X and not of H: singular values are known to ε of the largest, so eigenvalues of H down to ε²‖H‖. A
     # decomposition of H itself, or a cut-off made for one, would lose all below ε‖H‖.
-    wide = x.double()
+    wide = to_float64(x)
     u, s, _ = torch.linalg.svd(wide, full_matrices=False)
     moderate = 0 < float(s[0]) ** 2 < math.inf or not s[0]
     got = Words(f"some of length {float(s[0]):.0e}")

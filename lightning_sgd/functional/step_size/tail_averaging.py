@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._validation import expect
+from lightning_sgd.functional.precision import to_float64
 from lightning_sgd.functional.step_size.least_squares import LeastSquaresConstants
 
 
@@ -92,7 +93,7 @@ def exact_risk_gaussian(
     """
     remedy = "Average over at least one step."
     expect(0 <= tail_start < num_steps, "tail_start", f"in [0, {num_steps})", tail_start, remedy)
-    h, sigma, phi = (x.double() for x in (eigenvalues, noise, start))
+    h, sigma, phi = map(to_float64, (eigenvalues, noise, start))
     q, b = 1 - lr * h, batch_size
     kept = 1 - 2 * lr * h + lr**2 * (b + 1) / b * h.square()
     tail, shrunk = torch.zeros_like(h), torch.zeros_like(h)
@@ -103,7 +104,7 @@ def exact_risk_gaussian(
             shrunk += q**step
     length = num_steps - tail_start
     # What the tails of several ranks have in common is their mean, the start as the steps have shrunk it.
-    common = (shrunk / length).square() * start.double()
+    common = (shrunk / length).square() * to_float64(start)
     mean = tail / length**2 / num_ranks + (1 - 1 / num_ranks) * common
     return ExactRisk(float(h @ mean) / 2, float(h @ phi) / 2, phi)
 

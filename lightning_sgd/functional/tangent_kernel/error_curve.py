@@ -37,7 +37,8 @@ from lightning_sgd._validation import (
     expect_whole,
     is_finite_at_least,
 )
-from lightning_sgd.functional.tangent_kernel.lanczos import Lanczos, tridiagonal, wide_dtype
+from lightning_sgd.functional.precision import widest_dtype
+from lightning_sgd.functional.tangent_kernel.lanczos import Lanczos, tridiagonal
 from lightning_sgd.functional.tangent_kernel.operator import SymmetricOperator
 
 MARGIN = 3
@@ -125,7 +126,7 @@ class ErrorCurve:
             tensor([10.0000,  0.8100,  0.1216], dtype=torch.float64)
         """
         expect_whole(num_products, 1, "num_products", "The default is 20.")
-        wide = residual.to(wide_dtype(residual.device))
+        wide = residual.to(widest_dtype(residual.device))
         squared_norm = float(wide @ wide)
         if squared_norm == 0 or not math.isfinite(squared_norm):
             return ErrorCurve(squared_norm, (0.0,), (0.0,))

@@ -10,7 +10,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_sgd.functional.tangent_kernel.lanczos import for_dtype, lanczos_topk, wide_dtype
+from lightning_sgd.functional.precision import widest_dtype
+from lightning_sgd.functional.tangent_kernel.lanczos import for_dtype, lanczos_topk
 from lightning_sgd.functional.tangent_kernel.operator import SymmetricOperator
 
 NUM_PROBES = 4
@@ -40,7 +41,7 @@ class KernelSketch:
         """
         size, device = operator.shape[0], operator.device
         generator = torch.Generator().manual_seed(seed)
-        probes = torch.randn(NUM_PROBES, size, generator=generator).to(device, wide_dtype(device))
+        probes = torch.randn(NUM_PROBES, size, generator=generator).to(device, widest_dtype(device))
         matrix = for_dtype(operator, probes.dtype)
         products = torch.stack([matrix @ probe for probe in probes], dim=1)
         rank = min(RANK, size)

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._validation import Words, expect, expect_whole
+from lightning_sgd.functional.precision import widest_dtype
 from lightning_sgd.functional.tangent_kernel.operator import SymmetricOperator
 
 STRIDE = 5
@@ -128,7 +129,7 @@ def lanczos_topk(
     limit = max(10 * k, 100) if max_steps is None else max_steps
     expect_whole(limit, k, "max_steps", "By default it is 10 `k`, and at least 100.")
     generator = torch.Generator().manual_seed(seed)
-    dtype = wide_dtype(operator.device)
+    dtype = widest_dtype(operator.device)
     values = torch.zeros(0, dtype=torch.float64)
     vectors = torch.zeros(0, size, dtype=dtype, device=operator.device)
     # Every run finds the largest eigenvalue that is left, at least, so that there is nothing new after `k` more.
@@ -147,11 +148,6 @@ def lanczos_topk(
         if not len(found) or len(vectors) == size:
             break
     return values.to(vectors), vectors.mT
-
-
-def wide_dtype(device: torch.device) -> torch.dtype:
-    """Return float64 where the device has it."""
-    return torch.float32 if device.type == "mps" else torch.float64
 
 
 def for_dtype(operator: SymmetricOperator, dtype: torch.dtype) -> SymmetricOperator:

@@ -33,7 +33,7 @@ from torch import Tensor
 from lightning_sgd._batches import IGNORE_INDEX
 from lightning_sgd._validation import expect, expect_one_of
 from lightning_sgd.functional.classification import expect_labels, read_labels
-from lightning_sgd.functional.tangent_kernel.lanczos import wide_dtype
+from lightning_sgd.functional.precision import widest_dtype
 from lightning_sgd.functional.tangent_kernel.operator import TangentKernelOperator
 
 LossName: TypeAlias = Literal["cross_entropy", "mse"]
@@ -101,7 +101,7 @@ def residual_of(
     if loss is not None:
         expect_one_of(loss, LossName, "loss")
         name = loss
-    outputs = kernel.outputs.to(wide_dtype(kernel.device))
+    outputs = kernel.outputs.to(widest_dtype(kernel.device))
     shape, got = tuple(outputs.shape), tuple(targets.shape)
     if name == "mse":
         fits = targets.numel() == outputs.numel() and len(targets) == len(outputs)

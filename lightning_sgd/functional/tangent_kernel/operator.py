@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, Protocol, TypeAlias
 
@@ -190,12 +190,11 @@ class TangentKernelOperator:
     def _passes(self) -> Iterator[None]:
         # Fused attention has no second derivatives, and cuDNN's recurrent layers have none in evaluation.
         recurrent = any(isinstance(part, nn.RNNBase) for part in self._network.modules())
-        cudnn = torch.backends.cudnn.enabled and not recurrent
         with (
             evaluating(self._network),
             full_precision(),
             sdpa_kernel(SDPBackend.MATH),
-            torch.backends.cudnn.flags(enabled=cudnn),
+            _without_cudnn() if recurrent else nullcontext(),
         ):
             yield
 
@@ -299,6 +298,16 @@ class _DoubleBackward:
             create_graph=create_graph,
             materialize_grads=True,
         )
+
+
+@contextmanager
+def _without_cudnn() -> Iterator[None]:
+    # Not by `cudnn.flags`, which sets all other flags to their defaults.
+    was_enabled, torch.backends.cudnn.enabled = torch.backends.cudnn.enabled, False
+    try:
+        yield
+    finally:
+        torch.backends.cudnn.enabled = was_enabled
 
 
 def _wide(tensor: Tensor) -> Tensor:

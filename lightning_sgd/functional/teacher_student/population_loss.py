@@ -23,6 +23,7 @@ from torch import Tensor
 from torch.autograd.function import once_differentiable
 
 from lightning_sgd._validation import Words, expect
+from lightning_sgd.functional.precision import widest_dtype
 
 Activation: TypeAlias = Literal["abs", "relu"]
 
@@ -109,7 +110,7 @@ def precise(tensor: Tensor) -> Tensor:
 
     The loss is a small difference of large sums: in float32 nothing of it is left below 1e-6.
     """
-    return tensor.to(torch.float32 if tensor.device.type == "mps" else torch.float64)
+    return tensor.to(widest_dtype(tensor.device))
 
 
 def _activate(t: Tensor, activation: Activation) -> Tensor:

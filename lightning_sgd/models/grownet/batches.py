@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from lightning_sgd._batches import worker_settings
-from lightning_sgd._random_states import random_states, set_random_states
+from lightning_sgd._random_states import random_states_kept
 from lightning_sgd._validation import Words, expect
 
 Labels: TypeAlias = tuple[Tensor, Tensor | None, Tensor | None]
@@ -66,14 +66,14 @@ def read_rows(batch: Batch) -> tuple[Tensor, Labels]:
     return x, (target, weight, group)
 
 
-def read_targets(loader: Any) -> tuple[Tensor, Tensor | None]:
+def read_targets(loader: Any, device: torch.device) -> tuple[Tensor, Tensor | None]:
     """Read the targets and weights of all training data, without touching the loader or a random state.
 
     Args:
         loader: The training dataloader.
+        device: Its random state is kept.
     """
     # A loader of its own: every rank sees all rows, each once, and the order of the training stays as it is.
-    states = random_states()
     if getattr(loader, "batch_size", None) is not None:
         loader = DataLoader(
             loader.dataset,
@@ -82,7 +82,7 @@ def read_targets(loader: Any) -> tuple[Tensor, Tensor | None]:
             generator=torch.Generator(),
             **worker_settings(loader),
         )
-    labels = [read_rows(batch)[1] for batch in loader]
-    set_random_states(states)
+    with random_states_kept([device]):
+        labels = [read_rows(batch)[1] for batch in loader]
     weights = [weight for _, weight, _ in labels if weight is not None]
     return torch.cat([target for target, *_ in labels]), torch.cat(weights) if weights else None

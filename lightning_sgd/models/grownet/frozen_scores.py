@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from lightning_sgd._batches import worker_settings
-from lightning_sgd._random_states import random_states, set_random_states
+from lightning_sgd._random_states import random_states_kept
 from lightning_sgd.models.grownet.batches import read_batch
 from lightning_sgd.models.grownet.ensemble import Ensemble
 from lightning_sgd.models.grownet.plan import StagePlan
@@ -79,20 +79,21 @@ def is_worth_keeping(plan: StagePlan, loader: Any) -> bool:
     return batch_size is not None and (is_used_again or batch_size < LARGE_BATCH)
 
 
-def read_inputs(loader: Any) -> Tensor | None:
+def read_inputs(loader: Any, device: torch.device) -> Tensor | None:
     """Read the inputs of all training data, or return ``None`` if they are too large.
 
     Args:
         loader: The training dataloader, which is not advanced.
+        device: Its random state is kept.
     """
-    states, parts, num_values = random_states(), [], 0
+    parts, num_values = [], 0
     workers = worker_settings(loader)
-    for batch in DataLoader(loader.dataset, CHUNK, collate_fn=loader.collate_fn, **workers):
-        parts.append(read_batch(batch).features)
-        num_values += parts[-1].numel()
-        if num_values > MAX_VALUES:
-            break
-    set_random_states(states)
+    with random_states_kept([device]):
+        for batch in DataLoader(loader.dataset, CHUNK, collate_fn=loader.collate_fn, **workers):
+            parts.append(read_batch(batch).features)
+            num_values += parts[-1].numel()
+            if num_values > MAX_VALUES:
+                break
     return torch.cat(parts) if num_values <= MAX_VALUES else None
 
 

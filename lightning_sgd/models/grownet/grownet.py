@@ -23,6 +23,7 @@ from lightning_sgd.functional.boosting import (
 )
 from lightning_sgd.functional.boosting.names import read_loss, spell_loss
 from lightning_sgd.functional.boosting.newton import total_weight
+from lightning_sgd.functional.precision import widest_dtype
 from lightning_sgd.models.grownet.batches import Batch, Labels, read_batch, read_rows, read_targets
 from lightning_sgd.models.grownet.ensemble import BoostRate, Ensemble
 from lightning_sgd.models.grownet.frozen_scores import FrozenScores, is_worth_keeping, read_inputs
@@ -233,7 +234,7 @@ class GrowNet(DistinctHyperparameters, PhasedModule):
 
     def find_initial_score(self) -> None:
         """Read the targets of the training data for :meth:`fit_initial_score`."""
-        self.fit_initial_score(*read_targets(self.trainer.train_dataloader))
+        self.fit_initial_score(*read_targets(self.trainer.train_dataloader, self.device))
 
     def on_train_start(self) -> None:
         """Set up the feature cache, if applicable."""
@@ -243,7 +244,7 @@ class GrowNet(DistinctHyperparameters, PhasedModule):
         is_alone = self.trainer.world_size == 1 and self.device.type == "cpu"
         loader = self.trainer.train_dataloader
         if self.cache_features and is_alone and is_worth_keeping(self.plan, loader):
-            inputs = read_inputs(loader)
+            inputs = read_inputs(loader, self.device)
             self._frozen_scores = None if inputs is None else FrozenScores(inputs)
 
     def on_train_end(self) -> None:
@@ -333,9 +334,7 @@ class GrowNet(DistinctHyperparameters, PhasedModule):
 
     def on_validation_epoch_start(self) -> None:
         """Reset the accumulated metrics."""
-        # MPS has no float64.
-        dtype = torch.float32 if self.device.type == "mps" else torch.float64
-        self._evaluated = torch.zeros(4, dtype=dtype, device=self.device)
+        self._evaluated = torch.zeros(4, dtype=widest_dtype(self.device), device=self.device)
 
     def on_test_epoch_start(self) -> None:
         """Reset the accumulated metrics."""

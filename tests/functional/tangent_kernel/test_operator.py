@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 import torch
 from torch import nn
@@ -177,3 +179,22 @@ def test_other_vectors_and_scales_are_refused():
     kernel = TangentKernelOperator(nn.Linear(4, 2), inputs(4))
     with pytest.raises(ValueError, match=r"`vector` to be of shape \(12,\), got \(6, 2\)"):
         kernel @ torch.ones(6, 2)
+
+
+@pytest.mark.parametrize("recurrent", [False, True])
+def test_cudnn_keeps_its_flags_and_is_off_for_recurrent_layers_only(
+    monkeypatch, request, recurrent
+):
+    cudnn, seen = torch.backends.cudnn, set()
+    monkeypatch.setattr(cudnn, "deterministic", True)
+    request.addfinalizer(partial(setattr, cudnn.conv, "fp32_precision", cudnn.conv.fp32_precision))
+    cudnn.conv.fp32_precision = "ieee"
+
+    def forward(module, x):
+        seen.add((cudnn.enabled, cudnn.deterministic, cudnn.conv.fp32_precision))
+        return module(x)[0] if recurrent else module(x)
+
+    module = nn.RNN(3, 1, batch_first=True) if recurrent else nn.Linear(3, 1)
+    TangentKernelOperator(module, inputs(1, 3), forward) @ torch.ones(NUM)
+    assert seen == {(not recurrent, True, "ieee")}
+    assert cudnn.enabled

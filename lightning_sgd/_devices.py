@@ -1,0 +1,67 @@
+"""Copy between host and device with few synchronizations, and handle the random generators of devices."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+
+import torch
+from torch import Tensor
+
+
+def upload(tensor: Tensor, device: torch.device) -> Tensor:
+    """Copy a tensor to a device, without waiting for the device where that is safe.
+
+    CUDA stages unpinned memory before the call returns. MPS may read it after it was freed (pytorch#189690).
+    """
+    return tensor.to(device, non_blocking=device.type == "cuda" and tensor.is_cpu)
+
+
+def to_host(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Copy small dense tensors of any dtypes to the CPU, detached, with one synchronization per device."""
+    found = [tensor.detach() for tensor in tensors]
+    by_device = defaultdict(list)
+    for index, tensor in enumerate(found):
+        if not tensor.is_cpu:
+            by_device[tensor.device].append(index)
+    for indices in by_device.values():
+        contents = [_bytes(found[index]) for index in indices]
+        parts = torch.cat(contents).cpu().split([len(each) for each in contents])
+        for index, part in zip(indices, parts, strict=True):
+            # A clone is aligned for any dtype.
+            found[index] = part.clone().view(found[index].dtype).view(found[index].shape)
+    return found
+
+
+def _bytes(tensor: Tensor) -> Tensor:
+    # Not `contiguous`, which keeps the stride of a single element.
+    return tensor.clone(memory_format=torch.contiguous_format).flatten().view(torch.uint8)
+
+
+def with_generator(devices: Iterable[torch.device]) -> list[torch.device]:
+    """Select the accelerators whose default generator torch can save and restore."""
+    return [each for each in devices if hasattr(getattr(torch, each.type, None), "get_rng_state")]
+
+
+@contextmanager
+def torch_generators_kept(devices: Iterable[torch.device]) -> Iterator[None]:
+    """Restore the default generators of the CPU and of these devices afterwards; no other device is initialized."""
+    own = torch.get_rng_state()
+    states = {
+        each: torch.get_device_module(each).get_rng_state(each) for each in with_generator(devices)
+    }
+    try:
+        yield
+    finally:
+        torch.set_rng_state(own)
+        for device, state in states.items():
+            torch.get_device_module(device).set_rng_state(state, device)
+
+
+def seed_torch(seed: int, devices: Iterable[torch.device]) -> None:
+    """Seed the default generators of the CPU and of these devices; ``torch.manual_seed`` seeds all devices."""
+    torch.default_generator.manual_seed(seed)
+    for device in with_generator(devices):
+        state = torch.Generator(device).manual_seed(seed).get_state()
+        torch.get_device_module(device).set_rng_state(state, device)
