@@ -15,10 +15,10 @@ unexport PYTHONDONTWRITEBYTECODE
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr $(CORES) + 1)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo finetune tables check test matrix lint docs oldest bench netlab examples reproduce build installs clean
+.PHONY: help demo finetune tables check test test-devices test-gpu matrix lint docs oldest bench netlab examples reproduce build installs clean
 
 help: ## Show this list
-	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-9s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 $(VENV)/.torch: pyproject.toml constraints.txt
 	$(PYTHON) -m venv $(VENV)
@@ -54,10 +54,17 @@ finetune: $(VENV)/.huggingface ## Fine-tune distilgpt2 with LoRA on 2 ranks and 
 check: lint ## Check style and types, and run the quick tests
 	$(BIN)/python -m pytest -n $(CORES) -m "not slow and not ranks"
 
-test: $(VENV)/.dev ## Run every test, with a covering subset of each matrix
+test: test-devices ## Run every test, with a covering subset of each matrix
 	$(BIN)/python -m pytest --durations=30
 
-matrix: $(VENV)/.dev ## Run every combination in the compatibility tables, and the example configs at full length
+test-devices: $(VENV)/.dev ## Run the device tests for CUDA and MPS, in simulation where the hardware is absent
+	TEST_DEVICE=cuda $(BIN)/python -m pytest -n $(CORES) tests/devices
+	TEST_DEVICE=mps $(BIN)/python -m pytest -n 0 tests/devices
+
+test-gpu: $(VENV)/.dev ## Run the device tests and benchmarks on real GPUs, over NCCL where there are two
+	PYTHON=$(BIN)/python bash .ci/test_gpu
+
+matrix: test-devices ## Run every combination in the compatibility tables, and the example configs at full length
 	$(BIN)/python -m pytest --full-matrix
 	$(BIN)/python examples/run_all.py
 

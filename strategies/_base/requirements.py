@@ -60,8 +60,8 @@ def refuse_unsupported(strategy: DDPStrategy, against_sync_batchnorm: str) -> No
 
 def refuse_gloo_on_devices(strategy: DDPStrategy) -> None:
     """Raise if gloo would have to send tensors of a GPU from one rank to another, which crashes the process."""
-    if strategy.world_size > 1 and strategy.root_device.type != "cpu":
-        backend = str(dist.get_backend())
+    if strategy.num_nodes * strategy.num_processes > 1 and strategy.root_device.type != "cpu":
+        backend = dist.get_backend() if dist.is_initialized() else strategy.process_group_backend
         expected = f"a backend that sends {strategy.root_device.type} tensors with {type(strategy).__name__}"
         remedy = "Omit it to use NCCL, or use LocalSGDStrategy, which works with gloo."
         expect(backend != "gloo", "process_group_backend", expected, backend, remedy)

@@ -246,6 +246,8 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
 
     def setup_environment(self) -> None:
         """Connect the ranks, and check the output folders before the loggers write to them."""
+        if self.sends_messages and self._trainer.state.fn == TrainerFn.FITTING:
+            refuse_gloo_on_devices(self)
         super().setup_environment()
         check_folders(self._trainer)
         self._awaits_checkpoint = True
@@ -260,8 +262,6 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
             super().setup(trainer)
             return
         refuse_unsupported(self, self.against_sync_batchnorm)
-        if self.sends_messages:
-            refuse_gloo_on_devices(self)
         if self.world_size > 1 and (self.exchange is None or not self.exchange.is_valid):
             self.exchange = self.make_exchange()
         super().setup(trainer)

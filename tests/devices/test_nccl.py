@@ -115,8 +115,10 @@ def test_a_failing_rank_aborts_instead_of_waiting_for_pending_operations(tmp_pat
 class Computes(Callback):
     """Every batch takes a second on the device's clock."""
 
-    def on_train_start(self, trainer, module):
-        self.before = stream.stream.seconds - trainer.strategy.traffic.seconds
+    def on_train_batch_start(self, trainer, *_):
+        if trainer.global_step == 0:
+            stream.stream.advance(block=True)
+            self.before = stream.stream.seconds - trainer.strategy.traffic.seconds
 
     def on_after_backward(self, *_):
         stream.stream.seconds += 1
@@ -135,9 +137,9 @@ def blocked_seconds(case, folder):
 @pytest.mark.needs("simulated")
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_blocked_time_is_that_of_the_device(name, tmp_path):
-    case = case_of(name, STRATEGIES[name] | {"trainer": NO_VALIDATION})
+    case = case_of(name, STRATEGIES[name] | {"trainer": NO_VALIDATION | {"max_epochs": 1}})
     reported, communicated = result_of(partial(blocked_seconds, case, tmp_path), case, tmp_path)
-    assert communicated >= 6 * nccl.SECONDS
+    assert communicated > 2 * nccl.SECONDS
     assert reported == pytest.approx(communicated)
 
 

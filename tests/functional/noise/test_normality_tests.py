@@ -254,12 +254,3 @@ def test_the_p_value_of_shapiro_and_wilk_ends_at_5000():
     with pytest.raises(ValueError, match="3 to 5000 values in each row, got 5001"):
         shapiro_wilk(torch.ones(5001))
     assert anderson_darling(torch.randn(5001)).p_value > 0
-
-
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
-@EACH
-def test_a_gpu_gives_the_same(test):
-    x = torch.randn(50, 256, generator=torch.Generator().manual_seed(0))
-    for a, b in zip(test(x.cuda()), test(x), strict=True):
-        assert a.device.type == "cuda"
-        torch.testing.assert_close(a.cpu(), b, rtol=1e-10, atol=1e-12)

@@ -122,6 +122,27 @@ class Group(dist.ProcessGroup):
     def allgather(self, outputs, inputs, opts):
         return Work(self, lambda own, out: [self.gloo.allgather([out], own)], inputs, outputs[0])
 
+    def all_gather_single(self, output, source, opts):
+        return self.allgather([output.view(self.size(), -1).unbind()], [source.view(-1)], opts)
+
+    def reduce_scatter_single(self, output, source, opts):
+        def start(own, out):
+            self.gloo.allreduce(own, opts.reduceOp.op).wait()
+            out[0].copy_(own[0].view(self.size(), -1)[self.rank()])
+            return []
+
+        return Work(self, start, [source], [output])
+
+    def alltoall(self, outputs, inputs, opts):
+        peers = [peer for peer in range(self.size()) if peer != self.rank()]
+
+        def start(own, out):
+            out[self.rank()].copy_(own[self.rank()])
+            works = [self.gloo.recv([out[peer]], peer, 0) for peer in peers]
+            return works + [self.gloo.send([own[peer]], peer, 0) for peer in peers]
+
+        return Work(self, start, inputs, outputs)
+
     def barrier(self, opts):
         work = Work(self, lambda *_: [self.gloo.barrier()], [], [])
         work.wait()

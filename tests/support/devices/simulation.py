@@ -82,7 +82,13 @@ def install(kind: str) -> torch.device:
     assert "lightning" not in sys.modules
     # Autograd starts a thread per device at its first use, and a process with such threads cannot fork ranks.
     torch.ones(1, requires_grad=True).backward()
-    torch.autograd.set_multithreading_enabled(False)
+    run_backward = torch.autograd._engine_run_backward
+
+    def in_this_thread(*args, **kwargs):
+        with torch.autograd.set_multithreading_enabled(False):
+            return run_backward(*args, **kwargs)
+
+    torch.autograd._engine_run_backward = in_this_thread
     _setup_privateuseone_for_python_backend(NAME, _device_module())
     kernels.register(kind)
     nccl.register()

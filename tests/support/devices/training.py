@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from functools import partial
 from pydoc import locate
 
@@ -9,7 +10,7 @@ import pytest
 import torch
 from lightning.pytorch import Callback, Trainer, seed_everything
 from lightning.pytorch.accelerators import CPUAccelerator
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import Checkpoint, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.plugins import MixedPrecision
 from lightning.pytorch.strategies import DDPStrategy, SingleDeviceStrategy
@@ -18,6 +19,22 @@ import lightning_sgd
 from support.devices import DEVICE, IS_SIMULATED, KIND, nccl, stream
 from support.rank_processes import run_as_torchrun
 from support.waiting import HANG_TIMEOUT
+
+CHUNK = 2**13
+CHUNK_SIZES = (
+    "callbacks.communication_monitor.distance.CHUNK",
+    "functional.optim.kernels.DEVICE_PORTION",
+    "functional.robust.stacked_rows.DEVICE_BLOCK",
+)
+
+
+@contextmanager
+def small_chunks():
+    """Let a small model span many of the chunks in which devices process a large one."""
+    with pytest.MonkeyPatch.context() as patch:
+        for name in CHUNK_SIZES:
+            patch.setattr(f"lightning_sgd.{name}", CHUNK)
+        yield
 
 
 class Accelerator(CPUAccelerator):
@@ -101,7 +118,7 @@ def make_trainer(case, folder, on_device, callbacks=(), timeout=HANG_TIMEOUT):
         "callbacks": [*callbacks, *map(build, settings.get("callbacks", []))],
         "logger": CSVLogger(folder),
         "default_root_dir": folder,
-        "enable_checkpointing": any(isinstance(each, ModelCheckpoint) for each in callbacks),
+        "enable_checkpointing": any(isinstance(each, Checkpoint) for each in callbacks),
     }
     settings["limit_train_batches"] *= settings.get("accumulate_grad_batches", 1)
     return Trainer(**settings, enable_progress_bar=False, enable_model_summary=False)
