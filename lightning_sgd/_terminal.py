@@ -64,7 +64,13 @@ def speak_to_any_terminal() -> None:
     """Let the standard output of this process spell the signs that its encoding does not have."""
     stream = sys.stdout
     # A stream of the user's own, for example of a test, stays as it is.
-    if isinstance(stream, io.TextIOWrapper) and stream.errors == "strict":
+    if not isinstance(stream, io.TextIOWrapper):
+        return
+    # "surrogateescape", the default on Windows and in the C locale, raises as well unless the encoding is UTF-8.
+    is_narrow = (
+        stream.errors == "surrogateescape" and codecs.lookup(stream.encoding).name != "utf-8"
+    )
+    if stream.errors == "strict" or is_narrow:
         stream.reconfigure(errors=HANDLER)
 
 
