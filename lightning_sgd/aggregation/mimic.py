@@ -47,10 +47,13 @@ class Mimic(Attack):
         """Return the same row for all faulty workers."""
         remedy = "Honest workers are indexed from 0."
         expect(self.worker < len(honest), "worker", f"less than {len(honest)}", self.worker, remedy)
+        if self.mean is not None and self.direction is not None:
+            # Checkpoints are loaded onto the CPU.
+            self.mean, self.direction = self.mean.to(honest), self.direction.to(honest)
         if self.num_calls < self.num_warmup_steps:
             self._learn(honest, generator)
         elif self.direction is not None:
-            return honest[int((honest @ self.direction).argmax())].expand_as(own)
+            return honest[(honest @ self.direction).argmax()[None]].expand_as(own)
         return honest[self.worker].expand_as(own)
 
     def _learn(self, honest: Tensor, generator: torch.Generator) -> None:

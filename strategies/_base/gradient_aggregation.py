@@ -70,6 +70,7 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         self.workers = workers
         self._replicas: list[GradientReplica] = []
         self._num_skipped, self._num_backwards = 0, 0
+        self._scale: float | None = None
 
     # Hooks of a subclass.
 
@@ -152,7 +153,7 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         ]
         for replica in self._replicas:
             replica.on_change.append(self._carry_over)
-        self._num_skipped, self._num_backwards = 0, 0
+        self._num_skipped, self._num_backwards, self._scale = 0, 0, None
         super().begin()
 
     def on_train_start(self) -> None:
@@ -214,6 +215,7 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         elif self.exchange is not None:
             self.exchange.expect_no_gradients(replica.num_steps)
         replica.clear()
+        self._scale = None
 
     def _combine(self, replica: GradientReplica, rows: Tensor) -> tuple[Tensor | None, list[bool]]:
         if self.exchange is None:
@@ -239,7 +241,10 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         gradients.unpack(result, used, factor)
 
     def _loss_scale(self) -> float:
-        return float(self.precision_plugin.scaler.get_scale()) if self.has_scaler else 1.0  # type: ignore[attr-defined]  # of MixedPrecision
+        """Return the factor of the GradScaler, read once per step: reading waits for the device."""
+        if self._scale is None and self.has_scaler:
+            self._scale = float(self.precision_plugin.scaler.get_scale())  # type: ignore[attr-defined]  # of MixedPrecision
+        return 1.0 if self._scale is None else self._scale
 
 
 def accumulates(trainer: Trainer) -> bool:

@@ -50,10 +50,13 @@ class AgreedRows(AllToAll):
     Args:
         timeout: For a whole gather. Each of its f + 2 rounds has an equal share: who is later is left out from then on.
         num_liars: Number of ranks that may lie [f].
+        device: The device of this rank. Default: the CPU.
     """
 
-    def __init__(self, timeout: timedelta | None, num_liars: int) -> None:
-        super().__init__(timeout)
+    def __init__(
+        self, timeout: timedelta | None, num_liars: int, *, device: torch.device | None = None
+    ) -> None:
+        super().__init__(timeout, device=device)
         self.seconds = (timeout or default_pg_timeout).total_seconds()
         self.num_liars = num_liars
         self.connections = Connections(

@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
-from lightning_sgd.strategies._comm.collectives import Collectives, Purpose, place
+from lightning_sgd.strategies._comm.collectives import OUT_OF_SYNC, Collectives, Purpose, place
 from lightning_sgd.strategies._comm.failures import ExchangeError, describe_mismatch
 from lightning_sgd.strategies._comm.fingerprints import short_hash
 from lightning_sgd.strategies._comm.in_flight import InFlight, start_messages
+
+if TYPE_CHECKING:
+    from datetime import timedelta
+
+# The names of torch 2.13, which deprecates the older ones.
+_all_gather = getattr(dist, "all_gather_single", dist.all_gather_into_tensor)
+_reduce_scatter = getattr(dist, "reduce_scatter_single", dist.reduce_scatter_tensor)
 
 DIRECT_BYTES = 2**14
 """Up to this size every rank sends to every rank; above it a ring, which sends less but takes more turns."""
@@ -27,9 +35,26 @@ UNKNOWN = -1
 class AllToAll(Collectives):
     """Adds the collectives of strategies that split a vector into one shard per rank.
 
-    All ranks send to each other directly. No message waits for another one, whereas the collectives of gloo take one
-    turn per rank.
+    Exchanges are native collectives, except for payloads on gloo. Its all-gather and reduce-scatter take one turn per
+    rank and are slower than direct messages, and only tagged messages can leave before the metadata have been checked.
+
+    Args:
+        timeout: How long a rank waits for the others.
+        device: The device of this rank. Default: the CPU.
     """
+
+    def __init__(self, timeout: timedelta | None, *, device: torch.device | None = None) -> None:
+        super().__init__(timeout, device=device)
+        self._is_gloo = dist.get_backend(self.group) == "gloo"
+        # Not `objects`: collectives are matched by their order, and there a rank that is a batch ahead has begun one
+        # more. Ranks in different exchanges would hang instead of comparing their metadata.
+        self._control = None if self._is_gloo else dist.new_group(timeout=timeout, backend="gloo")
+
+    @property
+    def control_group(self) -> dist.ProcessGroup:
+        """Group for CPU metadata; with gloo the payload's group."""
+        group: dist.ProcessGroup = self.group if self._control is None else self._control
+        return group
 
     def all_to_all(
         self,
@@ -47,7 +72,8 @@ class AllToAll(Collectives):
         an unexpected size arrives.
 
         Args:
-            send: Contiguous tensors by destination rank; this rank's own is copied.
+            send: Contiguous tensors by destination rank; this rank's own is copied. If one rank sends to all ranks,
+                all must, and tensors of one size.
             receive: Contiguous tensors by source rank.
             numbers: At most two integers, which are sent to all ranks.
             purpose: The same on all ranks.
@@ -59,21 +85,40 @@ class AllToAll(Collectives):
         """
         # Padded to one size, so that metadata of two different exchanges can still be received and compared.
         mine = torch.tensor([purpose, step, layout, *numbers, 0, 0])[:METADATA_LENGTH]
-        metadata = mine.repeat(self.num_ranks, 1)
+        metadata = mine.new_empty(self.num_ranks, METADATA_LENGTH)
         with self._timed(purpose, step):
-            others = dict(enumerate(metadata))
-            pending_metadata = self._start(self._to_others(mine), others, self.control_group, step)
-            # The payload starts before the metadata are known, which saves a round trip.
-            tag = _payload_tag(purpose, step, layout)
-            pending_payload = self._start(send, receive, self.group, step, tag)
+            pending_metadata = self._start_small_gather(mine, metadata, step)
+            early = None
+            if self._is_gloo:
+                # Saves a round trip. NCCL ignores tags, and would mix up the payloads of different exchanges.
+                early = self._start(send, receive, step, _payload_tag(purpose, step, layout))
             # Before the payload is waited for: that of a rank in another exchange would never come.
             self._finish(pending_metadata)
             self._check(metadata)
-            self._finish(pending_payload)
-        if self.rank in receive:
-            receive[self.rank].copy_(send[self.rank])
+            if early is None and len(send) == self.num_ranks:
+                inputs, outputs = ([x[r] for r in range(self.num_ranks)] for x in (send, receive))
+                self._finish(self._native(dist.all_to_all, outputs, inputs, self.group, step))
+            else:
+                self._finish(early or self._start(send, receive, step))
+                if self.rank in receive:
+                    receive[self.rank].copy_(send[self.rank])
         rows: list[list[int]] = metadata[:, METADATA_LENGTH - 2 :].tolist()
         return rows
+
+    def reduce_scatter_mean(
+        self, rows: Tensor, numbers: Sequence[int], purpose: Purpose, step: int, *, layout: int
+    ) -> tuple[Tensor, list[list[int]]]:
+        """Return on rank i the mean of the i-th rows of all ranks, and what :meth:`all_to_all` returns."""
+        if self._is_gloo:
+            received = torch.empty_like(rows)
+            send, receive = dict(enumerate(rows)), dict(enumerate(received))
+            metadata = self.all_to_all(send, receive, numbers, purpose, step, layout=layout)
+            return received.mean(dim=0), metadata
+        metadata = self.all_to_all({}, {}, numbers, purpose, step, layout=layout)
+        total = torch.empty_like(rows[0])
+        with self._timed(purpose, step):
+            self._finish(self._native(_reduce_scatter, total, rows.view(-1), self.group, step))
+        return total.div_(self.num_ranks), metadata
 
     def start_part(
         self,
@@ -90,7 +135,7 @@ class AllToAll(Collectives):
         """
         tag = _payload_tag(purpose, step, layout) + number
         with self._timed(purpose, step):
-            return self._start(send, receive, self.group, step, tag)
+            return self._start(send, receive, step, tag)
 
     def wait_parts(self, parts: Sequence[InFlight], purpose: Purpose, step: int) -> None:
         """Wait for parts, after :meth:`all_to_all` has found that all ranks are in this exchange."""
@@ -104,11 +149,16 @@ class AllToAll(Collectives):
         """Gather a contiguous tensor of the same shape from every rank, stacked in order of rank (into ``out``)."""
         shape = self.num_ranks, *tensor.shape
         gathered = tensor.new_empty(shape) if out is None else out.view(shape)
-        # Entries of this rank itself are not sent: `_start` passes over them.
-        send, receive = dict.fromkeys(range(self.num_ranks), tensor), dict(enumerate(gathered))
         with self._timed(purpose, step):
-            self._finish(self._start(send, receive, self.group, step))
-        gathered[self.rank] = tensor
+            if tensor.is_cpu and tensor.nbytes <= DIRECT_BYTES:
+                self._finish(self._start_small_gather(tensor, gathered, step))
+            elif self._is_gloo:
+                send = dict.fromkeys(range(self.num_ranks), tensor)
+                self._finish(self._start(send, dict(enumerate(gathered)), step))
+                gathered[self.rank] = tensor
+            else:
+                flat = gathered.view(-1), tensor.view(-1)
+                self._finish(self._native(_all_gather, *flat, self.group, step))
         return gathered
 
     def gather_rows(self, mine: Tensor, purpose: Purpose, step: int, layout: int) -> Tensor:
@@ -128,31 +178,49 @@ class AllToAll(Collectives):
         self.gather_hashes(0, Purpose.GRADIENTS, step)
 
     def all_reduce_sum(self, values: Tensor, purpose: Purpose, step: int) -> Tensor:
-        """Add up a small CPU tensor over the ranks; all ranks get the same bits."""
-        if (self.num_ranks - 1) * values.nbytes <= DIRECT_BYTES:
-            gathered = values.new_empty((self.num_ranks, *values.shape))
-            gathered[self.rank] = values
-            with self._timed(purpose, step):
-                send, receive = self._to_others(values), dict(enumerate(gathered))
-                self._finish(self._start(send, receive, self.control_group, step))
+        """Add up a small tensor over the ranks, on its device; all ranks get the same bits."""
+        if not values.is_cpu or (self.num_ranks - 1) * values.nbytes <= DIRECT_BYTES:
             # The order of addition is that of the ranks, on all of them.
-            return gathered.sum(dim=0)
+            return self.all_gather(values.contiguous(), purpose, step).sum(dim=0)
         with self._timed(purpose, step):
             dist.all_reduce(values, group=self.control_group)
             self._count(*all_reduce_traffic(values.nbytes, self.num_ranks))
         return values
 
-    def _to_others(self, tensor: Tensor) -> dict[int, Tensor]:
-        return {peer: tensor for peer in range(self.num_ranks) if peer != self.rank}
+    def abort(self, report: str = OUT_OF_SYNC) -> None:
+        """Close all connections."""
+        self._control = None
+        super().abort(report)
 
-    def _start(
+    def _start_small_gather(self, mine: Tensor, gathered: Tensor, step: int) -> InFlight:
+        # An all-to-all of copies, which with gloo takes one turn instead of n − 1.
+        copies = mine.expand_as(gathered).contiguous()
+        return self._native(dist.all_to_all_single, gathered, copies, self.control_group, step)
+
+    def _native(
         self,
-        send: Mapping[int, Tensor],
-        receive: Mapping[int, Tensor],
+        collective: Callable[..., dist.Work],
+        output: Tensor | list[Tensor],
+        source: Tensor | list[Tensor],
         group: dist.ProcessGroup,
         step: int,
-        tag: int = 0,
     ) -> InFlight:
+        """Start a collective that sends an n-th of the larger of its two arguments to each other rank."""
+        pending = InFlight(
+            step=step, works=[collective(output, source, group=group, async_op=True)]
+        )
+        self._in_flight.append(pending)
+        sizes = (
+            x.nbytes // self.num_ranks if isinstance(x, Tensor) else x[0].nbytes
+            for x in (output, source)
+        )
+        self._count((self.num_ranks - 1) * max(sizes), self.num_ranks - 1)
+        return pending
+
+    def _start(
+        self, send: Mapping[int, Tensor], receive: Mapping[int, Tensor], step: int, tag: int = 0
+    ) -> InFlight:
+        """Start point-to-point messages; this rank's own entries are passed over."""
         # Each rank begins with its successor, so that not all send to rank 0 first.
         others = [(self.rank + shift) % self.num_ranks for shift in range(1, self.num_ranks)]
         outgoing = {peer: [send[peer]] for peer in others if peer in send}
@@ -161,7 +229,7 @@ class AllToAll(Collectives):
         self._in_flight.append(pending)
         self.traffic.num_bytes += float(sum(tensor.nbytes for (tensor,) in outgoing.values()))
         self.traffic.num_messages += len(outgoing)
-        pending.works = start_messages(outgoing, incoming, group, tag)
+        pending.works = start_messages(outgoing, incoming, self.group, tag)
         return pending
 
     def _finish(self, pending: InFlight) -> None:

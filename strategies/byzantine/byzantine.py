@@ -248,7 +248,7 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
             return super().make_exchange()
         f = self.rule.num_byzantine
         check_agreement(self.world_size, f)
-        return AgreedRows(self._timeout, f)
+        return AgreedRows(self._timeout, f, device=self.root_device)
 
     def begin(self) -> None:
         """Check that the rule supports this number of workers, and create one per optimizer."""

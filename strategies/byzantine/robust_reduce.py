@@ -55,7 +55,7 @@ class RobustReduce(DDPStrategy):
         if not self.robust_metrics or self.world_size == 1:
             return super().reduce_boolean_decision(decision, all)
         votes = self._gather(torch.tensor(int(decision), device=self.root_device), None)
-        return is_majority([bool(vote) for vote in votes])
+        return is_majority(votes.bool().tolist())
 
     def _gather(self, tensor: Tensor, group: Any | None) -> Tensor:
         num_ranks = torch.distributed.get_world_size(group)

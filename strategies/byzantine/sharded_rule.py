@@ -20,6 +20,7 @@ from lightning_sgd.functional.robust.stacked_rows import (
     median_row,
     row_gram,
     squared_row_norms,
+    where_double_is,
 )
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
@@ -221,11 +222,13 @@ class ShardedRule:
         """Return one shard of the last result, at first zeros, for rules that start from it."""
         if not self.rule.uses_previous_output:
             return None
-        whole = torch.zeros_like(gradients.rows[0])
-        if self.previous is not None:
-            known = self.previous[: gradients.numel].to(whole)
+        row, whole = gradients.rows[0], self.previous
+        if whole is None or whole.shape != row.shape:
             # The padding depends on the number of ranks, which may have changed since a checkpoint.
-            whole[: len(known)] = known
+            known = row[:0] if whole is None else whole[: gradients.numel]
+            whole = torch.nn.functional.pad(known, (0, len(row) - len(known)))
+        whole = whole.to(row)  # checkpoints are loaded onto the CPU
+        whole[gradients.numel :].zero_()
         return gradients.pieces(whole)[:, index].flatten()
 
     def state_dict(self) -> dict[str, Any]:
@@ -255,10 +258,11 @@ def _classify_rows(norms: Tensor, absent: Sequence[int]) -> tuple[list[int], lis
 
 def squared_distances_from(columns: Tensor, point: Tensor) -> Tensor:
     """Return the squared distance of each row, of shape (N, s), from a point: shape (N,), float64, on the CPU."""
-    total = torch.zeros(len(columns), dtype=torch.float64)
+    device = where_double_is(columns)
+    total = torch.zeros(len(columns), dtype=torch.float64, device=device)
     for where, block in column_blocks(columns):
-        total += (block - point[where]).double().square().sum(dim=1).cpu()
-    return total
+        total += (block - point[where]).to(device).double().square().sum(dim=1)
+    return total.cpu()
 
 
 def refuse_too_few(rule: Aggregator, num_workers: int, unit: str) -> None:

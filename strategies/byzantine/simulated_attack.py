@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from lightning_sgd._devices import upload
 from lightning_sgd._validation import expect
 from lightning_sgd.aggregation import Attack
 from lightning_sgd.strategies._comm.fingerprints import short_hash
@@ -52,8 +53,13 @@ class SimulatedAttack:
         """Return what is combined instead of one shard of all rows, of shape (N, s), rank by rank."""
         if self.attack.scope == "own" and self.num_ranks > 1:
             return columns
-        attackers = self._rows(len(columns))
-        honest = [index for index in range(len(columns)) if index not in set(attackers)]
+        chosen = self._rows(len(columns))
+        others = sorted(set(range(len(columns))) - set(chosen))
+        # Indexing by a list would wait for the device.
+        attackers, honest = (
+            upload(torch.tensor(rows, dtype=torch.int64), columns.device)
+            for rows in (chosen, others)
+        )
         attacked = columns.clone()
         generator = _generator(columns, step, shard)
         attacked[attackers] = self.attack(columns[honest], columns[attackers], generator)

@@ -24,9 +24,9 @@ class WorkerMomentum:
         self._momenta: dict[int, Tensor] = {}
 
     def update(self, replica: GradientReplica, rows: Tensor) -> Tensor:
-        """Update the momenta by the gradients of the workers, of shape (k, ns), and return them."""
+        """Update and return the momenta; the gradients of the workers, of shape (k, ns), may be overwritten."""
         # At the end of an epoch there may be fewer micro-batches; the momenta of the others wait.
-        return worker_momentum(self._of(replica, rows)[: len(rows)], rows, self.beta)
+        return worker_momentum(self._of(replica, rows)[: len(rows)], rows, self.beta, scratch=rows)
 
     def preview(self, replica: GradientReplica, factor: float, part: Tensor, begin: int) -> None:
         """Turn a part of one worker's gradient, in place, into what :meth:`update` will make of it; change no momentum.

@@ -260,7 +260,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         params = [p for g in optimizer.param_groups for p in g["params"] if p.grad is not None]
         norm = torch.nn.utils.get_total_norm([param.grad for param in params])
         if not self._gathers:
-            norm = replica.add_up(norm.cpu().double()[None].square())[0].sqrt().to(norm)
+            norm = replica.add_up(norm.double()[None].square())[0].sqrt().to(norm)
         torch.nn.utils.clip_grads_with_norm_(params, clip_val, norm)
 
     def _clip_by_value(self, optimizer: Optimizer, clip_val: float) -> None:

@@ -142,7 +142,7 @@ class SlicedReplica(Replica):
         if has_scaler:
             filled = [gradient for gradient in gradients.values() if gradient.numel()]
             largest = torch.nn.utils.get_total_norm(filled, torch.inf)
-            if self.add_up((~largest.isfinite())[None].int()).item():
+            if self.add_up((~largest.cpu().isfinite())[None].int()).item():
                 self._hold_back()
                 return
         slices = list(self._slices.values())
@@ -164,19 +164,13 @@ class SlicedReplica(Replica):
         # Before memory of the same size is needed for what arrives.
         for tensor in self.listed:
             tensor.grad = None
-        received = torch.empty_like(sent)
-        metadata = self.exchange.all_to_all(
-            dict(enumerate(sent)),
-            dict(enumerate(received)),
-            [short_hash(bytes(used))],
-            Purpose.GRADIENTS,
-            self.num_steps,
-            layout=self._layout,
+        # A rank without a gradient counts as one with a gradient of zeros, as in DDP.
+        mean, metadata = self.exchange.reduce_scatter_mean(
+            sent, [short_hash(bytes(used))], Purpose.GRADIENTS, self.num_steps, layout=self._layout
         )
         hashes = [theirs for theirs, _ in metadata]
         used = combine_masks(self.exchange, used, hashes, self.num_steps, device, bool)
-        # A rank without a gradient counts as one with a gradient of zeros, as in DDP.
-        return received.mean(dim=0), used
+        return mean, used
 
     @torch.no_grad()
     def finish_step(self) -> None:
@@ -207,9 +201,8 @@ class SlicedReplica(Replica):
             group["params"] = [] if index else [self._stand_in]
 
     def add_up(self, values: Tensor) -> Tensor:
-        """Add up a short vector over the ranks; all get the same bits."""
-        total = self.exchange.all_reduce_sum(values.cpu(), Purpose.GRADIENTS, self.num_steps)
-        return total.to(values.device)
+        """Add up a short vector over the ranks, which all have it on the CPU or all on their device."""
+        return self.exchange.all_reduce_sum(values, Purpose.GRADIENTS, self.num_steps)
 
     # What the optimizer lists.
 

@@ -33,6 +33,7 @@ from lightning_sgd.functional.optim.signprox import (
     checked_penalty,
     signprox_direction,
 )
+from lightning_sgd.functional.robust.stacked_rows import column_blocks
 from lightning_sgd.strategies._base.replica import GradientReplica
 
 WidthRule: TypeAlias = Literal["rms", "max"]
@@ -206,6 +207,8 @@ class Sign(SignCompressor):
         """Return the signs."""
         signs, is_zero = gradient > 0, gradient == 0
         # Zeros are common where layers are not used, and −1 for all of them would be a drift.
+        if not gradient.is_cpu:  # counting the zeros would wait for the device
+            return torch.empty_like(signs).random_(generator=generator).where(is_zero, signs)
         num_zeros = int(is_zero.sum())
         if num_zeros:
             coins = torch.randint(2, (num_zeros,), generator=generator, device=gradient.device)
@@ -270,7 +273,7 @@ class ProxSign(Sign):
             if self.penalty.regularizer in CONSTRAINTS:
                 param.detach().clamp_(*self.penalty.box)
             else:
-                param.detach()[param.sign() * sign < 0] = 0.0
+                param.detach().masked_fill_(param.sign() * sign < 0, 0.0)
         self._signs = []
 
 
@@ -336,7 +339,11 @@ class DPSign(SignCompressor):
 
     def prepare(self, replica: GradientReplica, rows: Tensor, widths: Tensor | None) -> None:
         """Clip the gradient of each worker or micro-batch."""
-        norms = torch.linalg.vector_norm(rows, dim=1, keepdim=True, dtype=torch.float64)
+        if not len(rows):
+            return
+        # By blocks, to bound the float64 copy.
+        squares = [block.double().square().sum(1, keepdim=True) for _, block in column_blocks(rows)]
+        norms = torch.stack(squares).sum(dim=0).sqrt()
         rows.mul_((self.clip / norms).clamp(max=1.0))
 
     def draw(self, gradient: Tensor, generator: torch.Generator) -> Tensor:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Literal, TypeAlias
 
 import torch
@@ -16,7 +16,8 @@ from lightning_sgd.functional.distributed.sign_votes import (
     pack_signs,
     unpack_signs,
 )
-from lightning_sgd.functional.distributed.stochastic_sign import error_feedback
+from lightning_sgd.functional.distributed.stochastic_sign import mean_magnitude, subtract_signs_
+from lightning_sgd.functional.robust.stacked_rows import block_size
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
 
@@ -26,7 +27,7 @@ WORD = 64
 """Signs in a word; shards are made of whole words."""
 
 BLOCK = 2**18
-"""Coordinates for which signs are drawn at a time, so that their noise stays in the cache."""
+"""Coordinates at a time on a CPU, so that their noise stays in the cache."""
 
 
 class SignVote:
@@ -43,13 +44,13 @@ class SignVote:
 
     Attributes:
         numel: Number of coordinates [d].
-        tied: Fraction of this rank's coordinates in which the last vote was a tie.
     """
 
     def __init__(self, rank: int, num_ranks: int, ties: Ties, *, error_feedback: bool) -> None:
         self.rank, self.num_ranks, self.ties = rank, num_ranks, ties
         self.error_feedback = error_feedback
-        self.numel, self.tied = 0, 0.0
+        self.numel = 0
+        self._tied: tuple[Tensor, int] | None = None  # packed, and how many of the bits count
         self._memory: Tensor | None = None  # of this rank's shard, of shape (s,)
         self._loaded: Tensor | None = None  # of all coordinates, until the shards are known
 
@@ -72,6 +73,15 @@ class SignVote:
     def remembers(self) -> bool:
         """Whether the next vote depends on this one."""
         return self.error_feedback or self.ties == "previous"
+
+    @property
+    def tied(self) -> float:
+        """Fraction of this rank's coordinates in which the last vote was a tie; waits for the device."""
+        if self._tied is None:
+            return 0.0
+        packed, num = self._tied
+        found = (unpack_signs(packed[b], c.stop - c.start).sum() for c, b in _blocks(packed, num))
+        return int(sum(found)) / max(1, num)
 
     # What is kept from step to step.
 
@@ -121,9 +131,9 @@ class SignVote:
         )
         if not len(rows):
             return planes
-        for begin in range(0, self.numel, BLOCK):
-            packed = [as_words(pack_signs(draw(row[begin : begin + BLOCK]))) for row in rows]
-            first = begin // WORD
+        for coordinates, _ in _blocks(rows, self.numel):
+            packed = [as_words(pack_signs(draw(row[coordinates]))) for row in rows]
+            first = coordinates.start // WORD
             for plane, digit in zip(planes, count_planes([packed]), strict=False):
                 plane[first : first + len(digit)] = digit
         return planes
@@ -148,21 +158,20 @@ class SignVote:
         """
         planes = count_planes(digits)
         won, tied = decide(planes, num_votes)
-        self.tied = 0.0
-        if num_votes % 2 == 0:
-            share = unpack_signs(tied.view(torch.uint8), self.num_own).float()
-            self.tied = float(share.mean()) if self.num_own else 0.0
+        self._tied = (tied.view(torch.uint8), self.num_own) if num_votes % 2 == 0 else None
         if self.error_feedback:
             return self._feed_back(planes, num_votes, unused)
         if num_votes % 2 == 0:
             won |= tied & self._tie_breakers(won, generator)
         if self.ties == "previous":
-            self._memory = unpack_signs(won.view(torch.uint8), self.shard_size).byte()
+            self._memory = won.new_empty(self.shard_size, dtype=torch.uint8)
+            _unpack_into(self._memory, won.view(torch.uint8))
         return won.view(torch.uint8)
 
     def _tie_breakers(self, like: Tensor, generator: torch.Generator) -> Tensor:
         if self.ties == "previous" and self._memory is not None:
-            return as_words(pack_signs(self._memory.bool()))
+            blocks = _blocks(like, self.shard_size)
+            return as_words(torch.cat([pack_signs(self._memory[c].bool()) for c, _ in blocks]))
         coins = torch.empty(like.nbytes, dtype=torch.uint8, device=like.device)
         return coins.random_(0, 256, generator=generator).view(torch.int64)
 
@@ -172,19 +181,26 @@ class SignVote:
             self._memory = torch.zeros(
                 self.shard_size, dtype=torch.float32, device=planes[0].device
             )
-        mean = counts(planes, own).float().mul_(2 / num_votes).sub_(1)
+        memory = self._memory[:own]
         # Where nobody takes a step, nothing is left out.
         used = None if unused is None else ~unused[:own]
-        signs, scale = error_feedback(self._memory[:own], mean, used)
-        padded = torch.zeros(self.shard_size, dtype=torch.bool, device=signs.device)
-        padded[:own] = signs
-        return torch.cat([pack_signs(padded), scale.view(1).view(torch.uint8)])
+        for coordinates, packed in _blocks(memory, own):
+            digits = [plane.view(torch.uint8)[packed] for plane in planes]
+            part = memory[coordinates]
+            mean = counts(digits, len(part)).float().mul_(2 / num_votes).sub_(1)
+            part += mean if used is None else mean.where(used[coordinates], 0.0)
+        scale = mean_magnitude(memory, used)
+        signs = memory.new_zeros(self.shard_size // 8, dtype=torch.uint8)
+        for coordinates, packed in _blocks(memory, own):
+            mask = None if used is None else used[coordinates]
+            signs[packed] = pack_signs(subtract_signs_(memory[coordinates], scale, mask))
+        return torch.cat([signs, scale.view(1).view(torch.uint8)])
 
     def decode(self, outcome: Tensor, result: Tensor) -> Tensor:
         """Write the step direction into ``result``, of shape (d,), from the bytes of all ranks, of shape (n, bytes)."""
         num_bytes = self.shard_size // 8
-        signs = unpack_signs(outcome[:, :num_bytes].reshape(-1), self.numel)
-        result.copy_(signs).mul_(2).sub_(1)
+        _unpack_into(result, outcome[:, :num_bytes].reshape(-1))
+        result.mul_(2).sub_(1)
         if self.error_feedback:
             scales = outcome[:, num_bytes:].contiguous().view(torch.float32)[:, 0]
             for part, scale in zip(result.split(self.shard_size), scales, strict=False):
@@ -195,3 +211,17 @@ class SignVote:
         """Return what the next vote depends on, of all coordinates; all ranks must call this together."""
         whole = self.whole_memory(exchange, step) if self.remembers else None
         return {} if whole is None else {"memory": whole}
+
+
+def _blocks(like: Tensor, num: int) -> Iterator[tuple[slice, slice]]:
+    """Yield blocks of ``num`` coordinates for the device of a tensor, and the bytes of their packed signs."""
+    size = block_size(like, 1, BLOCK)
+    for begin in range(0, num, size):
+        end = min(begin + size, num)
+        yield slice(begin, end), slice(begin // 8, -(-end // 8))
+
+
+def _unpack_into(out: Tensor, signs: Tensor) -> None:
+    for coordinates, packed in _blocks(out, len(out)):
+        part = out[coordinates]
+        part.copy_(unpack_signs(signs[packed], len(part)))

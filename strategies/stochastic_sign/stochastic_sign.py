@@ -11,6 +11,7 @@ from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor
 
 from lightning_sgd._arguments import check_arguments
+from lightning_sgd._devices import upload
 from lightning_sgd._validation import (
     Words,
     expect,
@@ -230,16 +231,18 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         vote, num_rows = self._votes[replica.index], len(rows)
         vote.fit(replica.gradients.numel, self.exchange, replica.num_steps)
         measured = self._measure(replica, rows)
-        is_usable = measured.isfinite().all(dim=1)
-        num_faulty = num_rows - int(is_usable.sum()) - replica.num_absent
-        usable = rows if bool(is_usable.all()) else rows[is_usable]
-        sizes = measured[is_usable].square().mean(dim=0).sqrt()
+        is_usable = measured.isfinite().all(dim=1).tolist()
+        usable = _keep_rows_(rows, is_usable)
+        num_faulty = num_rows - len(usable) - replica.num_absent
+        sizes = _keep_rows_(measured, is_usable).square().mean(dim=0).sqrt()
         widths = self._agree_on_widths(replica, sizes)
         self.compressor.prepare(replica, usable, widths)
         num_absent = replica.num_absent
         if self.compressor.adds_micro_batches:
             is_empty = not len(usable)
-            usable = usable.sum(0, keepdim=True)[: 1 - is_empty]
+            for row in usable[1:]:
+                usable[0] += row
+            usable = usable[:1]
             num_rows, num_faulty = 1, int(is_empty and num_faulty > 0)
             num_absent = int(is_empty and not num_faulty)
         generator = self._generator(replica, "signs")
@@ -273,9 +276,8 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         views = map(replica.gradients.views, rows)
         sizes = torch.stack([torch.stack(torch._foreach_norm(own, order)) for own in views])
         if order == 2:
-            sizes /= sizes.new_tensor(
-                [max(1, view.numel()) for view in replica.gradients.views(rows[0])]
-            ).sqrt()
+            lengths = [max(1, view.numel()) for view in replica.gradients.views(rows[0])]
+            sizes /= upload(torch.tensor(lengths, dtype=sizes.dtype), sizes.device).sqrt()
         return sizes
 
     def _agree_on_widths(self, replica: GradientReplica, sizes: Tensor) -> Tensor | None:
@@ -363,11 +365,14 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         """Return which coordinates of this rank's shard no rank has a gradient of, if there are any."""
         if all(used) or not self.error_feedback:
             return None
-        whole = torch.zeros(vote.shard_size * vote.num_ranks, dtype=torch.bool)
-        for view, is_used in zip(replica.gradients.views(whole), used, strict=True):
-            view.fill_(not is_used)
-        begin = vote.rank * vote.shard_size
-        return whole[begin : begin + vote.shard_size].to(replica.gradients.rows.device)
+        gradients = replica.gradients
+        unused = gradients.rows.new_zeros(vote.shard_size, dtype=torch.bool)
+        end = -vote.rank * vote.shard_size
+        for view, is_used in zip(gradients.views(gradients.rows[0]), used, strict=True):
+            begin, end = end, end + view.numel()
+            if not is_used:
+                unused[max(begin, 0) : max(end, 0)].fill_(True)
+        return unused
 
     def _look(self, replica: GradientReplica, rows: Tensor) -> None:
         """Count flipped and certain signs on some coordinates, in steps after which metrics are logged."""
@@ -449,3 +454,12 @@ class StochasticSignStrategy(GradientAggregationStrategy):
                 vote.load_memory(saved["memory"].to(device))
         for index, widths in enumerate(state.get("widths", [])):
             self._widths[index] = None if widths is None else widths.to(device)
+
+
+def _keep_rows_(matrix: Tensor, is_kept: list[bool]) -> Tensor:
+    """Move some rows to the top, in place, and return them; a mask would copy them and wait for the device."""
+    kept = [index for index, keep in enumerate(is_kept) if keep]
+    for place, index in enumerate(kept):
+        if place != index:
+            matrix[place] = matrix[index]
+    return matrix[: len(kept)]

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._validation import Words, expect, expect_one_of, is_finite_at_least
+from lightning_sgd.functional.robust.stacked_rows import block_size
 
 Calibration: TypeAlias = Literal["classical", "analytic"]
 
@@ -228,12 +229,47 @@ def error_feedback(
         >>> signs.tolist(), scale.item(), residual.tolist()
         ([True, False], 0.75, [0.25, 0.25])
     """
-    values = residual + mean
-    chosen = values if used is None else values[used]
-    signs, scale = scaled_sign(chosen)
-    left = chosen - torch.where(signs, scale, -scale)
+    residual.add_(mean if used is None else mean.where(used, 0.0))
+    scale = mean_magnitude(residual, used)
+    return subtract_signs_(residual, scale, used), scale
+
+
+def mean_magnitude(values: Tensor, used: Tensor | None = None) -> Tensor:
+    """Return the number of :func:`scaled_sign` for the used elements, without waiting for a device.
+
+    Args:
+        values: Vector of shape (d,).
+        used: Which elements count, of shape (d,); by default all.
+
+    Example:
+        >>> mean_magnitude(torch.tensor([3.0, -1.0, 9.0]), torch.tensor([True, True, False]))
+        tensor(2.)
+    """
+    if values.is_cpu:
+        return scaled_sign(values if used is None else values[used])[1]
+    size = block_size(values, 1, 1)
     if used is None:
-        residual.copy_(left)
-        return signs, scale
-    residual[used] = left
-    return values >= 0, scale
+        total = torch.stack([part.abs().sum() for part in values.split(size)]).sum()
+        return total / max(1, len(values))
+    pairs = list(zip(values.split(size), used.split(size), strict=True))
+    total = torch.stack([part.where(mask, 0.0).abs_().sum() for part, mask in pairs]).sum()
+    return total / torch.stack([mask.sum() for _, mask in pairs]).sum().clamp_min(1)
+
+
+def subtract_signs_(values: Tensor, scale: Tensor, used: Tensor | None = None) -> Tensor:
+    """Subtract from the used elements their scaled signs, in place, and return the signs.
+
+    Args:
+        values: Vector of shape (d,); zero counts as positive.
+        scale: Tensor without dimensions.
+        used: Which elements change, of shape (d,); by default all.
+
+    Example:
+        >>> values = torch.tensor([3.0, -1.0])
+        >>> subtract_signs_(values, torch.tensor(2.0)).tolist(), values.tolist()
+        ([True, False], [1.0, 1.0])
+    """
+    signs = values >= 0
+    step = torch.where(signs, scale, -scale)
+    values.sub_(step if used is None else step.where(used, 0.0))
+    return signs

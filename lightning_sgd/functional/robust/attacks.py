@@ -8,7 +8,11 @@ from statistics import NormalDist
 import torch
 from torch import Tensor
 
-from lightning_sgd.functional.robust.stacked_rows import squared_distances
+from lightning_sgd.functional.robust.stacked_rows import (
+    column_blocks,
+    squared_distances,
+    where_double_is,
+)
 
 
 def alie_factor(num_workers: int, num_byzantine: int) -> float:
@@ -48,14 +52,18 @@ def largest_hidden_factor(honest: Tensor, direction: Tensor, *, by_sum: bool) ->
         >>> largest_hidden_factor(honest, torch.ones(1), by_sum=False)
         1.0
     """
-    # Centred first: limits and distances are small differences of rows that may have a large common part.
-    centred = (honest - honest.mean(dim=0)).double()
-    distances = squared_distances(centred @ centred.mT)
+    device, size = where_double_is(honest), len(honest) + 1
+    total = torch.zeros(size, size, dtype=torch.float64, device=device)
+    for columns, block in column_blocks(honest):
+        # Centred first: limits and distances are small differences of rows that may have a large common part.
+        rows = torch.cat([block - block.mean(dim=0), direction[None, columns]]).to(device).double()
+        total += rows @ rows.mT
+    gram = total.cpu()
+    distances, squares = squared_distances(gram[:-1, :-1]), gram.diagonal()[:-1]
     limit = distances.sum(dim=1).max() if by_sum else distances.max()
-    a = direction.double().square().sum()
-    b, c = -(centred @ direction.double()), centred.square().sum(dim=1) - limit
+    a, b, c = gram[-1, -1], -gram[-1, :-1], squares - limit
     if by_sum:
-        a, b, c = a * len(honest), b.sum(), centred.square().sum() - limit
+        a, b, c = a * len(honest), b.sum(), squares.sum() - limit
     # The larger root of each quadratic; γ must not exceed any of them.
     # A direction of zero, from equal honest rows, gives the factor zero instead of 0/0.
     roots = (-b + (b.square() - a * c).clamp_min(0.0).sqrt()) / a.clamp_min(1e-300)

@@ -9,10 +9,10 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
-from lightning_sgd.functional.robust.stacked_rows import all_finite
+from lightning_sgd.functional.robust.stacked_rows import all_finite, block_size
 
 BLOCK = 2**18
-"""Columns at a time."""
+"""Columns at a time on a CPU."""
 
 Value = TypeVar("Value", bound=Hashable)
 
@@ -31,9 +31,9 @@ def finite_median(rows: Tensor) -> Tensor:
         tensor([2., 5.])
     """
     flat = rows.reshape(len(rows), -1)
-    flat = flat.where(flat.isfinite(), torch.nan)
     # `nanquantile` refuses more than 2²⁴ numbers at once.
-    parts = [part.nanquantile(0.5, dim=0) for part in torch.split(flat, BLOCK, dim=1)]
+    blocks = flat.split(block_size(flat, len(flat), BLOCK), dim=1)
+    parts = [x.where(x.isfinite(), torch.nan).nanquantile(0.5, dim=0) for x in blocks]
     return torch.cat(parts).view(rows.shape[1:])
 
 
@@ -78,7 +78,9 @@ def majority(values: Sequence[Value]) -> Value | None:
     return value if 2 * count > len(values) else None
 
 
-def worker_momentum(momentum: Tensor, gradient: Tensor, beta: float) -> Tensor:
+def worker_momentum(
+    momentum: Tensor, gradient: Tensor, beta: float, scratch: Tensor | None = None
+) -> Tensor:
     r"""Advance each worker's momentum in place, :math:`m \leftarrow \beta m + (1 - \beta) g`, and return it.
 
     A gradient that is not finite does not change the momentum of its worker, and is returned in its place: otherwise a
@@ -88,6 +90,7 @@ def worker_momentum(momentum: Tensor, gradient: Tensor, beta: float) -> Tensor:
         momentum: Momenta of shape (k, d).
         gradient: Gradients of the same shape.
         beta: Decay factor [β].
+        scratch: Memory for a result that is not the momentum itself; it may be the gradient.
 
     Example:
         >>> momentum = torch.tensor([[1.0], [1.0]])
@@ -98,8 +101,12 @@ def worker_momentum(momentum: Tensor, gradient: Tensor, beta: float) -> Tensor:
         tensor([[1.1000],
                 [1.0000]])
     """
-    if all_finite(gradient):
+    if gradient.is_cpu and all_finite(gradient):  # elsewhere the check would wait for the device
         return momentum.lerp_(gradient, 1 - beta)
-    finite = gradient.isfinite().all(dim=1, keepdim=True)
-    momentum.copy_(torch.where(finite, momentum.lerp(gradient, 1 - beta), momentum))
-    return torch.where(finite, momentum, gradient)
+    finite = gradient.amax(1, keepdim=True).isfinite() & gradient.amin(1, keepdim=True).isfinite()
+    sent = torch.empty_like(gradient) if scratch is None else scratch
+    size = block_size(gradient, len(gradient), BLOCK)
+    for old, new, out in zip(*(x.split(size, 1) for x in (momentum, gradient, sent)), strict=True):
+        torch.where(finite, old.lerp(new, 1 - beta), old, out=old)
+        torch.where(finite, old, new, out=out)
+    return sent

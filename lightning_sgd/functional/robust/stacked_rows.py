@@ -13,6 +13,7 @@ from typing import TypeAlias
 import torch
 from torch import Tensor
 
+from lightning_sgd._devices import upload
 from lightning_sgd._validation import expect
 from lightning_sgd.functional.precision import full_precision
 
@@ -20,23 +21,42 @@ Rows: TypeAlias = Tensor | Sequence[Tensor]
 """A matrix of shape (n, d), or n vectors of length d."""
 
 BLOCK = 2**15
-"""Columns at a time: few enough for the caches, enough to hide the cost of a call."""
+"""Columns at a time on a CPU: few enough for the caches, enough to hide the cost of a call."""
+
+DEVICE_BLOCK = 2**24
+"""Elements at a time on an accelerator: little of its memory, and enough to hide the launch of a kernel."""
 
 _LARGEST_NORM = 1e15
 """Squares of elements up to here stay finite in single precision."""
 
 
+def block_size(like: Tensor, num_rows: int, on_cpu: int) -> int:
+    """Return how many columns to process at a time: on an accelerator, a multiple of the number for a CPU.
+
+    Args:
+        like: Any tensor on the device.
+        num_rows: Rows of a block.
+        on_cpu: Columns per block on a CPU.
+
+    Example:
+        >>> block_size(torch.empty(0), 8, 1024), block_size(torch.empty(0, device="meta"), 8, 1024)
+        (1024, 2097152)
+    """
+    return on_cpu if like.is_cpu else on_cpu * max(1, DEVICE_BLOCK // (num_rows * on_cpu))
+
+
 def column_blocks(rows: Rows, size: int = BLOCK) -> Iterator[tuple[slice, Tensor]]:
-    """Yield blocks of columns of shape (n, at most ``size``), in at least single precision, with their positions.
+    """Yield blocks of columns of shape (n, s), in at least single precision, with their positions.
 
     Args:
         rows: Matrix of shape (n, d), or n vectors of length d.
-        size: Columns per block.
+        size: Columns per block on a CPU; see :func:`block_size`.
 
     Example:
         >>> [tuple(block.shape) for _, block in column_blocks(torch.zeros(3, 5), size=4)]
         [(3, 4), (3, 1)]
     """
+    size = block_size(rows[0], len(rows), size)
     for start in range(0, rows[0].numel(), size):
         columns = slice(start, start + size)
         block = rows[:, columns] if isinstance(rows, Tensor) else _stack(rows, columns)
@@ -71,10 +91,10 @@ def squared_row_norms(rows: Rows) -> Tensor:
         >>> squared_row_norms(torch.tensor([[3.0, 4.0], [1e30, 0.0], [torch.nan, 0.0]])).sqrt()
         tensor([5.0000e+00, 1.0000e+30,        nan], dtype=torch.float64)
     """
-    device = _where_double_is(rows)
-    if device.type == "cpu" and rows[0].numel() > BLOCK:
+    device = where_double_is(rows)
+    if rows[0].is_cpu and rows[0].numel() > BLOCK:
         # The same sums in the same order, in a fraction of the calls; these cost more than the arithmetic.
-        norms = [torch.linalg.vector_norm(block.cpu(), dim=1) for _, block in column_blocks(rows)]
+        norms = [torch.linalg.vector_norm(block, dim=1) for _, block in column_blocks(rows)]
         total = torch.stack(norms).double().square().cumsum(dim=0)[-1]
         if all_finite(total):
             return total
@@ -85,7 +105,7 @@ def squared_row_norms(rows: Rows) -> Tensor:
 
 
 def _norms(block: Tensor) -> Tensor:
-    if block.device.type == "cpu":  # four times as fast, but overflows at 1.8e19
+    if block.is_cpu:  # four times as fast, but overflows at 1.8e19
         norms: Tensor = torch.linalg.vector_norm(block, dim=1)
         if all_finite(norms):
             return norms
@@ -93,7 +113,8 @@ def _norms(block: Tensor) -> Tensor:
     return wide
 
 
-def _where_double_is(rows: Rows) -> torch.device:
+def where_double_is(rows: Rows) -> torch.device:
+    """Return the device for sums in float64: that of the rows, or the CPU for MPS, which has no float64."""
     device = rows[0].device
     return torch.device("cpu") if device.type == "mps" else device
 
@@ -158,12 +179,19 @@ def row_gram(rows: Rows, reference: int | None) -> Tensor:
         tensor([[ 0.,  0.],
                 [ 0., 25.]], dtype=torch.float64)
     """
-    accumulator = _where_double_is(rows)
+    accumulator = where_double_is(rows)
     total = torch.zeros(len(rows), len(rows), dtype=torch.float64, device=accumulator)
     with full_precision():
         for _, block in column_blocks(rows):
             shifted = block if reference is None else block - block[reference]
-            total += (shifted @ shifted.mT).to(accumulator)
+            if shifted.shape[1] <= BLOCK:
+                total += (shifted @ shifted.mT).to(accumulator)
+                continue
+            # A batch of CPU-sized products: one long product would round more, and use few threads of a GPU.
+            if missing := -shifted.shape[1] % BLOCK:
+                shifted = torch.nn.functional.pad(shifted, (0, missing))
+            parts = shifted.unflatten(1, (-1, BLOCK)).transpose(0, 1)
+            total += (parts @ parts.mT).to(accumulator).double().sum(dim=0)
     # Products of blocks are not exactly symmetric on all devices, and `eigh` reads one triangle only.
     return (total + total.mT).cpu() / 2
 
@@ -182,19 +210,22 @@ def combine(matrix: Tensor, block: Tensor, out: Tensor | None = None) -> Tensor:
     """
     used = matrix.ne(0).any(dim=0)
     num_used = int(used.sum())
-    # Multiplying by zeros is faster than copying the used rows, as long as most are used.
-    if 2 * num_used > len(used):
+    if num_used == len(used):
+        return _product(matrix, block, out)
+    # Multiplying by zeros is faster than copying the used rows, if most are used and the check needs no
+    # synchronization.
+    if block.is_cpu and 2 * num_used > len(used):
         result = _product(matrix, block, out)
-        if num_used == len(used) or all_finite(result):
+        if all_finite(result):
             return result
     # Zero times NaN is NaN: rows without weight have to be left out of the product.
     chosen = used.nonzero().flatten()
-    return _product(matrix[:, chosen], block[chosen.to(block.device)], out)
+    return _product(matrix[:, chosen], block[upload(chosen, block.device)], out)
 
 
 def _product(matrix: Tensor, block: Tensor, out: Tensor | None) -> Tensor:
     with full_precision():
-        return torch.mm(matrix.to(block.device, block.dtype), block, out=out)
+        return torch.mm(upload(matrix.to(block.dtype), block.device), block, out=out)
 
 
 def squared_distances(gram: Tensor) -> Tensor:

@@ -178,11 +178,15 @@ shared_exchange = cache(AllToAll)  # process groups take longer to create than a
 
 
 def fit(folder, kind, *, accumulate=1, scale=None, epochs=1, resume=None, hosts=1, **settings):
-    module, post = kind(), dist.batch_isend_irecv
+    module, post, native = kind(), dist.batch_isend_irecv, dist.all_to_all_single
 
     def noted(ops):
         module.sends += [(op.peer, op.tag, op.tensor.nbytes) for op in ops if op.op is dist.isend]
         return post(ops)
+
+    def noted_native(output, rows, **options):
+        module.sends += [(None, None, row.nbytes) for row in rows[1:]]  # one row stays on this rank
+        return native(output, rows, **options)
 
     defaults = {"num_byzantine": 1, "overlap": True, "timeout": HANG_TIMEOUT}
     scalers = [torch.amp.GradScaler("cpu", scale, growth_interval=2)] if scale else []
@@ -190,6 +194,7 @@ def fit(folder, kind, *, accumulate=1, scale=None, epochs=1, resume=None, hosts=
         patch.object(bucket_scatter, "PIECE", PIECE),
         patch.object(equal_replicas, "AllToAll", shared_exchange),
         patch.object(dist, "batch_isend_irecv", noted),
+        patch.object(dist, "all_to_all_single", noted_native),
         patch.dict("os.environ", {"LOCAL_RANK": "0"} if hosts > 1 else {}),
         warnings.catch_warnings(record=True) as caught,
     ):
