@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import ast
+import io
 import subprocess
 import sys
 import zipapp
 
 import pytest
 
+from lightning_sgd._terminal import speak_to_any_terminal
 from lightning_sgd.cli import jobs
 
 FOLDERS = ("lightning_sgd", "callbacks", "strategies", "examples", "benchmarks", "docs")
@@ -94,6 +96,14 @@ def test_the_check_finds_what_it_is_for(source, kind):
 
 def test_example_configs_can_be_read_in_any_locale(root):
     assert [x.name for x in root.glob("examples/**/*.yaml") if not x.read_bytes().isascii()] == []
+
+
+def test_a_pipe_as_on_windows_takes_any_text(monkeypatch):
+    pipe = io.TextIOWrapper(io.BytesIO(), "cp1252", "surrogateescape", write_through=True)
+    monkeypatch.setattr(sys, "stdout", pipe)
+    speak_to_any_terminal()
+    pipe.write("ε ≤ 2 × 3")
+    assert pipe.buffer.getvalue().decode("cp1252") == "epsilon <= 2 × 3"
 
 
 @pytest.mark.ranks

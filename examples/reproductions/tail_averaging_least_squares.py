@@ -84,11 +84,11 @@ class LeastSquares(LightningModule):
         super().__init__()
         self.w = torch.nn.Parameter(torch.ones(NUM_PROBLEMS, len(h), dtype=h.dtype))
         self.h, self.batch_size, self.lr = h, batch_size, lr
-        self.generator = torch.Generator()
 
     def on_train_start(self) -> None:
         """Draw other samples on each rank."""
-        self.generator.manual_seed(self.global_rank)
+        # Not in the constructor: torch cannot send a generator to a spawned process.
+        self.generator = torch.Generator().manual_seed(self.global_rank)
 
     def training_step(self, batch: object) -> Tensor:  # noqa: ARG002  # the samples are drawn here
         """Add up the losses, so that each problem gets its own gradient."""
