@@ -9,7 +9,7 @@ from support.byzantine_training import exchange
 from support.processes import run_ranks
 
 from lightning_sgd.aggregation import MinMax
-from lightning_sgd.functional.robust import robust_statistics, stacked_rows
+from lightning_sgd.functional.robust import stacked_rows
 from lightning_sgd.functional.robust.robust_statistics import worker_momentum
 from lightning_sgd.functional.robust.stacked_rows import BLOCK
 from lightning_sgd.strategies._comm import all_to_all
@@ -51,11 +51,10 @@ def test_norms_products_and_weighted_means_in_device_blocks(as_device):
     np.testing.assert_allclose(mean[0], 0.25 * x[0] + 0.75 * x[2], atol=1e-6)
 
 
-def test_momentum_skips_rows_that_are_not_finite_without_a_check(as_device, monkeypatch):
-    as_device(16)
-    monkeypatch.setattr(robust_statistics, "BLOCK", 2)
-    momentum, gradient = normal(4, 11), normal(4, 11, seed=1)
-    gradient[1, 0], gradient[2, 5], gradient[3, 10] = torch.nan, torch.inf, -torch.inf
+def test_momentum_skips_rows_that_are_not_finite_without_a_check(as_device):
+    as_device(4 * 64)
+    momentum, gradient = normal(4, 150), normal(4, 150, seed=1)
+    gradient[1, 0], gradient[2, 70], gradient[3, 149] = torch.nan, torch.inf, -torch.inf
     kept, sent = momentum.numpy().copy(), gradient.numpy().copy()
     kept[0] = sent[0] = 0.9 * kept[0] + 0.1 * sent[0]
     np.testing.assert_allclose(worker_momentum(momentum, gradient, 0.9, gradient), sent, atol=1e-6)
@@ -63,9 +62,8 @@ def test_momentum_skips_rows_that_are_not_finite_without_a_check(as_device, monk
 
 
 @pytest.mark.parametrize("error_feedback", [False, True])
-def test_votes_in_device_blocks(as_device, monkeypatch, error_feedback):
+def test_votes_in_device_blocks(as_device, error_feedback):
     as_device(128)
-    monkeypatch.setattr(sign_vote, "BLOCK", 64)
     d = 301
     vote = sign_vote.SignVote(0, 1, "previous", error_feedback=error_feedback)
     vote.fit(d, None, 0)

@@ -31,7 +31,7 @@ _LARGEST_NORM = 1e15
 
 
 def block_size(like: Tensor, num_rows: int, on_cpu: int) -> int:
-    """Return how many columns to process at a time: on an accelerator, a multiple of the number for a CPU.
+    """Return how many columns to process at a time: on an accelerator a power of two, at least 64.
 
     Args:
         like: Any tensor on the device.
@@ -42,7 +42,7 @@ def block_size(like: Tensor, num_rows: int, on_cpu: int) -> int:
         >>> block_size(torch.empty(0), 8, 1024), block_size(torch.empty(0, device="meta"), 8, 1024)
         (1024, 2097152)
     """
-    return on_cpu if like.is_cpu else on_cpu * max(1, DEVICE_BLOCK // (num_rows * on_cpu))
+    return on_cpu if like.is_cpu else 1 << (max(64, DEVICE_BLOCK // num_rows).bit_length() - 1)
 
 
 def column_blocks(rows: Rows, size: int = BLOCK) -> Iterator[tuple[slice, Tensor]]:
