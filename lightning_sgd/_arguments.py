@@ -204,7 +204,9 @@ class _Argument:
             expect(not value.is_complex(), self.name, "real", value.dtype, remedy)
             expect(value.ndim > 0, self.name, "at least 1-dimensional", value, "Pass a vector.")
             # If the argument also accepts other types, an integer tensor may hold indices.
-            return value if value.is_floating_point() or len(self.types) > 1 else value.double()
+            if value.is_floating_point() or len(self.types) > 1:
+                return value
+            return value.float() if value.device.type == "mps" else value.double()
         if isinstance(value, list) and tuple in self.types:
             return tuple(value)
         expected = " or ".join("None" if kind is NoneType else kind.__name__ for kind in self.types)

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence, pack_sequence, unpack_sequence
 from torch.utils import _pytree as pytree
 
+from lightning_sgd._devices import upload
 from lightning_sgd._validation import expect
 
 Place: TypeAlias = tuple[str, ...]
@@ -256,7 +257,7 @@ def take_rows(batch: Any, rows: Tensor, num_rows: int, ragged: bool = False) -> 
         if _num_rows(leaf) != num_rows and not is_sample_list(leaf):
             return leaf
         if isinstance(leaf, Tensor):
-            return leaf[rows.to(leaf.device)]
+            return leaf[upload(rows, leaf.device)]
         if isinstance(leaf, np.ndarray):
             return leaf[rows.tolist()]
         if isinstance(leaf, PackedSequence):

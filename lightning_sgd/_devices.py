@@ -1,4 +1,4 @@
-"""Copy between host and device with few synchronizations, and handle the random generators of devices."""
+"""What accelerators need: chunk sizes, copies with few synchronizations, and their random generators."""
 
 from __future__ import annotations
 
@@ -8,6 +8,24 @@ from contextlib import contextmanager
 
 import torch
 from torch import Tensor
+
+CHUNK = 2**24
+"""Elements at a time on an accelerator: little of its memory, and enough to hide the launch of a kernel."""
+
+
+def block_size(like: Tensor, num_rows: int, on_cpu: int) -> int:
+    """Return how many columns to process at a time: on an accelerator a power of two, at least 64.
+
+    Args:
+        like: Any tensor on the device.
+        num_rows: Rows of a block.
+        on_cpu: Columns per block on a CPU.
+
+    Example:
+        >>> block_size(torch.empty(0), 8, 1024), block_size(torch.empty(0, device="meta"), 8, 1024)
+        (1024, 2097152)
+    """
+    return on_cpu if like.is_cpu else 1 << (max(64, CHUNK // num_rows).bit_length() - 1)
 
 
 def upload(tensor: Tensor, device: torch.device) -> Tensor:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
+from lightning_sgd._devices import upload
 from lightning_sgd._validation import Words, expect, expect_one_of
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
 from lightning_sgd.strategies._base import checkpoint_format as checkpoints
@@ -174,8 +175,7 @@ def average_gradients(exchange: Collectives, replica: Replica) -> None:
     remedy = "Set sparse=False in the embedding, or warmup_steps=0."
     dense = not any(p.grad is not None and p.grad.is_sparse for p in params)
     expect(dense, "gradients", "dense during the warm-up", Words("a sparse one"), remedy)
-    used = torch.tensor([float(p.grad is not None) for p in params])
-    used = used.to(params[0].device, non_blocking=True)
+    used = upload(torch.tensor([float(p.grad is not None) for p in params]), params[0].device)
     gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in params]
     flat = FlatBuffers([*gradients, used])
     flat.pack()

@@ -179,7 +179,7 @@ class RankCheckpoints(DDPStrategy, ABC):
     def _state(self) -> dict[str, Any]:
         return {
             "replicas": [replica.state_dict() for replica in self.replicas],
-            "random": random_states(),
+            "random": random_states(self.root_device),
             "own": self.own_state(),
         }
 

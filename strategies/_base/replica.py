@@ -194,7 +194,7 @@ class GradientReplica(Replica):
         self._gradients, self._columns, self._result = None, None, None
 
     def scatter(self, exchange: AllToAll, rows: Tensor) -> tuple[Tensor, list[list[int]]]:
-        """Send to each rank its shard of this rank's rows.
+        """Send to each rank its shard of this rank's rows; on a device, :meth:`AllToAll.read` must follow.
 
         Args:
             exchange: Connects all ranks, which must call this together.
@@ -210,11 +210,13 @@ class GradientReplica(Replica):
             self._result = _like(rows[0], self._result)
             parts = self._result.view(parts.shape).copy_(parts)
         parts = parts.contiguous().flatten(2)
-        columns, metadata = self.exchange_parts(exchange, parts, len(rows), self.num_absent)
+        columns, metadata = self.exchange_parts(
+            exchange, parts, len(rows), self.num_absent, block=False
+        )
         return columns.flatten(0, 1), metadata
 
     def exchange_parts(
-        self, exchange: AllToAll, parts: Tensor, num_rows: int, note: int
+        self, exchange: AllToAll, parts: Tensor, num_rows: int, note: int, *, block: bool = True
     ) -> tuple[Tensor, list[list[int]]]:
         """Send one part of a tensor to each rank.
 
@@ -223,6 +225,7 @@ class GradientReplica(Replica):
             parts: Tensor of shape (n, …), part by part.
             num_rows: Number of this rank's workers.
             note: A number for all ranks.
+            block: As in :meth:`AllToAll.all_to_all`.
 
         Returns:
             The parts from all ranks for this one, and for each rank a hash of which parameters have a gradient, and its
@@ -237,6 +240,7 @@ class GradientReplica(Replica):
             Purpose.GRADIENTS,
             self.num_steps,
             layout=short_hash(f"{self.layout} {num_rows}".encode()),
+            block=block,
         )
         return columns, metadata
 
@@ -321,7 +325,7 @@ def combine_masks(
         return mine
     masks = torch.tensor(mine, dtype=torch.uint8, device=device)
     counts = exchange.all_gather(masks, Purpose.GRADIENTS, step).sum(dim=0)
-    return [is_enough(int(count)) for count in counts]
+    return [is_enough(count) for count in counts.tolist()]
 
 
 def positions(tensors: Sequence[Tensor], among: Sequence[Tensor]) -> list[int]:

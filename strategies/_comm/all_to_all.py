@@ -65,6 +65,7 @@ class AllToAll(Collectives):
         step: int,
         *,
         layout: int = 0,
+        block: bool = True,
     ) -> list[list[int]]:
         """Send each rank its tensor, after a check that all ranks are in the same exchange.
 
@@ -79,6 +80,8 @@ class AllToAll(Collectives):
             purpose: The same on all ranks.
             step: Optimizer steps so far; the same on all ranks.
             layout: Hash of the shapes of the tensors; the same on all ranks.
+            block: If false, the host need not wait for a device. The caller must :meth:`read` before it keeps any
+                result, since a failed exchange leaves garbage.
 
         Returns:
             For each rank its ``numbers``, padded with zeros to two.
@@ -97,13 +100,19 @@ class AllToAll(Collectives):
             self._check(metadata)
             if early is None and len(send) == self.num_ranks:
                 inputs, outputs = ([x[r] for r in range(self.num_ranks)] for x in (send, receive))
-                self._finish(self._native(dist.all_to_all, outputs, inputs, self.group, step))
+                pending = self._native(dist.all_to_all, outputs, inputs, self.group, step)
+                self._finish(pending, block=block)
             else:
                 self._finish(early or self._start(send, receive, step))
                 if self.rank in receive:
                     receive[self.rank].copy_(send[self.rank])
         rows: list[list[int]] = metadata[:, METADATA_LENGTH - 2 :].tolist()
         return rows
+
+    def read(self, values: Tensor, purpose: Purpose, step: int) -> Tensor:
+        """Copy a small tensor to the CPU, or raise if an exchange that was queued before it has failed."""
+        with self._timed(purpose, step):
+            return self._wait(InFlight(step=step), [values])[0]
 
     def reduce_scatter_mean(
         self, rows: Tensor, numbers: Sequence[int], purpose: Purpose, step: int, *, layout: int
@@ -206,9 +215,8 @@ class AllToAll(Collectives):
         step: int,
     ) -> InFlight:
         """Start a collective that sends an n-th of the larger of its two arguments to each other rank."""
-        pending = InFlight(
-            step=step, works=[collective(output, source, group=group, async_op=True)]
-        )
+        works = [collective(output, source, group=group, async_op=True)]
+        pending = InFlight(step=step, works=works, on_device=group is not self.control_group)
         self._in_flight.append(pending)
         sizes = (
             x.nbytes // self.num_ranks if isinstance(x, Tensor) else x[0].nbytes
@@ -225,15 +233,18 @@ class AllToAll(Collectives):
         others = [(self.rank + shift) % self.num_ranks for shift in range(1, self.num_ranks)]
         outgoing = {peer: [send[peer]] for peer in others if peer in send}
         incoming = {peer: [receive[peer]] for peer in others if peer in receive}
-        pending = InFlight(step=step)
+        pending = InFlight(step=step, on_device=bool(outgoing or incoming) and not self._is_gloo)
         self._in_flight.append(pending)
         self.traffic.num_bytes += float(sum(tensor.nbytes for (tensor,) in outgoing.values()))
         self.traffic.num_messages += len(outgoing)
         pending.works = start_messages(outgoing, incoming, self.group, tag)
         return pending
 
-    def _finish(self, pending: InFlight) -> None:
-        pending.wait()
+    def _finish(self, pending: InFlight, *, block: bool = True) -> None:
+        if block and pending.on_device:
+            self._wait(pending)
+        else:
+            pending.wait()
         self._in_flight.remove(pending)
 
     def _check(self, metadata: Tensor) -> None:

@@ -152,7 +152,7 @@ class Collectives:
 
     def all_reduce_mean_async(self, flat: FlatBuffers, step: int) -> PendingMean:
         """Start :meth:`all_reduce_mean`; the buffers must not be touched before :meth:`wait_mean`."""
-        pending = PendingMean(flat=flat, step=step)
+        pending = PendingMean(flat=flat, step=step, on_device=self._is_nccl)
         with self._timed(Purpose.ANCHOR, step):
             for buffer in flat.buffers:
                 _stamp(buffer, _tag(Purpose.ANCHOR, step))
@@ -189,7 +189,7 @@ class Collectives:
             receive: Buffers by source rank.
             step: Optimizer steps so far.
         """
-        pending = PendingSendRecv(receive=receive, step=step)
+        pending = PendingSendRecv(receive=receive, step=step, on_device=self._is_nccl)
         with self._timed(Purpose.GOSSIP, step):
             for buffer in outgoing:
                 _stamp(buffer, _tag(Purpose.GOSSIP, step))
@@ -326,7 +326,7 @@ class Collectives:
             return self.control_group
         if self._is_nccl:
             for pending in self._in_flight:
-                if not isinstance(pending, PendingAny):  # which runs on gloo
+                if pending.on_device:
                     pending.wait()
         group: dist.ProcessGroup = self.group
         return group

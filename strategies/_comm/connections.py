@@ -128,10 +128,14 @@ class Connections:
         connection.settimeout(5.0)  # a stranger may say nothing
         greeting = b""
         with suppress(OSError):
-            greeting = connection.recv(TOKEN_BYTES + 8, socket.MSG_WAITALL)
+            # Not `MSG_WAITALL`, which Windows rejects on a socket with a timeout.
+            while len(greeting) < TOKEN_BYTES + 8:
+                if not (part := connection.recv(TOKEN_BYTES + 8 - len(greeting))):
+                    break
+                greeting += part
         other = int.from_bytes(greeting[TOKEN_BYTES:], "big")
         is_expected = self.rank < other < self.num_ranks and other not in self._sockets
-        if greeting[:TOKEN_BYTES] == secret and is_expected:
+        if greeting[:TOKEN_BYTES] == secret and len(greeting) == TOKEN_BYTES + 8 and is_expected:
             self._sockets[other] = connection
         else:
             connection.close()

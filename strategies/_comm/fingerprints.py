@@ -8,6 +8,8 @@ from collections.abc import Iterable, Sequence
 import torch
 from torch import Tensor
 
+from lightning_sgd._devices import to_host
+
 ROW_WORDS = 1021
 """Row length of a checksum, in 32-bit words. Odd, so that flipping every sign bit changes the sum."""
 
@@ -50,12 +52,7 @@ def checksums(tensors: Sequence[Tensor]) -> list[int]:
         True
     """
     sums = [torch.cat([part.view(torch.uint8) for part in _word_sums(x)]) for x in tensors]
-    for device in {each.device for each in sums} - {torch.device("cpu")}:
-        indices = [index for index, each in enumerate(sums) if each.device == device]
-        joined = torch.cat([sums[index] for index in indices]).cpu()
-        for index, part in zip(indices, joined.split([len(sums[i]) for i in indices]), strict=True):
-            sums[index] = part
-    return [fingerprint([each]) for each in sums]
+    return [fingerprint([each]) for each in to_host(sums)]
 
 
 def _word_sums(tensor: Tensor) -> list[Tensor]:

@@ -20,9 +20,11 @@ class InFlight:
         step: Optimizer steps when they were started.
         works: Handles to wait for.
         since: ``time.monotonic()`` when they were started.
+        on_device: Whether they run in the queue of a device, as with NCCL.
     """
 
     step: int
+    on_device: bool = False
     works: list[dist.Work] = field(default_factory=list)
     since: float = field(default_factory=time.monotonic)
 

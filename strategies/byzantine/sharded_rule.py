@@ -19,7 +19,7 @@ from lightning_sgd.functional.robust.stacked_rows import (
     combine,
     median_row,
     row_gram,
-    squared_row_norms,
+    sums_of_squares,
     where_double_is,
 )
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
@@ -141,7 +141,9 @@ class ShardedRule:
         exchange: AllToAll | None,
         step: int,
     ) -> tuple[Tensor, Tensor]:
-        norms = squared_row_norms(columns)
+        norms = sums_of_squares(columns)
+        # The same synchronization waits for the exchange of the columns.
+        norms = norms.cpu() if exchange is None else exchange.read(norms, Purpose.GRADIENTS, step)
         rows: Rows = columns if previous is None else [*columns, previous]
         gram = (
             row_gram(rows, self._reference(norms)) if self.rule.needs_gram else norms.new_empty(0)

@@ -179,7 +179,7 @@ class StoSign(SignCompressor):
         else:
             # A tensor whose gradient was always zero has no width yet: its first signs are certain.
             tiny = torch.finfo(rows.dtype).tiny
-            scales = (self.multiplier * widths).clamp(min=tiny).tolist()
+            scales = (self.multiplier * widths).clamp(min=tiny).unbind()
             for row in rows:
                 torch._foreach_div_(replica.gradients.views(row), scales)
         if self.clip is not None:

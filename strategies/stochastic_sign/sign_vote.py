@@ -8,6 +8,7 @@ from typing import Any, Literal, TypeAlias
 import torch
 from torch import Tensor
 
+from lightning_sgd._devices import block_size
 from lightning_sgd.functional.distributed.sign_votes import (
     as_words,
     count_planes,
@@ -17,7 +18,6 @@ from lightning_sgd.functional.distributed.sign_votes import (
     unpack_signs,
 )
 from lightning_sgd.functional.distributed.stochastic_sign import mean_magnitude, subtract_signs_
-from lightning_sgd.functional.robust.stacked_rows import block_size
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
 

@@ -45,9 +45,10 @@ def test_trains_saves_resumes_and_validates(name, case, device, tmp_path):
     whole, resumed = result_of(partial(whole_and_resumed, case, tmp_path), case, tmp_path)
 
     assert whole["metrics"].keys() == cpu["metrics"].keys()
-    if IS_SIMULATED or not (name in DRAW_ON_THE_DEVICE or "precision" in case["trainer"]):
+    is_same = IS_SIMULATED and not case.get("draws_differently")
+    if is_same or not (name in DRAW_ON_THE_DEVICE or "precision" in case["trainer"]):
         assert (whole["weights"] - cpu["weights"]).norm() <= TOLERANCE * cpu["weights"].norm()
-    if IS_SIMULATED:
+    if is_same:
         expected = pytest.approx(
             without_times(cpu["metrics"]), rel=0.02, abs=TOLERANCE, nan_ok=True
         )

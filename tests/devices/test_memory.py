@@ -52,12 +52,9 @@ def test_an_optimizer_step(make, device):
 
 @pytest.mark.parametrize("name", ["median", "trmean", "filter", "krum", "cclip"])
 def test_a_robust_aggregate(name, device):
-    def peak(num_chunks):
-        rows = torch.randn(8, num_chunks * CHUNK, device=device)
-        return temporary_chunks(lambda: get_aggregator(name, num_byzantine=1)(rows))
-
-    print("PEAKS", peak(8), peak(16))
-    assert peak(16) < peak(8) + 1
+    rows = torch.randn(8, NUM_CHUNKS * CHUNK // 2, device=device)
+    aggregator = get_aggregator(name, num_byzantine=1)
+    assert temporary_chunks(lambda: aggregator(rows)) <= 8
 
 
 def test_the_distance_between_models(device, monkeypatch):

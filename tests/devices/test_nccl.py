@@ -21,12 +21,14 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
 ]
 
-NO_VALIDATION = {"limit_val_batches": 0}
+TWO_RANKS = {"devices": 2, "limit_val_batches": 0}
 STRATEGIES = {
     "LocalSGDStrategy": {"period": 1},
     "OverlapLocalSGDStrategy": {"period": 1},
     "GossipPGAStrategy": {"period": None},
     "ShardedStepStrategy": {},
+    "StochasticSignStrategy": {},
+    "ByzantineStrategy": {"num_byzantine": 0},
 }
 
 
@@ -53,7 +55,7 @@ def raises():
 
 def fail(name, happens, folder, timeout):
     # Without the agreement on signals, whose gloo group would notice the failure first.
-    settings = STRATEGIES[name] | {"sigterm_every_n_batches": 0, "trainer": NO_VALIDATION}
+    settings = STRATEGIES[name] | {"sigterm_every_n_batches": 0, "trainer": TWO_RANKS}
     saver = OnExceptionCheckpoint(folder, f"rank{os.environ['RANK']}")
     try:
         fit(case_of(name, settings), folder, FailsInAnExchange(happens), saver, timeout=timeout)
@@ -99,7 +101,7 @@ class RaisesOrStalls(Callback):
 def fail_with_a_pending_mean(folder):
     destroyed = []
     nccl.Group.shutdown = destroyed.append  # which would wait for the whole timeout
-    case = case_of("OverlapLocalSGDStrategy", {"period": 1, "trainer": NO_VALIDATION})
+    case = case_of("OverlapLocalSGDStrategy", {"period": 1, "trainer": TWO_RANKS})
     with pytest.raises(ValueError, match="out of memory"):
         fit(case, folder, RaisesOrStalls(folder))
     (folder / "ended").touch()
@@ -137,7 +139,7 @@ def blocked_seconds(case, folder):
 @pytest.mark.needs("simulated")
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_blocked_time_is_that_of_the_device(name, tmp_path):
-    case = case_of(name, STRATEGIES[name] | {"trainer": NO_VALIDATION | {"max_epochs": 1}})
+    case = case_of(name, STRATEGIES[name] | {"trainer": TWO_RANKS | {"max_epochs": 1}})
     reported, communicated = result_of(partial(blocked_seconds, case, tmp_path), case, tmp_path)
     assert communicated > 2 * nccl.SECONDS
     assert reported == pytest.approx(communicated)

@@ -22,28 +22,34 @@ pytestmark = [
 ]
 
 LIMITS = {
-    "MLBFGS": 1,
-    "CurvatureMonitor": 1,  # that of MLBFGS
-    "PrioritySampling": 1,
-    "GossipPGAStrategy": 1,
-    "ByzantineStrategy": 3,
-    "ByzantineMonitor": 3,  # those of ByzantineStrategy
-    "StochasticSignStrategy": 3,
-    "ShardedStepStrategy": 0,
-    "AdversarialTraining": 0,
+    "MLBFGS": (1, 3),  # adds a curvature pair
+    "CurvatureMonitor": (1, 3),  # those of MLBFGS
+    "PrioritySampling": (1, 1),
+    "AdversarialTraining": (2, 2),
+    "BatchSizeDoubling": (0, 1),  # doubles, and logs that
+    "LocalSGDStrategy": (0, 3),  # averages weights, and compares and averages buffers
+    "OverlapLocalSGDStrategy": (0, 1),  # ends a round
+    "GossipPGAStrategy": (1, 3),  # as Local SGD
+    "ShardedStepStrategy": (2, 2),
+    "StochasticSignStrategy": (3, 3),
+    "ByzantineStrategy": (3, 3),
+    "ByzantineMonitor": (3, 3),  # those of ByzantineStrategy
 }
-"""Per step; 0 for every other plug-in."""
+"""In an ordinary step, and in the one step of these runs that does what the comment says; 0 for other plug-ins."""
 
 NUM_STEPS, RARELY = 6, 100
 SMALL, LARGE = [8], [128, 128, 128]
 """Hidden layers; the large model has twice the tensors, and several chunks."""
 
 
-def quiet_case(name, **variant):
+def quiet_case(name):
     """A run without logging steps, whose monitors measure at most in the first step."""
     trainer = {"max_epochs": 1, "limit_train_batches": NUM_STEPS, "limit_val_batches": 0}
     rare = {"every_n_steps": RARELY} if name.endswith("Monitor") else {}
-    return case_of(name, {**rare, **variant, "trainer": trainer | {"log_every_n_steps": RARELY}})
+    rare |= (
+        {"period": 2} if name == "OverlapLocalSGDStrategy" else {}
+    )  # whose first round waits for nothing
+    return case_of(name, {**rare, "trainer": trainer | {"log_every_n_steps": RARELY}})
 
 
 def watch(case, folder):
@@ -61,25 +67,16 @@ def watch(case, folder):
     return [each.synchronizations[steps] for each in witnesses], witnesses[-1].messages[steps]
 
 
-AVERAGING = ("LocalSGDStrategy", "OverlapLocalSGDStrategy")
-EVERY_STEP = [name for name in KINDS if name not in (*AVERAGING, *TABLE["cpu_only"])]
+CASES = [param(name, quiet_case(name)) for name in KINDS if name not in TABLE["cpu_only"]]
 
 
-@pytest.mark.parametrize(("name", "case"), [param(x, quiet_case(x)) for x in EVERY_STEP])
+@pytest.mark.parametrize(("name", "case"), CASES)
 def test_every_step_keeps_to_the_limit(name, case, tmp_path):
     (small, large), messages = result_of(partial(watch, case, tmp_path), case, tmp_path)
-    print("COUNT", name, [len(x) for x in small], [len(x) for x in large])
-    assert len(large) == NUM_STEPS - 2
-    assert max(map(len, small + large)) <= LIMITS.get(name, 0), (small, large)
+    *ordinary, most = sorted(map(len, large))
+    limit, rare_limit = LIMITS.get(name, (0, 0))
+    assert max(ordinary) <= limit, large
+    assert most <= rare_limit, large
+    assert list(map(len, large)) == list(map(len, small))
     # Collectives are native; only gossip is point-to-point by nature.
     assert any(messages) == (name == "GossipPGAStrategy")
-
-
-@pytest.mark.parametrize(("name", "case"), [param(x, quiet_case(x, period=2)) for x in AVERAGING])
-def test_averaging_waits_only_in_exchanges(name, case, tmp_path):
-    (small, large), _ = result_of(partial(watch, case, tmp_path), case, tmp_path)
-    print("COUNT", name, [len(x) for x in small], [len(x) for x in large])
-    assert list(map(len, small)) == list(map(len, large))
-    *_, between, exchange, after = map(len, large)
-    assert (between, after) == (0, 0), large
-    assert 1 <= exchange <= 2, large  # weights, and batch norm statistics

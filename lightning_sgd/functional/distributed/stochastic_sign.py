@@ -17,8 +17,8 @@ from typing import Literal, TypeAlias
 import torch
 from torch import Tensor
 
+from lightning_sgd._devices import block_size
 from lightning_sgd._validation import Words, expect, expect_one_of, is_finite_at_least
-from lightning_sgd.functional.robust.stacked_rows import block_size
 
 Calibration: TypeAlias = Literal["classical", "analytic"]
 
@@ -171,8 +171,11 @@ def common_widths(measured: Tensor) -> Tensor:
         >>> common_widths(torch.tensor([[1.0, 0.0], [2.0, 5.0], [900.0, float("nan")]]))
         tensor([2., 5.])
     """
-    known = torch.where(measured.isfinite() & (measured > 0), measured, torch.nan)
-    return known.nanquantile(0.9, dim=0, interpolation="lower").nan_to_num(nan=0.0)
+    # Not `nanquantile`, which waits for the device.
+    is_known = measured.isfinite() & (measured > 0)
+    ordered = measured.where(is_known, torch.nan).sort(dim=0).values  # NaN last
+    last = (is_known.sum(dim=0, keepdim=True) - 1).clamp(min=0).to(measured.dtype)
+    return ordered.gather(0, (0.9 * last).long())[0].nan_to_num(nan=0.0)
 
 
 def smooth_widths(old: Tensor, new: Tensor, smoothing: float) -> Tensor:

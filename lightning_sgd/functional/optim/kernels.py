@@ -13,6 +13,8 @@ from typing import TypeAlias
 import torch
 from torch import Tensor
 
+from lightning_sgd._devices import CHUNK
+
 Lists: TypeAlias = tuple[list[Tensor], ...]
 
 NUM_VALUES = 67
@@ -69,16 +71,12 @@ def runs(step: Callable[[], None]) -> bool:
     return True
 
 
-DEVICE_PORTION = 2**24
-"""Elements of a temporary copy on an accelerator: little of its memory, and enough to hide the launch of a kernel."""
-
-
 def portions(
     lists: Lists, cpu_limit: int | None = 2**18, *, whole_rows: bool = False
 ) -> Iterator[tuple[list[int], Lists]]:
     """Split parallel lists into chunks, for updates that need temporary copies.
 
-    On an accelerator a chunk has ``DEVICE_PORTION`` elements. A larger tensor that cannot be cut comes alone.
+    On an accelerator a chunk has 2²⁴ elements. A larger tensor that cannot be cut comes alone.
 
     Args:
         lists: Lists of equal lengths, tensors of one device and of equal shapes at equal places.
@@ -94,7 +92,7 @@ def portions(
         [[0, 1], [2], [2], [3]]
     """
     # The compiler fuses the operations, so that there are no copies to bound.
-    device_limit = None if torch.compiler.is_compiling() else DEVICE_PORTION
+    device_limit = None if torch.compiler.is_compiling() else CHUNK
     limit = cpu_limit if lists[0][0].is_cpu else device_limit
     if limit is None or sum(map(Tensor.numel, lists[0])) <= limit:
         yield list(range(len(lists[0]))), lists

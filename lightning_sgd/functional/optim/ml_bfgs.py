@@ -25,7 +25,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lightning_sgd.functional.optim import kernels
+from lightning_sgd._devices import CHUNK, upload
 from lightning_sgd.functional.precision import accumulation_dtype, widest_dtype
 
 _COLUMNS = 2**16
@@ -79,8 +79,8 @@ class InverseHessian(NamedTuple):
     weights: Tensor
 
     def to(self, device: torch.device) -> InverseHessian:
-        """Copy the matrices from the host to a device, without waiting for it."""
-        inverse, weights = (x.to(device, non_blocking=True) for x in (self.inverse, self.weights))
+        """Copy the matrices from the host to a device, without waiting for it where that is safe."""
+        inverse, weights = (upload(x, device) for x in (self.inverse, self.weights))
         return InverseHessian(self.gamma, inverse, weights)
 
     def coefficients(self, products: Tensor) -> Tensor:
@@ -171,10 +171,8 @@ def column_chunks(rows: Tensor, other: Tensor, *, copies: bool) -> Iterator[tupl
         other: Of shape (n,), or (k, n) with k ≤ m.
         copies: Whether the caller copies each chunk. If not, an accelerator takes all columns at once.
     """
-    if rows.is_cpu:
-        width = _COLUMNS
-    else:
-        width = max(kernels.DEVICE_PORTION // max(len(rows), 1) if copies else rows.shape[1], 1)
+    on_device = CHUNK // max(len(rows), 1) if copies else rows.shape[1]
+    width = _COLUMNS if rows.is_cpu else max(on_device, 1)
     return zip(rows.split(width, dim=-1), other.split(width, dim=-1), strict=True)
 
 

@@ -13,7 +13,7 @@ from typing import TypeAlias
 import torch
 from torch import Tensor
 
-from lightning_sgd._devices import upload
+from lightning_sgd._devices import block_size, upload
 from lightning_sgd._validation import expect
 from lightning_sgd.functional.precision import full_precision
 
@@ -23,26 +23,8 @@ Rows: TypeAlias = Tensor | Sequence[Tensor]
 BLOCK = 2**15
 """Columns at a time on a CPU: few enough for the caches, enough to hide the cost of a call."""
 
-DEVICE_BLOCK = 2**24
-"""Elements at a time on an accelerator: little of its memory, and enough to hide the launch of a kernel."""
-
 _LARGEST_NORM = 1e15
 """Squares of elements up to here stay finite in single precision."""
-
-
-def block_size(like: Tensor, num_rows: int, on_cpu: int) -> int:
-    """Return how many columns to process at a time: on an accelerator a power of two, at least 64.
-
-    Args:
-        like: Any tensor on the device.
-        num_rows: Rows of a block.
-        on_cpu: Columns per block on a CPU.
-
-    Example:
-        >>> block_size(torch.empty(0), 8, 1024), block_size(torch.empty(0, device="meta"), 8, 1024)
-        (1024, 2097152)
-    """
-    return on_cpu if like.is_cpu else 1 << (max(64, DEVICE_BLOCK // num_rows).bit_length() - 1)
 
 
 def column_blocks(rows: Rows, size: int = BLOCK) -> Iterator[tuple[slice, Tensor]]:
@@ -50,7 +32,7 @@ def column_blocks(rows: Rows, size: int = BLOCK) -> Iterator[tuple[slice, Tensor
 
     Args:
         rows: Matrix of shape (n, d), or n vectors of length d.
-        size: Columns per block on a CPU; see :func:`block_size`.
+        size: Columns per block on a CPU; an accelerator takes larger blocks.
 
     Example:
         >>> [tuple(block.shape) for _, block in column_blocks(torch.zeros(3, 5), size=4)]
@@ -91,6 +73,11 @@ def squared_row_norms(rows: Rows) -> Tensor:
         >>> squared_row_norms(torch.tensor([[3.0, 4.0], [1e30, 0.0], [torch.nan, 0.0]])).sqrt()
         tensor([5.0000e+00, 1.0000e+30,        nan], dtype=torch.float64)
     """
+    return sums_of_squares(rows).cpu()
+
+
+def sums_of_squares(rows: Rows) -> Tensor:
+    """Compute :func:`squared_row_norms` without waiting for the device, on which the result stays."""
     device = where_double_is(rows)
     if rows[0].is_cpu and rows[0].numel() > BLOCK:
         # The same sums in the same order, in a fraction of the calls; these cost more than the arithmetic.
@@ -101,7 +88,7 @@ def squared_row_norms(rows: Rows) -> Tensor:
     total = torch.zeros(len(rows), dtype=torch.float64, device=device)
     for _, block in column_blocks(rows):
         total += _norms(block.to(device)).double().square()
-    return total.cpu()
+    return total
 
 
 def _norms(block: Tensor) -> Tensor:

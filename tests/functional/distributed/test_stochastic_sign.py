@@ -129,6 +129,12 @@ def test_one_wrong_rank_does_not_widen_the_noise():
     assert common_widths(torch.zeros(3, 2)).tolist() == [0, 0]
 
 
+def test_common_widths_are_the_quantile_of_torch():
+    measured = torch.rand(200, 200, generator=torch.Generator().manual_seed(0)).triu()
+    expected = measured.where(measured > 0, torch.nan).nanquantile(0.9, 0, interpolation="lower")
+    assert torch.equal(common_widths(measured), expected)
+
+
 def test_widths_begin_with_the_first_gradient():
     old, new = torch.tensor([0.0, 2.0, 2.0]), torch.tensor([4.0, 4.0, 0.0])
     assert smooth_widths(old, new, 0.75).tolist() == [4.0, 2.5, 2.0]

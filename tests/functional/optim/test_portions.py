@@ -5,13 +5,14 @@ from __future__ import annotations
 import pytest
 import torch
 
-from lightning_sgd.functional.optim import kernels
+from lightning_sgd.functional.optim import kernels, ml_bfgs
 from lightning_sgd.functional.optim.ml_bfgs import column_chunks
 
 
 @pytest.fixture(autouse=True)
 def small_portions(monkeypatch):
-    monkeypatch.setattr(kernels, "DEVICE_PORTION", 24)
+    for module in (kernels, ml_bfgs):
+        monkeypatch.setattr(module, "CHUNK", 24)
 
 
 def meta(*shape):

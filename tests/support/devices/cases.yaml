@@ -1,4 +1,5 @@
 # In each row, `trainer` goes to the Trainer, `config` replaces parts of the case, and the rest are arguments.
+# `draws_differently`: on a device, a coin is drawn for every element instead of every zero, so the CPU is no oracle.
 
 # Rejects every accelerator.
 cpu_only: [HogwildStrategy]
@@ -106,8 +107,8 @@ variants:
     - {trainer: *averaging}
   StochasticSignStrategy:
     - {error_feedback: true, trainer: *half}
-    - {compressor: sign, ties: previous, workers: both, trainer: {accumulate_grad_batches: 2}}
-    - {compressor: prox(clamp_at_zero=True)}
+    - {compressor: sign, ties: previous, workers: both, config: &coins {draws_differently: true}, trainer: {accumulate_grad_batches: 2}}
+    - {compressor: prox(clamp_at_zero=True), config: *coins}
   ByzantineStrategy:
     - {aggregator: cclip, num_byzantine: 1, audit_every: 2, trainer: {devices: 3, precision: 16-mixed}}
     - {aggregator: nnm+trmean, num_byzantine: 1, exchange: gathered, trainer: {devices: 4}}

@@ -63,15 +63,13 @@ class Work(dist.Work):
             stream.pending.append(self._finish)
         return True
 
-    def _finish(self, is_host_blocked):
+    def _finish(self):
         if self.group.is_closed and not (self.job.done() and not self.job.cancelled()):
             return True
         if not self.job.done():
             return False
         if error := self.job.exception():
-            if is_host_blocked and not self.group.is_closed:
-                reject(f"NCCL's watchdog ends the process: {error}", SystemExit)
-            return self.group.is_closed
+            return self.group.is_closed or error
         for tensor, before in zip((*self.read, *self.written), self.before, strict=True):
             if not torch.equal(_bits(on_host(tensor)), _bits(before)):
                 reject("a tensor was changed while NCCL had it")
@@ -146,7 +144,7 @@ class Group(dist.ProcessGroup):
     def barrier(self, opts):
         work = Work(self, lambda *_: [self.gloo.barrier()], [], [])
         work.wait()
-        stream.advance(block=True)
+        stream.drain()
         return work
 
     def send(self, tensors, peer, tag):
@@ -168,7 +166,7 @@ class Group(dist.ProcessGroup):
     def shutdown(self):
         for work in [work for work in _not_waited_for if work.group is self]:
             work.wait()
-        stream.advance(block=True)
+        stream.drain()
         self.thread.shutdown(wait=True)
         self.is_closed = True
 

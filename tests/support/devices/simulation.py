@@ -6,6 +6,7 @@ import re
 import sys
 from importlib.machinery import SourceFileLoader
 from types import SimpleNamespace
+from unittest import mock
 
 import torch
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
@@ -94,6 +95,9 @@ def install(kind: str) -> torch.device:
     nccl.register()
     _rename_on_import(kind)
     torch.Generator = Generator
+    # On a device that is named MPS, this method avoids float64 by itself.
+    scaler = torch.amp.GradScaler
+    scaler.unscale_ = mock.patch.object(kernels.rules, "kind", "cuda")(scaler.unscale_)
     # The device has no allocator, which `deepcopy` and `torch.load` would ask.
     clone = torch.UntypedStorage.clone
     torch.UntypedStorage.clone = lambda s: (

@@ -43,7 +43,7 @@ class Stream:
     """Operations that the device has not finished.
 
     Attributes:
-        pending: Functions that try to finish an operation. Their argument says whether the host is blocked on it.
+        pending: Functions that try to finish an operation, and return whether they could, or the error of a failed one.
         downloads: Non-blocking copies to the CPU, which become visible at the next synchronization.
         seconds: The device's clock, which only collectives and tests advance.
     """
@@ -54,17 +54,25 @@ class Stream:
 
     def enqueue(self, action) -> None:
         """Call a function once the device has come this far."""
-        self.pending.append(lambda _: action() or True)
+        self.pending.append(lambda: action() or True)
         self.advance()
 
-    def advance(self, block: bool = False) -> None:
+    def advance(self, block: bool = False) -> Exception | None:
+        """Finish operations, up to one that has failed; without ``block``, only those that are ready."""
         while self.pending:
             operation = self.pending.popleft()
-            if not operation(block):
-                self.pending.appendleft(operation)
-                if not block:
-                    return
-                time.sleep(1e-4)
+            if (outcome := operation()) is True:
+                continue
+            self.pending.appendleft(operation)
+            if outcome or not block:
+                return outcome or None
+            time.sleep(1e-4)
+        return None
+
+    def drain(self) -> None:
+        """Block the host until the queue is empty."""
+        if error := self.advance(block=True):
+            reject(f"NCCL's watchdog ends the process: {error}", SystemExit)
 
     def deliver(self) -> None:
         while self.downloads:
@@ -73,7 +81,7 @@ class Stream:
 
     def synchronize(self) -> None:
         count_synchronization()
-        self.advance(block=True)
+        self.drain()
         self.deliver()
 
 

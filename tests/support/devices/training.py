@@ -21,10 +21,11 @@ from support.rank_processes import run_as_torchrun
 from support.waiting import HANG_TIMEOUT
 
 CHUNK = 2**13
-CHUNK_SIZES = (
-    "callbacks.communication_monitor.distance.CHUNK",
-    "functional.optim.kernels.DEVICE_PORTION",
-    "functional.robust.stacked_rows.DEVICE_BLOCK",
+HAVE_CHUNKS = (
+    "_devices",
+    "functional.optim.kernels",
+    "functional.optim.ml_bfgs",
+    "callbacks.communication_monitor.distance",
 )
 
 
@@ -32,8 +33,8 @@ CHUNK_SIZES = (
 def small_chunks():
     """Let a small model span many of the chunks in which devices process a large one."""
     with pytest.MonkeyPatch.context() as patch:
-        for name in CHUNK_SIZES:
-            patch.setattr(f"lightning_sgd.{name}", CHUNK)
+        for name in HAVE_CHUNKS:
+            patch.setattr(f"lightning_sgd.{name}.CHUNK", CHUNK)
         yield
 
 
@@ -146,7 +147,7 @@ def train(case, folder, on_device, resume=False):
 
 
 def on_ranks(function, num_ranks, folder):
-    """Call ``function()`` in this process, or in one per rank; return the outcomes by rank."""
+    """Call ``function()`` in one process per rank; return the outcomes by rank."""
     if not IS_SIMULATED and num_ranks > torch.accelerator.device_count():
         pytest.skip(f"needs {num_ranks} GPUs")
     folder.mkdir(exist_ok=True)
@@ -161,7 +162,8 @@ def result_of(function, case, folder):
     if case["trainer"]["devices"] == 1:
         return function()
     outcomes = on_ranks(function, case["trainer"]["devices"], folder)
-    assert [(each.error, each.exit_code) for each in outcomes] == [("", 0)] * len(outcomes)
+    errors = [(each.error, each.exit_code) for each in outcomes]
+    assert errors == [("", 0)] * len(outcomes), errors
     return outcomes[0].result
 
 
