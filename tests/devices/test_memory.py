@@ -50,7 +50,7 @@ def test_an_optimizer_step(make, device):
     assert max(peaks) <= 8
 
 
-@pytest.mark.parametrize("name", ["median", "trmean", "filter", "krum", "cclip"])
+@pytest.mark.parametrize("name", ["median", "trmean", "filter", "krum", "nnm+median"])
 def test_a_robust_aggregate(name, device):
     rows = torch.randn(8, NUM_CHUNKS * CHUNK // 2, device=device)
     aggregator = get_aggregator(name, num_byzantine=1)

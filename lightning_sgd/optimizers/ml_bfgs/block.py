@@ -91,7 +91,6 @@ class Block:
     def __init__(self, parts: list[Slice], group: Group, record: PairRecord) -> None:
         self.parts, self.group, self.record = parts, group, record
         self.hessian: InverseHessian | None = None
-        self.host_hessian: InverseHessian | None = None
         # A loaded history may have pairs.
         self.is_stale = group["num_steps"] > 2 * group["curvature_every_n_steps"]
         self.gradient_square = self.product = torch.zeros(())
@@ -265,8 +264,8 @@ def renew_hessians(blocks: list[Block]) -> None:
         lambda part: multiply_rows(part.pairs, part.pairs[len(part.pairs) // 2 :]),
     )
     for block, products in zip(stale, to_host(sums), strict=True):
-        # On the host, where numbers are compared. Kept there, because MPS reads it after `to` has returned.
-        block.host_hessian = hessian = invert_hessian(products)
+        # On the host, where numbers are compared.
+        hessian = invert_hessian(products)
         block.hessian = None if hessian is None else hessian.to(block.parts[0].vector.device)
         block.is_stale = False
 
