@@ -58,12 +58,13 @@ test: test-devices ## Run every test, with a covering subset of each matrix
 	$(BIN)/python -m pytest --durations=30
 
 test-devices: $(VENV)/.dev ## Run the device tests for CUDA and MPS, in simulation where the hardware is absent
-	TEST_DEVICE=cuda $(BIN)/python -m pytest -n $(CORES) tests/devices
-	TEST_DEVICE=mps $(BIN)/python -m pytest -n 0 tests/devices
+	TEST_DEVICE=cuda $(BIN)/python -m pytest -n $(CORES) tests/devices $(MATRIX)
+	TEST_DEVICE=mps $(BIN)/python -m pytest -n $(CORES) tests/devices $(MATRIX)
 
 test-gpu: $(VENV)/.dev ## Run the device tests and benchmarks on real GPUs, over NCCL where there are two
 	PYTHON=$(BIN)/python bash .ci/test_gpu
 
+matrix: MATRIX = --full-matrix
 matrix: test-devices ## Run every combination in the compatibility tables, and the example configs at full length
 	$(BIN)/python -m pytest --full-matrix
 	$(BIN)/python examples/run_all.py

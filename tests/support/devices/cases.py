@@ -10,6 +10,7 @@ import yaml
 
 import lightning_sgd
 from lightning_sgd.catalogue import plugins
+from support.devices import KIND
 from support.settings import SETTINGS
 
 INTERVAL = 4
@@ -70,6 +71,8 @@ def param(name, case, label=None):
     marks = [pytest.mark.ranks] if trainer["devices"] > 1 else []
     if marks or "strategy" in trainer:
         marks.append(pytest.mark.needs("cuda"))
+    elif label and KIND == "cuda" and "precision" not in trainer:
+        marks.append(pytest.mark.full_matrix)  # this variant always runs with the rules of MPS
     return pytest.param(name, case, marks=marks, id=label or name)
 
 
