@@ -22,7 +22,7 @@ DRAW_ON_THE_DEVICE = {
     "PrioritySampling",
     "StochasticSignStrategy",
 }
-"""The simulation has the CPU's random number generator; on hardware, these train with other numbers."""
+"""The simulation's generators use the CPU's algorithm; on hardware, these train with other numbers."""
 
 CONTROLS = [
     param("SGD", plain()),

@@ -95,6 +95,8 @@ def install(kind: str) -> torch.device:
     nccl.register()
     _rename_on_import(kind)
     torch.Generator = Generator
+    # torch takes this path on PrivateUse1, but not on MPS, which lacks its kernels.
+    torch.backends.mha.set_fastpath_enabled(kind != "mps")
     # On a device that is named MPS, this method avoids float64 by itself.
     scaler = torch.amp.GradScaler
     scaler.unscale_ = mock.patch.object(kernels.rules, "kind", "cuda")(scaler.unscale_)

@@ -84,7 +84,7 @@ def build(spec, *args):
 
 def make_module(case):
     module = build(case["model"])
-    layers = list(getattr(module, "net", ()))
+    layers = list(module.net) if isinstance(module, lightning_sgd.DigitsClassifier) else []
     for layer, following in zip(layers, layers[1:], strict=False):  # noqa: RUF007
         if isinstance(following, torch.nn.BatchNorm2d):
             layer.bias = None  # its gradient is rounding error, which some optimizers scale up
