@@ -8,6 +8,7 @@ import signal
 import socket
 import time
 import traceback
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 import torch
@@ -45,24 +46,25 @@ def run_as_torchrun(
         meanwhile: Called with the processes, to disturb them.
         start_method: ``spawn`` where this process has initialized CUDA.
     """
-    port, context = free_port(), multiprocessing.get_context(start_method)
-    ready = context.Barrier(num_ranks)
-    processes = [
-        context.Process(
-            target=_work, args=(function, rank, num_ranks, port, folder, ready), daemon=True
-        )
-        for rank in range(num_ranks)
-    ]
-    begin = time.monotonic()
-    for process in processes:
-        process.start()
-    if meanwhile is not None:
-        meanwhile(processes)
-    for process in processes:
-        process.join(max(0.0, begin + seconds - time.monotonic()))
-        if process.is_alive():
-            os.kill(process.pid, signal.SIGKILL)
-            process.join()
+    with reserved_port() as port:
+        context = multiprocessing.get_context(start_method)
+        ready = context.Barrier(num_ranks)
+        processes = [
+            context.Process(
+                target=_work, args=(function, rank, num_ranks, port, folder, ready), daemon=True
+            )
+            for rank in range(num_ranks)
+        ]
+        begin = time.monotonic()
+        for process in processes:
+            process.start()
+        if meanwhile is not None:
+            meanwhile(processes)
+        for process in processes:
+            process.join(max(0.0, begin + seconds - time.monotonic()))
+            if process.is_alive():
+                os.kill(process.pid, signal.SIGKILL)
+                process.join()
     return [_outcome(folder, rank, process) for rank, process in enumerate(processes)]
 
 
@@ -94,6 +96,15 @@ def _work(function, rank, num_ranks, port, folder, ready):
         error = f"{type(failure).__name__}: {failure}"
     torch.save((error, time.monotonic() - begin, result), folder / f"outcome.{rank}")
     os._exit(1 if error else 0)  # without waiting for the threads of gloo, as a crash does
+
+
+@contextmanager
+def reserved_port():
+    """A port that the kernel gives to no other connection, but on which a ``TCPStore`` can listen."""
+    with socket.socket() as holder:
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.bind(("127.0.0.1", 0))
+        yield holder.getsockname()[1]
 
 
 def free_port():
