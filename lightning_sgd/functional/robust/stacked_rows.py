@@ -15,7 +15,7 @@ from torch import Tensor
 
 from lightning_sgd._devices import block_size, upload
 from lightning_sgd._validation import expect
-from lightning_sgd.functional.precision import full_precision
+from lightning_sgd.functional.precision import float64_device, full_precision
 
 Rows: TypeAlias = Tensor | Sequence[Tensor]
 """A matrix of shape (n, d), or n vectors of length d."""
@@ -102,8 +102,7 @@ def _norms(block: Tensor) -> Tensor:
 
 def where_double_is(rows: Rows) -> torch.device:
     """Return the device for sums in float64: that of the rows, or the CPU for MPS, which has no float64."""
-    device = rows[0].device
-    return torch.device("cpu") if device.type == "mps" else device
+    return float64_device(rows[0].device)
 
 
 def usable_rows(squared_norms: Tensor, num_byzantine: int, max_ratio: float = 1e4) -> list[int]:

@@ -95,7 +95,7 @@ class Group(dist.ProcessGroup):
         self.gloo = dist.ProcessGroupGloo(store, rank, size, timeout)
         self.thread, self.is_closed = ThreadPoolExecutor(1), False
 
-    def getBackendName(self):  # noqa: N802
+    def getBackendName(self):  # noqa: N802  # the name that torch calls
         return BACKEND
 
     def _get_backend(self, device):

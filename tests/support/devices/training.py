@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 from functools import partial
+from itertools import pairwise
 from pydoc import locate
 
 import pytest
@@ -85,7 +86,7 @@ def build(spec, *args):
 def make_module(case):
     module = build(case["model"])
     layers = list(module.net) if isinstance(module, lightning_sgd.DigitsClassifier) else []
-    for layer, following in zip(layers, layers[1:], strict=False):  # noqa: RUF007
+    for layer, following in pairwise(layers):
         if isinstance(following, torch.nn.BatchNorm2d):
             layer.bias = None  # its gradient is rounding error, which some optimizers scale up
     if case.get("channels_last"):
