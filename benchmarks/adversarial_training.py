@@ -32,7 +32,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_sgd import AdversarialTraining, LpAttack
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.terminal import speak_to_any_terminal
 
 EPS, STEPS, BATCH = 8 / 255, 10, 32
 STEP_SIZE = 2 / 255

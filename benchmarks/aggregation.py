@@ -33,7 +33,7 @@ from rich.table import Table
 from torch import Tensor
 
 from lightning_sgd import ALIE, ARC, IPM, NNM, Bucketing, CenteredClipping, Clip, get_aggregator
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.terminal import speak_to_any_terminal
 
 Function = Callable[[Tensor], Any]
 

@@ -23,8 +23,8 @@ from lightning.pytorch.strategies import DDPStrategy
 from torch.utils.data import DataLoader, TensorDataset
 
 import lightning_sgd
-from lightning_sgd._protocols import CountsTraffic
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._run.protocols import CountsTraffic
+from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
 
 WARM_UP, BATCH_SIZE = 10, 64

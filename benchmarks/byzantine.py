@@ -30,8 +30,8 @@ from torch import Tensor
 from torch.multiprocessing.spawn import start_processes
 
 from lightning_sgd import get_aggregator
-from lightning_sgd._processes import START_METHOD
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.processes import START_METHOD
+from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic, send_traffic
 from lightning_sgd.strategies._base.replica import GradientReplica
 from lightning_sgd.strategies._comm.all_to_all import AllToAll

@@ -35,8 +35,8 @@ from torch import Tensor, nn
 from torch.multiprocessing.spawn import start_processes
 
 from lightning_sgd import ByzantineStrategy
-from lightning_sgd._processes import START_METHOD
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.processes import START_METHOD
+from lightning_sgd._system.terminal import speak_to_any_terminal
 
 WARM_UP = 3
 """Steps before those that count: DDP rearranges its buckets in the second."""

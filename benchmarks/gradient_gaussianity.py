@@ -28,7 +28,7 @@ from scipy import stats
 from torch import Tensor
 
 from lightning_sgd import anderson_darling, gradient_gaussianity, jarque_bera, shapiro_wilk
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.terminal import speak_to_any_terminal
 
 PAIRS: dict[str, tuple[Callable[[Tensor], object], Callable[..., object]]] = {
     "Shapiro-Wilk": (shapiro_wilk, stats.shapiro),

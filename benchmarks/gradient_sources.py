@@ -24,7 +24,7 @@ from rich.table import Table
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_sgd import CriticalBatchSizeMonitor
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.terminal import speak_to_any_terminal
 
 ACCUMULATE, WIDTH = 4, 65536
 CASES: dict[str, dict[str, Any] | None] = {

@@ -34,7 +34,7 @@ from sklearn.preprocessing import LabelEncoder, StandardScaler
 from threadpoolctl import threadpool_limits
 from torch import nn
 
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.estimators import GrowNetClassifier, GrowNetRegressor
 
 Metric: TypeAlias = Literal["RMSE", "AUC", "accuracy"]

@@ -26,7 +26,7 @@ from torch import Tensor, nn
 from torch.nn.functional import mse_loss
 
 from lightning_sgd import GrowNet
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.estimators import GrowNetRegressor
 
 SIZES = ((2000, 10, 64), (100_000, 30, 2048))

@@ -37,8 +37,8 @@ from torch.nn.functional import binary_cross_entropy_with_logits as logistic_los
 from torch.utils.data import DataLoader, Dataset
 
 from lightning_sgd import HogwildStrategy
-from lightning_sgd._processes import START_METHOD
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.processes import START_METHOD
+from lightning_sgd._system.terminal import speak_to_any_terminal
 
 NUM_FEATURES, WIDTH, LR = 20, 16, 2.0
 WARM_UP = 5

@@ -37,9 +37,9 @@ from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import (
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_sgd import GossipPGAStrategy, LocalSGDStrategy, OverlapLocalSGDStrategy
-from lightning_sgd._processes import START_METHOD
-from lightning_sgd._protocols import CountsTraffic
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._run.protocols import CountsTraffic
+from lightning_sgd._system.processes import START_METHOD
+from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
 from lightning_sgd.strategies._base.preemption import SIGTERM_HOOK
 

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LRScheduler
 
 from lightning_sgd import BiasedSGDLR, BiasedSGDProblem, DiminishingLR
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.terminal import speak_to_any_terminal
 
 BASELINE = "LambdaLR"
 CANDIDATES: dict[str, Callable[[Optimizer], LRScheduler]] = {

@@ -37,7 +37,7 @@ from lightning_sgd import (
     TailIndexMonitor,
     TangentKernelMonitor,
 )
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.terminal import speak_to_any_terminal
 
 HOOKS = (
     "on_fit_start",

@@ -24,7 +24,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from lightning_sgd import DigitsClassifier, PatchTrigger, noise_probes, titration_curve
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.terminal import speak_to_any_terminal
 
 TARGET = 3
 NUM_CLASSES = 10

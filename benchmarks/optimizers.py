@@ -34,7 +34,7 @@ from torch.optim.swa_utils import AveragedModel
 from torch.utils._pytree import tree_leaves
 
 from lightning_sgd import MLBFGS, TRSGD, MaSS, NovoGrad, SignProx, TRAdam
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.functional.optim.averaging import AverageKind, IterateAverage
 
 if TYPE_CHECKING:

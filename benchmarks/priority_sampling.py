@@ -46,8 +46,8 @@ from lightning_sgd import (
     PrioritySampling,
     SumTree,
 )
-from lightning_sgd._processes import START_METHOD
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.processes import START_METHOD
+from lightning_sgd._system.terminal import speak_to_any_terminal
 
 BATCH = 256
 STEPS_PER_TURN = 4

@@ -34,8 +34,8 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_sgd import MLBFGS, ShardedStepStrategy
-from lightning_sgd._processes import START_METHOD
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.processes import START_METHOD
+from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic, broadcast_traffic
 
 WARM_UP = 5

@@ -26,8 +26,8 @@ import pyarrow as pa
 from pyarrow import csv
 
 from lightning_sgd import TableDataModule
-from lightning_sgd._processes import START_METHOD
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.processes import START_METHOD
+from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.data.tables.reading import read_table
 
 pandas = importlib.import_module("pandas")  # it has no type information

@@ -26,7 +26,7 @@ from rich.table import Table
 from torch import Tensor
 
 from lightning_sgd import dyadic_tail_index, sample_stable
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.terminal import speak_to_any_terminal
 
 ALPHA = 1.5
 

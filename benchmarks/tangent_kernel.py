@@ -25,7 +25,7 @@ from torch import Tensor, nn
 from torch.func import functional_call, jacrev, vmap
 
 from lightning_sgd import DescentStep, ErrorCurve, TangentKernelOperator, lanczos_topk
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.terminal import speak_to_any_terminal
 
 T = TypeVar("T")
 NUM_OUTPUTS, TIMES = 10, (0, 10, 19, 30)

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from torch.optim import SGD, Adam, Optimizer
 
 from lightning_sgd import MLBFGS, TRSGD, MaSS, NovoGrad, abs_population_loss, make_teacher
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.functional.teacher_student.alignment import align
 from lightning_sgd.functional.teacher_student.initialization import initial_students
 

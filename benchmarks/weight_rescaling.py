@@ -27,7 +27,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_sgd import DigitsClassifier, DigitsDataModule, WeightRescaling
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.callbacks.weight_rescaling import step_settings
 from lightning_sgd.callbacks.weight_rescaling.normalized_layers import NormalizedLayer
 from lightning_sgd.callbacks.weight_rescaling.rescaled_optimizer import RescaledOptimizer, Settings

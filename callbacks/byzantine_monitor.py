@@ -12,10 +12,10 @@ from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._distributed import gather_texts
-from lightning_sgd._protocols import ReportsAggregation, StepReport
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect
+from lightning_sgd._run.protocols import ReportsAggregation, StepReport
+from lightning_sgd._tensors.distributed import gather_texts
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.functional.robust.rejections import RejectionTally, by_rank, rejected
 

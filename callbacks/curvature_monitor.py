@@ -8,7 +8,7 @@ from typing import ClassVar
 
 from lightning.pytorch import LightningModule, Trainer
 
-from lightning_sgd._arguments import check_arguments
+from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.optimizers.ml_bfgs.block import CurvatureStats
 from lightning_sgd.optimizers.ml_bfgs.ml_bfgs import MLBFGS

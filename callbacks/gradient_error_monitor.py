@@ -11,10 +11,10 @@ from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._distributed import full_tensor, reduce_mean, refuse_flattened_model
-from lightning_sgd._protocols import GivesVotes, refuse_cut_gradients
-from lightning_sgd._validation import expect, warn_outside_intended_use
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect, warn_outside_intended_use
+from lightning_sgd._run.protocols import GivesVotes, refuse_cut_gradients
+from lightning_sgd._tensors.distributed import full_tensor, reduce_mean, refuse_flattened_model
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.functional.step_size.biased_sgd import BiasedSGDProblem, expect_problem
 from lightning_sgd.functional.step_size.biased_sgd_plan import biased_sgd_floor

@@ -9,11 +9,11 @@ import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.trainer.states import TrainerFn
 
-from lightning_sgd._distributed import gather_bytes
-from lightning_sgd._preflight import preflight
-from lightning_sgd._protocols import KeepsRandomStates
-from lightning_sgd._random_states import PendingRandomStates, random_states
-from lightning_sgd._validation import expect_lightning
+from lightning_sgd._inputs.validation import expect_lightning
+from lightning_sgd._run.preflight import preflight
+from lightning_sgd._run.protocols import KeepsRandomStates
+from lightning_sgd._run.random_states import PendingRandomStates, random_states
+from lightning_sgd._tensors.distributed import gather_bytes
 
 
 class RandomStates(Callback):

@@ -10,8 +10,8 @@ import torch
 from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector, GradientSource
 from lightning_sgd.callbacks._monitoring.gradient_monitor import GradientMonitor
 from lightning_sgd.callbacks._monitoring.history import TimeSeries

@@ -12,14 +12,14 @@ import torch
 from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._distributed import (
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd._tensors.distributed import (
     free_gathered_weights,
     full_tensor,
     reduce_sum,
     refuse_flattened_model,
 )
-from lightning_sgd._validation import Words, expect
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
 from lightning_sgd.callbacks._monitoring.monitor import Monitor

@@ -13,11 +13,11 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._preflight import preflight
-from lightning_sgd._protocols import refuse_cut_gradients
-from lightning_sgd._run_log import announce
-from lightning_sgd._validation import expect, expect_lightning, is_finite_at_least
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect, expect_lightning, is_finite_at_least
+from lightning_sgd._run.log import announce
+from lightning_sgd._run.preflight import preflight
+from lightning_sgd._run.protocols import refuse_cut_gradients
 from lightning_sgd.callbacks._training.scheduled_lrs import (
     keep_scheduled_lrs,
     restore_lr,

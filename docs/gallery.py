@@ -14,7 +14,7 @@ from pathlib import Path
 from PIL import Image
 from rich.console import Console
 
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.catalogue import CATALOGUE
 from lightning_sgd.report import report
 

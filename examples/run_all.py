@@ -14,8 +14,8 @@ from pathlib import Path
 
 import yaml
 
-from lightning_sgd._processes import START_METHOD
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.processes import START_METHOD
+from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.cli.jobs import QUICK_SECONDS, Job, run_jobs
 
 FOLDER = Path(__file__).resolve().parent

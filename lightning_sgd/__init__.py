@@ -13,7 +13,7 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from lightning_sgd._commands import asks_for_text, fast_imports
+from lightning_sgd._system.commands import asks_for_text, fast_imports
 
 if Path(__file__).with_name("callbacks").is_file():
     raise ImportError(
@@ -41,7 +41,7 @@ if TYPE_CHECKING or not asks_for_text(sys.argv):
             strategies,
         )
     from lightning_sgd._compat.restore import restore_old_names as _restore_old_names
-    from lightning_sgd._validation import NoEffectWarning, OutsideIntendedUseWarning
+    from lightning_sgd._inputs.validation import NoEffectWarning, OutsideIntendedUseWarning
     from lightning_sgd.aggregation import *
     from lightning_sgd.callbacks import *
     from lightning_sgd.data import *

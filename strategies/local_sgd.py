@@ -8,13 +8,13 @@ from typing import Any, ClassVar, Literal, TypeAlias
 from lightning.pytorch import Trainer
 from torch import Tensor
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._tail_start import expect_tail_start, num_steps_before_tail
-from lightning_sgd._validation import (
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import (
     expect,
     expect_one_of,
     expect_whole,
 )
+from lightning_sgd._run.tail_start import expect_tail_start, num_steps_before_tail
 from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
 from lightning_sgd.functional.distributed.outer_optimizer import (
     MakeOptimizer,

@@ -12,7 +12,7 @@ import torch
 from lightning.pytorch import LightningModule
 from torch.nn.utils.rnn import pack_sequence, unpack_sequence
 
-from lightning_sgd import _batches as batches
+from lightning_sgd._tensors import batches
 from lightning_sgd.callbacks.tangent_kernel_monitor.samples import pose_problem
 
 X, Y = torch.arange(12.0).view(4, 3), torch.arange(4)

@@ -8,7 +8,7 @@ import pytest
 import torch
 from support.processes import run_ranks
 
-from lightning_sgd._distributed import (
+from lightning_sgd._tensors.distributed import (
     gather,
     gather_numbers,
     gather_texts,

@@ -21,7 +21,7 @@ from pathlib import Path
 import pytest
 
 import lightning_sgd
-from lightning_sgd._commands import fast_imports
+from lightning_sgd._system.commands import fast_imports
 
 MODULES = sorted(
     module.name

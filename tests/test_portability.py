@@ -10,7 +10,7 @@ import zipapp
 
 import pytest
 
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.cli import jobs
 
 FOLDERS = ("lightning_sgd", "callbacks", "strategies", "examples", "benchmarks", "docs")

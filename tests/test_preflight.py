@@ -26,7 +26,7 @@ from lightning_sgd import (
     TrajectoryRegularization,
     _preflight,
 )
-from lightning_sgd._preflight import HEADING, about_batches, about_schedule, refuse_unequal
+from lightning_sgd._run.preflight import HEADING, about_batches, about_schedule, refuse_unequal
 
 sgd = partial(SGD, lr=0.1)
 

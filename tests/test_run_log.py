@@ -13,7 +13,7 @@ from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from support.training import trainer
 
 from lightning_sgd import CommunicationMonitor, RankMonitor
-from lightning_sgd._run_log import announce
+from lightning_sgd._run.log import announce
 
 QUIET = {
     "max_steps": 2,

@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 from rich.table import Table
 
-from lightning_sgd._terminal import Name, console, printable, spell
+from lightning_sgd._system.terminal import Name, console, printable, spell
 
 SPELLINGS = {
     "wₜ₊₁ = uₜ − η₁ gₜ": "w_(t+1) = u_t - eta_1 g_t",

@@ -16,7 +16,7 @@ from lightning_sgd import (
     NoEffectWarning,
     TailAveraging,
 )
-from lightning_sgd._training_length import num_training_epochs, num_training_steps, run_progress
+from lightning_sgd._run.length import num_training_epochs, num_training_steps, run_progress
 
 
 def sgd(params):

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from lightning_sgd import MaSS, NoEffectWarning, NovoGrad, StoSign
-from lightning_sgd._validation import Words, expect
+from lightning_sgd._inputs.validation import Words, expect
 
 HEAD = """
 import lightning.pytorch as pl
@@ -91,7 +91,7 @@ def test_a_warning_names_the_line_of_the_user(case, tmp_path, monkeypatch):
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         module.run()
-    ours = [w for w in caught if w.category.__module__ == "lightning_sgd._validation"]
+    ours = [w for w in caught if w.category.__module__ == "lightning_sgd._inputs.validation"]
     assert ours
     assert {(w.filename, w.lineno) for w in ours} == {(str(file), expected[0])}
 

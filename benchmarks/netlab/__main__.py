@@ -13,7 +13,7 @@ import tempfile
 from pathlib import Path
 from typing import Any, NoReturn
 
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.terminal import speak_to_any_terminal
 
 from . import launch, report
 from .losses import NEAR, summaries

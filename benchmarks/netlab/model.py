@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 from scipy.optimize import nnls
 
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.functional.distributed.step_time import Costs, Link
 
 from .simulation import PATTERNS, Pattern, mean_step, slow_steps

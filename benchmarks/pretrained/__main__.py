@@ -25,8 +25,8 @@ from lightning.pytorch.profilers import SimpleProfiler
 import lightning_sgd
 from benchmarks.pretrained.measure import QUIET, Cost, measure
 from benchmarks.pretrained.workloads import WORKLOADS, FineTune
-from lightning_sgd._processes import START_METHOD
-from lightning_sgd._terminal import speak_to_any_terminal
+from lightning_sgd._system.processes import START_METHOD
+from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.catalogue import Plugin, plugins
 
 SETTINGS: dict[str, dict[str, Any]] = {

@@ -19,7 +19,7 @@ from lightning.pytorch.utilities import rank_zero_only
 from torch.multiprocessing.spawn import start_processes
 
 from lightning_sgd import NoEffectWarning
-from lightning_sgd._processes import START_METHOD
+from lightning_sgd._system.processes import START_METHOD
 
 WARM_UP = 2
 QUIET: dict[str, Any] = {

@@ -25,10 +25,10 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from lightning_sgd._batches import clone_batch, loader_batch_size, loss_of
-from lightning_sgd._devices import seed_torch, to_host
-from lightning_sgd._distributed import reduce_max
-from lightning_sgd._random_states import random_states, set_random_states
+from lightning_sgd._run.random_states import random_states, set_random_states
+from lightning_sgd._tensors.batches import clone_batch, loader_batch_size, loss_of
+from lightning_sgd._tensors.devices import seed_torch, to_host
+from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._monitoring.module_state import iterator_in, module_state_kept
 from lightning_sgd.data.resumable import RepeatableSampler, ResumableDataLoader
 from lightning_sgd.sampling.priority_loader import PriorityDataLoader

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, TypeAlias
 from lightning.pytorch import Trainer
 from lightning.pytorch.loggers import Logger
 
-from lightning_sgd._run_log import is_remote, log_folder, record_figure, reporting, save_file
+from lightning_sgd._run.log import is_remote, log_folder, record_figure, reporting, save_file
 from lightning_sgd.callbacks._monitoring.layer_names import shorten_names
 
 if TYPE_CHECKING:

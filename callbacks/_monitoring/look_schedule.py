@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass, fields
 from typing import Any, Literal, NamedTuple, TypeAlias
 
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.validation import expect
 
 LookKind: TypeAlias = Literal["look", "glance"]
 """A measurement of all quantities, or of the cheap ones only. Checkpoints store these words."""

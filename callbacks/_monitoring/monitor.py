@@ -15,12 +15,12 @@ from lightning.pytorch.callbacks import Timer
 from lightning.pytorch.utilities import rank_zero_info
 
 from lightning_sgd._compat.aliases import without_duplicates
-from lightning_sgd._distributed import reduce_max
-from lightning_sgd._preflight import ENOUGH_LOOKS, preflight
-from lightning_sgd._random_states import random_states_kept
-from lightning_sgd._run_log import announce, keep_metrics, log_metrics, logger_names
-from lightning_sgd._training_length import num_training_steps
-from lightning_sgd._validation import expect, expect_lightning
+from lightning_sgd._inputs.validation import expect, expect_lightning
+from lightning_sgd._run.length import num_training_steps
+from lightning_sgd._run.log import announce, keep_metrics, log_metrics, logger_names
+from lightning_sgd._run.preflight import ENOUGH_LOOKS, preflight
+from lightning_sgd._run.random_states import random_states_kept
+from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._monitoring import messages
 from lightning_sgd.callbacks._monitoring.figures import Logged, draw_logged
 from lightning_sgd.callbacks._monitoring.look_schedule import NUM_PARTS, LookKind, LookSchedule

@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager, nullcontext
 
 from lightning.pytorch import Trainer
 
-from lightning_sgd._protocols import HasReplicas
+from lightning_sgd._run.protocols import HasReplicas
 
 
 def ranks_agree(trainer: Trainer) -> bool:

@@ -13,9 +13,9 @@ from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.callbacks import GradientAccumulationScheduler
 from torch import Tensor, nn
 
-from lightning_sgd._batches import batch_size_of, loader_batch_size
-from lightning_sgd._distributed import gather
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.validation import expect
+from lightning_sgd._tensors.batches import batch_size_of, loader_batch_size
+from lightning_sgd._tensors.distributed import gather
 from lightning_sgd.callbacks._monitoring.extra_batches import loss_scale
 from lightning_sgd.callbacks._monitoring.replicas import ranks_agree
 from lightning_sgd.functional.noise.gradient_sample import Columns, GradientSample, wide_dtype

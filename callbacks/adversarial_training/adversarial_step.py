@@ -17,15 +17,15 @@ from torch import Tensor
 from torch.nn.functional import cross_entropy, kl_div, log_softmax
 from torch.nn.parallel import DistributedDataParallel
 
-from lightning_sgd._batches import (
+from lightning_sgd._inputs.validation import Words, expect, warn_at_user_line
+from lightning_sgd._tensors.batches import (
     BatchPlaces,
     ModelCall,
     find_places,
     value_at,
     with_value_at,
 )
-from lightning_sgd._devices import upload
-from lightning_sgd._validation import Words, expect, warn_at_user_line
+from lightning_sgd._tensors.devices import upload
 from lightning_sgd.callbacks._training.patched_attributes import PatchedAttributes
 from lightning_sgd.functional.adversarial.criterion import Criterion, model_outputs
 from lightning_sgd.functional.adversarial.frozen import frozen

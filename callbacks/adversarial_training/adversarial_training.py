@@ -13,10 +13,10 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._preflight import preflight
-from lightning_sgd._run_log import announce, logger_names
-from lightning_sgd._validation import expect_lightning
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect_lightning
+from lightning_sgd._run.log import announce, logger_names
+from lightning_sgd._run.preflight import preflight
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.worker_results import WorkerResults
 from lightning_sgd.callbacks._training.patched_attributes import PatchedAttributes

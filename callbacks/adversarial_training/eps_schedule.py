@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 from lightning.pytorch import Trainer
 
-from lightning_sgd._training_length import num_stepping_batches, run_progress
-from lightning_sgd._validation import expect, is_finite_at_least, warn_no_effect
+from lightning_sgd._inputs.validation import expect, is_finite_at_least, warn_no_effect
+from lightning_sgd._run.length import num_stepping_batches, run_progress
 
 WARMUP = 0.1
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 
-from lightning_sgd._distributed import refuse_sharded_model
-from lightning_sgd._validation import (
+from lightning_sgd._inputs.validation import (
     expect,
     expect_one_of,
     expect_whole,
     is_finite_at_least,
     warn_no_effect,
 )
+from lightning_sgd._tensors.distributed import refuse_sharded_model
 from lightning_sgd.callbacks.adversarial_training.adversarial_step import Objective
 from lightning_sgd.functional.adversarial.lp_attack import LpAttack, expect_adversary
 

@@ -10,11 +10,8 @@ from lightning.fabric.utilities.data import sized_len
 from lightning.pytorch import Callback, LightningModule, Trainer
 from torch.optim import Optimizer
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._preflight import preflight
-from lightning_sgd._run_log import announce, log_metrics
-from lightning_sgd._training_length import count_steps
-from lightning_sgd._validation import (
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import (
     expect,
     expect_lightning,
     expect_one_of,
@@ -22,6 +19,9 @@ from lightning_sgd._validation import (
     is_whole,
     warn_no_effect,
 )
+from lightning_sgd._run.length import count_steps
+from lightning_sgd._run.log import announce, log_metrics
+from lightning_sgd._run.preflight import preflight
 from lightning_sgd.callbacks._training.scheduled_lrs import keep_scheduled_lrs, restore_lr
 from lightning_sgd.callbacks.batch_size_doubling.growth import (
     Growth,

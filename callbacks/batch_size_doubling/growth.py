@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Literal, TypeAlias
 
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.validation import expect
 
 Unit: TypeAlias = Literal["step", "epoch"]
 

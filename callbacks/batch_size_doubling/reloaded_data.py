@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from typing import Any
 
-from lightning_sgd._validation import Words, expect
+from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd.callbacks._training.patched_attributes import PatchedAttributes
 from lightning_sgd.data.effective_batch import effective_batch_size
 

@@ -7,8 +7,8 @@ from typing import Literal, TypeAlias
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.callbacks import GradientAccumulationScheduler
 
-from lightning_sgd._protocols import MeasuresNoiseScale
-from lightning_sgd._validation import Words, expect
+from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd._run.protocols import MeasuresNoiseScale
 
 Mode: TypeAlias = Literal["accumulate", "reload"]
 

@@ -12,13 +12,13 @@ from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.utilities import rank_zero_info
 from torch import Tensor
 
-from lightning_sgd._arguments import check_arguments
 from lightning_sgd._compat.aliases import under_old_keys
-from lightning_sgd._distributed import gather_numbers, gather_texts
-from lightning_sgd._preflight import ENOUGH_LOOKS
-from lightning_sgd._run_log import log_folder, reporting, save_file
-from lightning_sgd._terminal import printable
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect
+from lightning_sgd._run.log import log_folder, reporting, save_file
+from lightning_sgd._run.preflight import ENOUGH_LOOKS
+from lightning_sgd._system.terminal import printable
+from lightning_sgd._tensors.distributed import gather_numbers, gather_texts
 from lightning_sgd.callbacks._monitoring.gradient_collector import holds_whole_model
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.callbacks.communication_monitor.distance import distance_between_models

@@ -9,7 +9,7 @@ from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 
-from lightning_sgd._distributed import gather_numbers, reduce_mean
+from lightning_sgd._tensors.distributed import gather_numbers, reduce_mean
 from lightning_sgd.functional.distributed.flat_buffers import (
     FlatBuffers,
     consensus_distance,

@@ -8,7 +8,7 @@ from typing import Protocol
 from lightning.pytorch import Trainer
 from torch.nn.parallel import DistributedDataParallel
 
-from lightning_sgd._protocols import CountsTraffic
+from lightning_sgd._run.protocols import CountsTraffic
 from lightning_sgd.functional.distributed.traffic import (
     Traffic,
     all_reduce_traffic,

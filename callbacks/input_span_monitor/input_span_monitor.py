@@ -18,11 +18,11 @@ from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._batches import clone_batch
-from lightning_sgd._distributed import reduce_max, reduce_sum, refuse_sharded_model
-from lightning_sgd._random_states import random_states_kept
-from lightning_sgd._validation import expect, warn_outside_intended_use
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect, warn_outside_intended_use
+from lightning_sgd._run.random_states import random_states_kept
+from lightning_sgd._tensors.batches import clone_batch
+from lightning_sgd._tensors.distributed import reduce_max, reduce_sum, refuse_sharded_model
 from lightning_sgd.callbacks._monitoring.extra_batches import (
     compute_loss,
     obstacle_to_extra_batches,

@@ -9,8 +9,8 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from lightning_sgd._batches import worker_settings
-from lightning_sgd._random_states import random_states_kept
+from lightning_sgd._run.random_states import random_states_kept
+from lightning_sgd._tensors.batches import worker_settings
 from lightning_sgd.callbacks._monitoring.extra_batches import seed_transforms
 from lightning_sgd.callbacks._monitoring.module_state import module_state_kept
 from lightning_sgd.sampling.row_values import as_array, value_leaves

@@ -11,7 +11,7 @@ from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
-from lightning_sgd._batches import map_leaves
+from lightning_sgd._tensors.batches import map_leaves
 from lightning_sgd.functional.layers import is_linear
 from lightning_sgd.sampling.loss_recorder import (
     LossInterceptor,

@@ -13,15 +13,15 @@ from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
 from torch import Tensor
 from torch.utils.data import default_collate
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._distributed import gather_numbers
-from lightning_sgd._preflight import preflight
-from lightning_sgd._run_log import announce, is_log_due, log_metrics, logger_names
-from lightning_sgd._training_length import num_training_epochs, num_training_steps, run_progress
-from lightning_sgd._validation import (
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import (
     expect_lightning,
     warn_no_effect,
 )
+from lightning_sgd._run.length import num_training_epochs, num_training_steps, run_progress
+from lightning_sgd._run.log import announce, is_log_due, log_metrics, logger_names
+from lightning_sgd._run.preflight import preflight
+from lightning_sgd._tensors.distributed import gather_numbers
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._training.patched_attributes import PatchedAttributes
 from lightning_sgd.callbacks.priority_sampling.borrowed import replace_train_dataloader

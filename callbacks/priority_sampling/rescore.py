@@ -10,9 +10,9 @@ from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signatu
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from lightning_sgd._batches import worker_settings
-from lightning_sgd._distributed import gather
-from lightning_sgd._random_states import random_states_kept
+from lightning_sgd._run.random_states import random_states_kept
+from lightning_sgd._tensors.batches import worker_settings
+from lightning_sgd._tensors.distributed import gather
 from lightning_sgd.callbacks._monitoring.extra_batches import to_device
 from lightning_sgd.callbacks._monitoring.module_state import training_devices
 from lightning_sgd.callbacks.priority_sampling.borrowed import side_effect_free_eval

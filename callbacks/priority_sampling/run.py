@@ -10,10 +10,10 @@ import torch
 from lightning.pytorch import LightningModule
 from torch import Tensor
 
-from lightning_sgd._batches import clone_batch, take_rows
-from lightning_sgd._devices import to_host
-from lightning_sgd._distributed import gather
-from lightning_sgd._validation import warn_at_user_line
+from lightning_sgd._inputs.validation import warn_at_user_line
+from lightning_sgd._tensors.batches import clone_batch, take_rows
+from lightning_sgd._tensors.devices import to_host
+from lightning_sgd._tensors.distributed import gather
 from lightning_sgd.callbacks.priority_sampling.borrowed import side_effect_free_eval
 from lightning_sgd.callbacks.priority_sampling.fingerprint import Fingerprint
 from lightning_sgd.callbacks.priority_sampling.loss_listener import LossListener

@@ -12,15 +12,15 @@ from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 from torch import Tensor
 
-from lightning_sgd._batches import packed_lengths, tensors_in, value_at
-from lightning_sgd._distributed import gather_numbers
-from lightning_sgd._validation import (
+from lightning_sgd._inputs.validation import (
     Words,
     expect,
     expect_one_of,
     warn_no_effect,
     warn_outside_intended_use,
 )
+from lightning_sgd._tensors.batches import packed_lengths, tensors_in, value_at
+from lightning_sgd._tensors.distributed import gather_numbers
 from lightning_sgd.functional.sampling.priority_sampling import WeightNorm
 from lightning_sgd.sampling.loss_recorder import ScoreName
 

@@ -8,7 +8,7 @@ from typing import Any
 from lightning.pytorch.core.hooks import DataHooks
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
-from lightning_sgd._validation import warn_at_user_line
+from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd.sampling.batch_rows import BatchRows
 from lightning_sgd.sampling.row_follower import RowFollower
 

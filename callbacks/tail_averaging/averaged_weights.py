@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from lightning_sgd._distributed import reduce_mean
+from lightning_sgd._tensors.distributed import reduce_mean
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
 from lightning_sgd.functional.optim.averaging import AverageKind, IterateAverage, combine
 

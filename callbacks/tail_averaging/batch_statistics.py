@@ -12,8 +12,8 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import DataLoader
 
-from lightning_sgd._devices import seed_torch
-from lightning_sgd._random_states import random_states_kept
+from lightning_sgd._run.random_states import random_states_kept
+from lightning_sgd._tensors.devices import seed_torch
 from lightning_sgd.callbacks._monitoring.extra_batches import (
     forward_pass,
     obstacle_to_extra_batches,

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import Words, expect
+from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd.callbacks.tail_averaging.averaged_weights import read_average
 
 PREFIX = "TailAveraging{"

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from lightning.pytorch import Callback, Trainer
 
-from lightning_sgd._validation import Words, expect
+from lightning_sgd._inputs.validation import Words, expect
 
 AVERAGES = {"WeightAveraging", "StochasticWeightAveraging"}
 """Callbacks of Lightning by name, because earlier versions do not have all of them."""

@@ -13,13 +13,8 @@ from lightning.pytorch.utilities import rank_zero_info
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._distributed import refuse_sharded_model
-from lightning_sgd._preflight import preflight
-from lightning_sgd._protocols import HasReplicas, SharesWeights
-from lightning_sgd._run_log import announce
-from lightning_sgd._tail_start import expect_tail_start, is_before_tail, num_steps_before_tail
-from lightning_sgd._validation import (
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import (
     Words,
     expect,
     expect_lightning,
@@ -27,6 +22,11 @@ from lightning_sgd._validation import (
     expect_whole,
     warn_no_effect,
 )
+from lightning_sgd._run.log import announce
+from lightning_sgd._run.preflight import preflight
+from lightning_sgd._run.protocols import HasReplicas, SharesWeights
+from lightning_sgd._run.tail_start import expect_tail_start, is_before_tail, num_steps_before_tail
+from lightning_sgd._tensors.distributed import refuse_sharded_model
 from lightning_sgd.callbacks._monitoring.worker_results import WorkerResults
 from lightning_sgd.callbacks.tail_averaging.averaged_weights import (
     AveragedWeights,

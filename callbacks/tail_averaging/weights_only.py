@@ -10,7 +10,7 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.trainer.connectors.checkpoint_connector import _CheckpointConnector
 from torch import Tensor
 
-from lightning_sgd._validation import warn_at_user_line
+from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd.callbacks._training.patched_attributes import PatchedAttributes
 
 

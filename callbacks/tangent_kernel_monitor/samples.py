@@ -10,7 +10,7 @@ from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
-from lightning_sgd._batches import (
+from lightning_sgd._tensors.batches import (
     ModelCall,
     find_places,
     map_leaves,

@@ -12,16 +12,16 @@ import torch
 from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._distributed import gather_numbers, reduce_max, refuse_sharded_model
-from lightning_sgd._preflight import steps_left
-from lightning_sgd._validation import (
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import (
     expect,
     expect_one_of,
     expect_switch,
     expect_whole,
     is_finite_at_least,
 )
+from lightning_sgd._run.preflight import steps_left
+from lightning_sgd._tensors.distributed import gather_numbers, reduce_max, refuse_sharded_model
 from lightning_sgd.callbacks._monitoring.extra_batches import side_effect_free
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.monitor import Monitor

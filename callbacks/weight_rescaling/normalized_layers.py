@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
 from torch.nn.modules.conv import _ConvTransposeNd
 
-from lightning_sgd._batches import tensors_in
+from lightning_sgd._tensors.batches import tensors_in
 from lightning_sgd.functional.layers import is_linear_or_convolution, is_transposed_linear
 from lightning_sgd.functional.optim.weight_rescaling import scale_, scale_variances_
 from lightning_sgd.optimizers.param_groups import NORMS, WRAPPERS

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.optim import SGD, Adam, Optimizer
 
-from lightning_sgd._devices import to_host
+from lightning_sgd._tensors.devices import to_host
 from lightning_sgd.callbacks.weight_rescaling.normalized_layers import (
     NormalizedLayer,
     scale_with_weights_,

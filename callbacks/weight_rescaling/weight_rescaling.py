@@ -9,11 +9,8 @@ import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from torch import Tensor
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._devices import to_host
-from lightning_sgd._preflight import preflight
-from lightning_sgd._run_log import announce, is_log_due, log_metrics, logger_names
-from lightning_sgd._validation import (
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import (
     expect,
     expect_lightning,
     expect_one_of,
@@ -22,6 +19,9 @@ from lightning_sgd._validation import (
     is_finite_at_least,
     warn_at_user_line,
 )
+from lightning_sgd._run.log import announce, is_log_due, log_metrics, logger_names
+from lightning_sgd._run.preflight import preflight
+from lightning_sgd._tensors.devices import to_host
 from lightning_sgd.callbacks.weight_rescaling.find_layers import find_layers
 from lightning_sgd.callbacks.weight_rescaling.normalized_layers import NormalizedLayer
 from lightning_sgd.callbacks.weight_rescaling.requirements import (

@@ -43,7 +43,7 @@ from lightning_sgd import (
     Mimic,
     partition_by_label,
 )
-from lightning_sgd._processes import START_METHOD
+from lightning_sgd._system.processes import START_METHOD
 
 LR, MOMENTUM, BATCH_SIZE, NUM_CLASSES, NUM_TRAIN = 0.5, 0.9, 32, 10, 1437
 FACTORS = {"sign flip × 100": -100.0, "NaN": math.nan, "infinity": math.inf}

@@ -33,7 +33,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_sgd import HogwildStrategy
-from lightning_sgd._processes import START_METHOD
+from lightning_sgd._system.processes import START_METHOD
 
 EPOCHS, SEEDS = 10, 5
 SIZES = {8: 200_000, 1000: 200_000, 200_000: 4000}

@@ -51,7 +51,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, Dataset
 
 from lightning_sgd import LocalSGDStrategy, OverlapLocalSGDStrategy
-from lightning_sgd._processes import START_METHOD
+from lightning_sgd._system.processes import START_METHOD
 from lightning_sgd.strategies._base.parameter_averaging import ParameterAveragingStrategy
 from lightning_sgd.strategies._base.replica import Replica, clone_all, copy_all_
 from lightning_sgd.strategies._comm.collectives import Purpose

@@ -35,7 +35,7 @@ from lightning_sgd import (
     critical_batch_size,
     max_learning_rate,
 )
-from lightning_sgd._processes import START_METHOD
+from lightning_sgd._system.processes import START_METHOD
 from lightning_sgd.functional.step_size.batch_doubling import doubling_plan
 from lightning_sgd.functional.step_size.least_squares import constants_of_moments
 from lightning_sgd.functional.step_size.tail_averaging import ExactRisk, exact_risk_gaussian

@@ -8,8 +8,8 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect, is_finite_at_least
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect, is_finite_at_least
 from lightning_sgd.aggregation._aggregator import GramRule
 from lightning_sgd.functional.robust.geometric_median import distances_from
 

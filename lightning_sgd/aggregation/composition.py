@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from lightning_sgd._arguments import named_calls
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.arguments import named_calls
+from lightning_sgd._inputs.validation import expect
 from lightning_sgd.aggregation._aggregator import Aggregator
 from lightning_sgd.aggregation.clipping import CenteredClipping
 from lightning_sgd.aggregation.coordinate import CoordinateMedian, MeaMed, Phocas, TrimmedMean

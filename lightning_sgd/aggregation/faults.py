@@ -7,8 +7,8 @@ from typing import ClassVar, Literal, TypeAlias
 import torch
 from torch import Tensor
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect, expect_one_of, is_finite_at_least
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect, expect_one_of, is_finite_at_least
 from lightning_sgd.aggregation._attack import Attack, Scope
 from lightning_sgd.functional.robust.attacks import flip_exponent_bit
 

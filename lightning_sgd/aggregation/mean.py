@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
-from lightning_sgd._arguments import check_arguments
+from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd.aggregation._aggregator import CoordinateRule
 from lightning_sgd.functional.robust.stacked_rows import combine
 

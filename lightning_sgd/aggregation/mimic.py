@@ -7,8 +7,8 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect
 from lightning_sgd.aggregation._attack import Attack
 
 

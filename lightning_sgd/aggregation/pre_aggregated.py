@@ -8,8 +8,8 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect
 from lightning_sgd.aggregation._aggregator import Aggregator
 from lightning_sgd.aggregation.pre_aggregation import PreAggregator
 

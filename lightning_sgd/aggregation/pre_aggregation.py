@@ -9,8 +9,8 @@ from typing import Literal, cast
 import torch
 from torch import Tensor
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect, is_finite_at_least
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect, is_finite_at_least
 from lightning_sgd.aggregation._draws import Draws
 from lightning_sgd.functional.robust.stacked_rows import (
     Rows,

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from lightning.fabric.utilities import seed
 from lightning.pytorch.utilities import rank_zero
 
-from lightning_sgd._preflight import HEADING
+from lightning_sgd._run.preflight import HEADING
 
 END_HEADING = "lightning-sgd, after the last step:"
 REPEATED = re.compile(

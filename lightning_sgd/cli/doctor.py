@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING
 import torch
 from packaging.version import InvalidVersion, Version
 
-from lightning_sgd._preflight import Finding, Level, about_position, about_random_states
-from lightning_sgd._terminal import console as terminal
-from lightning_sgd._terminal import printable
+from lightning_sgd._run.preflight import Finding, Level, about_position, about_random_states
+from lightning_sgd._system.terminal import console as terminal
+from lightning_sgd._system.terminal import printable
 from lightning_sgd.catalogue import plugins
 from lightning_sgd.cli.errors import UsageError
 

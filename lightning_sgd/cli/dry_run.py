@@ -25,8 +25,8 @@ from lightning.pytorch.strategies import DDPStrategy
 from rich.filesize import decimal
 from torch.utils._pytree import tree_leaves
 
-from lightning_sgd._distributed import local_part
-from lightning_sgd._preflight import Finding, examine_settings
+from lightning_sgd._run.preflight import Finding, examine_settings
+from lightning_sgd._tensors.distributed import local_part
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.cli.training import CommandLine, Preview
 

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any, NoReturn, get_args
 from zipimport import zipimporter
 
-from lightning_sgd._commands import COMMANDS, OWN_COMMANDS, PROG, TRAINING_COMMANDS
-from lightning_sgd._terminal import printable, speak_to_any_terminal
+from lightning_sgd._system.commands import COMMANDS, OWN_COMMANDS, PROG, TRAINING_COMMANDS
+from lightning_sgd._system.terminal import printable, speak_to_any_terminal
 from lightning_sgd.catalogue import Kind
 from lightning_sgd.cli.errors import UsageError, did_you_mean
 from lightning_sgd.cli.plan_options import add_options

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, NoReturn
 from lightning.pytorch.trainer.states import TrainerFn
 from torch.multiprocessing.spawn import ProcessRaisedException
 
-from lightning_sgd._checkpoint_checks import check_checkpoint, reject, reject_weights_only
-from lightning_sgd._run_checks import about_missing_loader
-from lightning_sgd._validation import InputError
+from lightning_sgd._inputs.validation import InputError
+from lightning_sgd._run.checkpoint_checks import check_checkpoint, reject, reject_weights_only
+from lightning_sgd._run.checks import about_missing_loader
 
 if TYPE_CHECKING:
     from lightning.pytorch.cli import LightningCLI

@@ -25,7 +25,7 @@ from typing import Any
 
 import torch
 
-from lightning_sgd._processes import START_METHOD
+from lightning_sgd._system.processes import START_METHOD
 
 PRELOADED = (
     "torch._dynamo",

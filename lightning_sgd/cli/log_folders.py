@@ -13,7 +13,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.cli import SaveConfigCallback
 from lightning.pytorch.loggers import CSVLogger, Logger
 
-from lightning_sgd._run_checks import about_folder, default_folder
+from lightning_sgd._run.checks import about_folder, default_folder
 
 METRICS = "metrics.csv"
 

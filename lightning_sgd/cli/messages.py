@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from lightning.fabric.utilities.exceptions import MisconfigurationException
 
-from lightning_sgd._validation import LIBRARIES
+from lightning_sgd._inputs.validation import LIBRARIES
 
 if TYPE_CHECKING:
     from lightning_sgd.cli.settings import Setting

@@ -15,7 +15,7 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from lightning_sgd._terminal import console, spell
+from lightning_sgd._system.terminal import console, spell
 from lightning_sgd.catalogue import CATALOGUE, Kind, Method, find, search
 from lightning_sgd.cli.cards import to_terminal_markdown
 from lightning_sgd.cli.errors import UsageError, did_you_mean

@@ -10,8 +10,8 @@ from lightning.pytorch import LightningModule
 from torch import nn
 from torch.optim import Optimizer
 
-from lightning_sgd._run_log import announce
-from lightning_sgd._validation import Words, expect, warn_no_effect
+from lightning_sgd._inputs.validation import Words, expect, warn_no_effect
+from lightning_sgd._run.log import announce
 from lightning_sgd.optimizers import param_groups
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from rich.filesize import decimal
 from rich.table import Table
 from rich.text import Text
 
-from lightning_sgd._terminal import console, spell
+from lightning_sgd._system.terminal import console, spell
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.functional.distributed.step_time import (
     Choice,

@@ -15,8 +15,8 @@ from lightning_sgd._claims import CLAIMS, WITHOUT_CLAIM, Claim
 from lightning_sgd._claims.quick import EXPECTED
 from lightning_sgd._claims.record import result_file
 from lightning_sgd._claims.tables import claims_table, quick_table
-from lightning_sgd._commands import PROG
-from lightning_sgd._terminal import console
+from lightning_sgd._system.commands import PROG
+from lightning_sgd._system.terminal import console
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.jobs import QUICK_SECONDS, Job, Outcome, run_jobs
 from lightning_sgd.cli.methods import named_method

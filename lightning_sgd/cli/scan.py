@@ -18,9 +18,9 @@ from lightning.pytorch.utilities.model_helpers import is_overridden
 from rich.table import Table
 from torch import Tensor
 
-from lightning_sgd._batches import ModelCall
-from lightning_sgd._run_log import is_remote
-from lightning_sgd._terminal import console, printable, spell
+from lightning_sgd._run.log import is_remote
+from lightning_sgd._system.terminal import console, printable, spell
+from lightning_sgd._tensors.batches import ModelCall
 from lightning_sgd.callbacks import TitrationMonitor
 from lightning_sgd.callbacks.titration_monitor import classifier_for
 from lightning_sgd.cli.doctor import check_config

@@ -15,8 +15,8 @@ from lightning.pytorch.cli import LightningArgumentParser
 from lightning.pytorch.utilities import rank_zero_info
 from torch import Tensor
 
-from lightning_sgd._files import atomic_path
-from lightning_sgd._validation import warn_at_user_line
+from lightning_sgd._inputs.validation import warn_at_user_line
+from lightning_sgd._system.files import atomic_path
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.settings import Setting
 from lightning_sgd.data import TableDataModule

@@ -27,9 +27,9 @@ from lightning.pytorch.utilities.model_helpers import is_overridden
 from torch.optim import Optimizer
 from torch.utils.serialization import config as serialization
 
-from lightning_sgd._checkpoint_checks import check_checkpoint, reject
-from lightning_sgd._run_checks import about_folder, about_folders
-from lightning_sgd._validation import InputError
+from lightning_sgd._inputs.validation import InputError
+from lightning_sgd._run.checkpoint_checks import check_checkpoint, reject
+from lightning_sgd._run.checks import about_folder, about_folders
 from lightning_sgd.callbacks import RandomStates, average_of
 from lightning_sgd.cli.checks import (
     about_strategy,

@@ -15,8 +15,8 @@ from rich.text import Text
 from torch import Tensor
 from torch.serialization import get_unsafe_globals_in_checkpoint, safe_globals
 
-from lightning_sgd._files import Archive
-from lightning_sgd._terminal import Name, console, printable, spell
+from lightning_sgd._system.files import Archive
+from lightning_sgd._system.terminal import Name, console, printable, spell
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.pretrained import SAFETENSORS, SafeTensors, find_weight_files
 from lightning_sgd.cli.settings import missing_file

@@ -7,8 +7,8 @@ from typing import Any
 from lightning.pytorch import Trainer
 from lightning.pytorch.utilities import CombinedLoader
 
-from lightning_sgd._batches import loader_batch_size
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.validation import expect
+from lightning_sgd._tensors.batches import loader_batch_size
 
 
 def effective_batch_size(trainer: Trainer) -> int:

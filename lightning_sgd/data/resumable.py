@@ -19,8 +19,8 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect, warn_at_user_line
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect, warn_at_user_line
 
 if TYPE_CHECKING:
     from types import FrameType

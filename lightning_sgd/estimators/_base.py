@@ -17,7 +17,7 @@ from sklearn.utils.validation import (
 )
 from torch import Tensor
 
-from lightning_sgd._validation import Words, expect, expect_whole, warn_no_effect
+from lightning_sgd._inputs.validation import Words, expect, expect_whole, warn_no_effect
 from lightning_sgd.data.tables.coding import FeatureCoding
 from lightning_sgd.data.tables.columns import Table
 from lightning_sgd.data.tables.frames import is_categorical

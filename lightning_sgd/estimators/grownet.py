@@ -14,8 +14,8 @@ from sklearn.utils.class_weight import compute_class_weight
 from sklearn.utils.multiclass import check_classification_targets
 from sklearn.utils.validation import _check_sample_weight
 
-from lightning_sgd._arguments import plain_data
-from lightning_sgd._validation import Words, expect, warn_at_user_line
+from lightning_sgd._inputs.arguments import plain_data
+from lightning_sgd._inputs.validation import Words, expect, warn_at_user_line
 from lightning_sgd.data.tables.coding import mean_and_deviation
 from lightning_sgd.data.tables.columns import Table
 from lightning_sgd.estimators._base import GrowNetEstimator, LabelledTable, expect_parts

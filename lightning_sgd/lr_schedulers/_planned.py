@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from lightning_sgd._validation import expect, warn_outside_intended_use
+from lightning_sgd._inputs.validation import expect, warn_outside_intended_use
 
 
 class PlannedLR(LRScheduler):

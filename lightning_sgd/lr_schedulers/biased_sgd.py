@@ -8,8 +8,8 @@ from typing import Any, Protocol
 
 from torch.optim import Optimizer
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import (
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import (
     expect,
     is_finite_at_least,
     warn_no_effect,

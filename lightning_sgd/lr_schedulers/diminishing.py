@@ -6,8 +6,8 @@ from dataclasses import asdict
 
 from torch.optim import Optimizer
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import warn_outside_intended_use
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import warn_outside_intended_use
 from lightning_sgd.functional.step_size.diminishing import (
     DiminishingSteps,
     StepForm,

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import Words, expect
+from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd.functional.adversarial.lp_attack import LpAttack, expect_adversary
 from lightning_sgd.functional.adversarial.robustness import robust_sums
 from lightning_sgd.metrics._scalar_metric import ScalarMetric

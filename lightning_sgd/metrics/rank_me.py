@@ -7,8 +7,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect, is_finite_at_least
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect, is_finite_at_least
 from lightning_sgd.functional.precision import to_float64, widest_dtype
 from lightning_sgd.functional.spectra.gram import gram_singular_values
 from lightning_sgd.functional.spectra.rank_measures import rankme

@@ -8,8 +8,8 @@ from typing import Any, Literal, TypeAlias
 import torch
 from torch import Tensor
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect, expect_one_of
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect, expect_one_of
 from lightning_sgd.functional.noise.dyadic_ladder import (
     LadderSums,
     coordinate_sums,

@@ -7,9 +7,9 @@ from typing import Any, Literal, TypeAlias
 import torch
 from torch import Tensor
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._batches import IGNORE_INDEX
-from lightning_sgd._validation import expect_one_of
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect_one_of
+from lightning_sgd._tensors.batches import IGNORE_INDEX
 from lightning_sgd.functional.classification import (
     expect_labels,
     expect_layout,

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, Literal
 import torch
 from torch import Tensor, nn
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import Words, expect
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd.functional.precision import accumulation_dtype
 from lightning_sgd.functional.spectra.spectral_stats import Measure, SpectralMeasures, StatsMethod
 from lightning_sgd.functional.spectra.weight_matrices import find_weight_matrices, without_frozen

@@ -11,8 +11,8 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torchmetrics.classification import MulticlassAccuracy
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect, expect_one_of
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect, expect_one_of
 from lightning_sgd.data._hyperparameters import DistinctHyperparameters
 
 Batch: TypeAlias = Sequence[Tensor] | dict[str, Tensor]

@@ -12,8 +12,8 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import Optimizer, ParamsT, StateDict
 
-from lightning_sgd._arguments import plain_data, plain_group
-from lightning_sgd._validation import (
+from lightning_sgd._inputs.arguments import plain_data, plain_group
+from lightning_sgd._inputs.validation import (
     Words,
     expect,
     expect_switch,

@@ -12,14 +12,14 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import StateDict
 
-from lightning_sgd._distributed import whole_shape
-from lightning_sgd._validation import (
+from lightning_sgd._inputs.validation import (
     expect,
     expect_one_of,
     is_finite_at_least,
     is_whole,
     warn_no_effect,
 )
+from lightning_sgd._tensors.distributed import whole_shape
 from lightning_sgd.functional.optim.kernels import Lists, portions
 from lightning_sgd.functional.optim.tra import (
     InnerDecay,

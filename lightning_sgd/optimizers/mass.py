@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import ParamsT, StateDict
 
-from lightning_sgd._arguments import plain_data
-from lightning_sgd._validation import (
+from lightning_sgd._inputs.arguments import plain_data
+from lightning_sgd._inputs.validation import (
     Words,
     expect,
     is_finite_at_least,

@@ -9,14 +9,14 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import ParamsT, StateDict
 
-from lightning_sgd._distributed import USE_FSDP2
-from lightning_sgd._validation import (
+from lightning_sgd._inputs.validation import (
     expect,
     expect_one_of,
     is_finite_at_least,
     warn_no_effect,
     warn_outside_intended_use,
 )
+from lightning_sgd._tensors.distributed import USE_FSDP2
 from lightning_sgd.functional.optim.kernels import squared_norms
 from lightning_sgd.functional.optim.novograd import (
     NovoGradSettings,

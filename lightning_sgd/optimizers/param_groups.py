@@ -12,9 +12,9 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.optim import Optimizer
 
-from lightning_sgd._arguments import plain_data, plain_group
-from lightning_sgd._distributed import refuse_flattened_model
-from lightning_sgd._validation import Words, expect, is_finite_at_least
+from lightning_sgd._inputs.arguments import plain_data, plain_group
+from lightning_sgd._inputs.validation import Words, expect, is_finite_at_least
+from lightning_sgd._tensors.distributed import refuse_flattened_model
 
 Settings: TypeAlias = Mapping[str, Any]
 

@@ -8,13 +8,13 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import ParamsT
 
-from lightning_sgd._distributed import USE_FSDP2, is_sharded
-from lightning_sgd._validation import (
+from lightning_sgd._inputs.validation import (
     Words,
     expect,
     is_finite_at_least,
     warn_no_effect,
 )
+from lightning_sgd._tensors.distributed import USE_FSDP2, is_sharded
 from lightning_sgd.functional.optim.kernels import Lists, portions
 from lightning_sgd.functional.optim.signprox import (
     BOUNDS,

@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import ParamsT
 
-from lightning_sgd._validation import expect, is_finite_at_least
+from lightning_sgd._inputs.validation import expect, is_finite_at_least
 from lightning_sgd.functional.optim.momentum_steps import (
     AdamSettings,
     adam_for_loop_,

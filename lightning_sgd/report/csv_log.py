@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from lightning_sgd._terminal import printable
+from lightning_sgd._system.terminal import printable
 from lightning_sgd.report.files import (
     SAMPLE,
     ReportError,

@@ -8,7 +8,7 @@ import stat
 from contextlib import suppress
 from typing import IO, TYPE_CHECKING
 
-from lightning_sgd._files import atomic_path
+from lightning_sgd._system.files import atomic_path
 
 if TYPE_CHECKING:
     from pathlib import Path

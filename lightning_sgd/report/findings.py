@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from lightning_sgd._commands import FINDINGS
-from lightning_sgd._terminal import printable
+from lightning_sgd._system.commands import FINDINGS
+from lightning_sgd._system.terminal import printable
 from lightning_sgd.report.files import ReportError, read_text, write_file
 
 if TYPE_CHECKING:

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from lightning_sgd._terminal import console as terminal
-from lightning_sgd._terminal import printable, spell
+from lightning_sgd._system.terminal import console as terminal
+from lightning_sgd._system.terminal import printable, spell
 from lightning_sgd.report.files import ReportError, write_file
 from lightning_sgd.report.findings import Findings, read_findings
 from lightning_sgd.report.page import Run, page

@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from lightning_sgd._compat.aliases import without_duplicates
-from lightning_sgd._terminal import printable
+from lightning_sgd._system.terminal import printable
 from lightning_sgd.report.config import CONFIG, MAX_BYTES, parse, read_config
 from lightning_sgd.report.csv_log import MAX_STEP, read_csv
 from lightning_sgd.report.files import ReportError, read_text

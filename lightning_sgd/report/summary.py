@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from lightning_sgd._terminal import printable
+from lightning_sgd._system.terminal import printable
 from lightning_sgd.report.classes import facts_of
 from lightning_sgd.report.series import Series
 

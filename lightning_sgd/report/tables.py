@@ -10,7 +10,7 @@ from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
-from lightning_sgd._terminal import Name
+from lightning_sgd._system.terminal import Name
 from lightning_sgd.report.summary import (
     Summary,
     is_accuracy,

@@ -12,8 +12,8 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import default_collate
 from torch.utils.data._utils.pin_memory import pin_memory
 
-from lightning_sgd._batches import map_leaves, packed_lengths
-from lightning_sgd._devices import upload
+from lightning_sgd._tensors.batches import map_leaves, packed_lengths
+from lightning_sgd._tensors.devices import upload
 from lightning_sgd.sampling.collate_follower import CollateFollower
 
 

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from lightning_sgd._batches import children
+from lightning_sgd._tensors.batches import children
 from lightning_sgd.sampling.row_values import Matches, matches_by_value, resolved, value_leaves
 
 Candidates: TypeAlias = int

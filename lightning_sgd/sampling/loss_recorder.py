@@ -14,9 +14,9 @@ from torch.autograd.graph import Node
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from lightning_sgd._batches import loss_of, packed_lengths
-from lightning_sgd._devices import upload
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.validation import expect
+from lightning_sgd._tensors.batches import loss_of, packed_lengths
+from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.sampling.sample_losses import (
     RULES,
     Arguments,

@@ -16,8 +16,8 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from lightning_sgd._batches import worker_settings
-from lightning_sgd._validation import Words, expect, warn_at_user_line
+from lightning_sgd._inputs.validation import Words, expect, warn_at_user_line
+from lightning_sgd._tensors.batches import worker_settings
 from lightning_sgd.sampling.batch_rows import BatchRows, FollowedCollate
 from lightning_sgd.sampling.priority_sampler import PriorityBatchSampler, PrioritySampler
 

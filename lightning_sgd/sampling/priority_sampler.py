@@ -12,8 +12,8 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.utils.data import Dataset, DistributedSampler, IterableDataset
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect
 from lightning_sgd.sampling.draw import Draw
 from lightning_sgd.sampling.draw_numbers import DrawNumbers
 from lightning_sgd.sampling.priority_table import (

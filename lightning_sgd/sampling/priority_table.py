@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import expect, expect_one_of, is_finite_at_least
+from lightning_sgd._inputs.validation import expect, expect_one_of, is_finite_at_least
 from lightning_sgd.functional.sampling.priority_sampling import (
     decayed_scores,
     priority_values,

@@ -12,7 +12,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from lightning_sgd._batches import Place, is_column, leaves
+from lightning_sgd._tensors.batches import Place, is_column, leaves
 
 Matches: TypeAlias = NDArray[np.bool_]
 """Whether a row [m] may come from an item [n], of shape (m, n)."""

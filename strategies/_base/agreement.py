@@ -13,7 +13,7 @@ from torch.distributed.utils import _sync_module_states
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
-from lightning_sgd._validation import Words, expect
+from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd.functional.robust.robust_statistics import majority
 from lightning_sgd.strategies._base.replica import copy_all_
 from lightning_sgd.strategies._comm.agreed_rows import AgreedRows, bytes_of

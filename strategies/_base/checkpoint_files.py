@@ -15,11 +15,11 @@ from lightning.fabric.utilities.types import _PATH
 from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning.pytorch.trainer.states import TrainerFn
 
-from lightning_sgd._checkpoint_checks import LoadedChecksums, check_checkpoint, is_download
-from lightning_sgd._distributed import gather_texts
-from lightning_sgd._files import atomic_path
-from lightning_sgd._run_log import is_remote
-from lightning_sgd._validation import InputError, MissingInputError
+from lightning_sgd._inputs.validation import InputError, MissingInputError
+from lightning_sgd._run.checkpoint_checks import LoadedChecksums, check_checkpoint, is_download
+from lightning_sgd._run.log import is_remote
+from lightning_sgd._system.files import atomic_path
+from lightning_sgd._tensors.distributed import gather_texts
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

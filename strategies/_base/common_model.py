@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn import Module
 from torch.optim import Optimizer
 
-from lightning_sgd._validation import warn_no_effect
+from lightning_sgd._inputs.validation import warn_no_effect
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, real, unique
 from lightning_sgd.functional.robust.robust_statistics import finite_median, most_frequent
 from lightning_sgd.strategies._base.replica import Replica, clone_all, copy_all_, state_tensors

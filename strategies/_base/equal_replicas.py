@@ -13,8 +13,8 @@ from lightning.pytorch.trainer.states import TrainerFn
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_sgd._run_checks import check_data_loader
-from lightning_sgd._validation import expect_one_of
+from lightning_sgd._inputs.validation import expect_one_of
+from lightning_sgd._run.checks import check_data_loader
 from lightning_sgd.strategies._base import checkpoint_format as checkpoints
 from lightning_sgd.strategies._base.agreement import agree_on_weights
 from lightning_sgd.strategies._base.common_model import AgreedBuffers, BufferRule

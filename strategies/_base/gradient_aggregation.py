@@ -10,7 +10,7 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import GradientAccumulationScheduler
 from torch import Tensor
 
-from lightning_sgd._validation import expect, expect_one_of, warn_no_effect
+from lightning_sgd._inputs.validation import expect, expect_one_of, warn_no_effect
 from lightning_sgd.strategies._base.common_model import BufferRule
 from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
 from lightning_sgd.strategies._base.replica import GradientReplica, Replica

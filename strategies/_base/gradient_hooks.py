@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn import Parameter
 from torch.overrides import TorchFunctionMode
 
-from lightning_sgd._validation import LIBRARIES, warn_at_user_line
+from lightning_sgd._inputs.validation import LIBRARIES, warn_at_user_line
 from lightning_sgd.optimizers._versions import Version
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 from lightning.pytorch.utilities import rank_zero_warn
 
-from lightning_sgd._validation import expect, expect_whole, warn_no_effect
+from lightning_sgd._inputs.validation import expect, expect_whole, warn_no_effect
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, real
 from lightning_sgd.functional.distributed.outer_optimizer import (
     MakeOptimizer,

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from lightning_sgd._devices import upload
-from lightning_sgd._validation import Words, expect, expect_one_of
+from lightning_sgd._inputs.validation import Words, expect, expect_one_of
+from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
 from lightning_sgd.strategies._base import checkpoint_format as checkpoints
 from lightning_sgd.strategies._base.common_model import (

@@ -13,7 +13,7 @@ from lightning.fabric.plugins.environments.slurm import SLURMEnvironment
 from lightning.pytorch.utilities import rank_zero_info
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 
-from lightning_sgd._run_log import announce
+from lightning_sgd._run.log import announce
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

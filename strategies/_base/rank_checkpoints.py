@@ -12,7 +12,7 @@ from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities import rank_zero_warn
 
-from lightning_sgd._random_states import PendingRandomStates, random_states
+from lightning_sgd._run.random_states import PendingRandomStates, random_states
 from lightning_sgd.strategies._base import checkpoint_format as checkpoints
 from lightning_sgd.strategies._base.checkpoint_files import (
     is_there,

@@ -10,7 +10,7 @@ from lightning.pytorch.strategies import DDPStrategy
 from torch.nn import SyncBatchNorm
 from torch.nn.parameter import is_lazy
 
-from lightning_sgd._validation import Words, expect
+from lightning_sgd._inputs.validation import Words, expect
 
 # By name: importing them takes longer than importing this package.
 WRAPPERS = ("FullyShardedDataParallel", "DistributedDataParallel", "DeepSpeedEngine")

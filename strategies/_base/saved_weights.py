@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from lightning_sgd._batches import tensors_in
+from lightning_sgd._tensors.batches import tensors_in
 
 _TRAINER_STATE = ("optimizer_states", "callbacks", "loops", "hyper_parameters")
 

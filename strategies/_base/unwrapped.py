@@ -53,16 +53,16 @@ from torch import Tensor
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from lightning_sgd._preflight import preflight
-from lightning_sgd._run_checks import check_data_loader, check_folders
-from lightning_sgd._run_log import announce, log_metrics, logger_names
-from lightning_sgd._validation import (
+from lightning_sgd._inputs.validation import (
     Words,
     expect,
     expect_one_of,
     expect_whole,
     warn_no_effect,
 )
+from lightning_sgd._run.checks import check_data_loader, check_folders
+from lightning_sgd._run.log import announce, log_metrics, logger_names
+from lightning_sgd._run.preflight import preflight
 from lightning_sgd.functional.distributed.traffic import Traffic, all_reduce_traffic
 from lightning_sgd.optimizers._frozen import drop_stale_gradients, note_applied_gradients
 from lightning_sgd.strategies._base.agreement import (
@@ -212,7 +212,7 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
         """Return further metrics of this rank by key."""
         return {}
 
-    # What callbacks may ask for, see `lightning_sgd._protocols`.
+    # What callbacks may ask for, see `lightning_sgd._run.protocols`.
 
     @property
     def traffic(self) -> Traffic | None:

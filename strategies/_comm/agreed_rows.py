@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.distributed.constants import default_pg_timeout
 from torch.distributed.distributed_c10d import _get_default_store
 
-from lightning_sgd._validation import expect, warn_at_user_line
+from lightning_sgd._inputs.validation import expect, warn_at_user_line
 from lightning_sgd.functional.robust.oral_messages import (
     ABSENT,
     Path,

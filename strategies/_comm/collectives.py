@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.distributed.constants import default_pg_timeout
 from torch.distributed.distributed_c10d import _abort_process_group, _get_default_store
 
-from lightning_sgd._distributed import MAX_BYTES, gather, gather_bytes
+from lightning_sgd._tensors.distributed import MAX_BYTES, gather, gather_bytes
 from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers
 from lightning_sgd.functional.distributed.traffic import (
     Traffic,

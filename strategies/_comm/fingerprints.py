@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 import torch
 from torch import Tensor
 
-from lightning_sgd._devices import to_host
+from lightning_sgd._tensors.devices import to_host
 
 ROW_WORDS = 1021
 """Row length of a checksum, in 32-bit words. Odd, so that flipping every sign bit changes the sum."""

@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from lightning_sgd._files import Archive
+from lightning_sgd._system.files import Archive
 
 MAX_BROADCAST_BYTES = 2**36
 """Largest container that is broadcast: weights and optimizer state of a model with billions of parameters."""

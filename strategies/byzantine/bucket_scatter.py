@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
-from lightning_sgd._validation import warn_at_user_line
+from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd.functional.distributed.flat_buffers import real
 from lightning_sgd.functional.robust.stacked_rows import all_finite
 from lightning_sgd.strategies._base.replica import GradientReplica

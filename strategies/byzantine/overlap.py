@@ -8,7 +8,7 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_sgd._validation import warn_no_effect
+from lightning_sgd._inputs.validation import warn_no_effect
 from lightning_sgd.strategies._base.gradient_aggregation import GradientAggregationStrategy
 from lightning_sgd.strategies._base.replica import GradientReplica
 from lightning_sgd.strategies._comm.all_to_all import AllToAll

@@ -8,7 +8,7 @@ import torch
 from lightning.pytorch.strategies import DDPStrategy
 from torch import Tensor
 
-from lightning_sgd._distributed import gather
+from lightning_sgd._tensors.distributed import gather
 from lightning_sgd.functional.robust.robust_statistics import (
     finite_median,
     is_majority,

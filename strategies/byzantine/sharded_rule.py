@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.validation import expect
 from lightning_sgd.aggregation import Aggregator
 from lightning_sgd.functional.distributed.flat_gradients import FlatGradients
 from lightning_sgd.functional.robust.stacked_rows import (

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from lightning_sgd._devices import upload
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.validation import expect
+from lightning_sgd._tensors.devices import upload
 from lightning_sgd.aggregation import Attack
 from lightning_sgd.strategies._comm.fingerprints import short_hash
 

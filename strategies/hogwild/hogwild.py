@@ -12,8 +12,8 @@ from typing import Any, ClassVar
 import torch
 from lightning.pytorch import Trainer
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import (
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import (
     expect,
     expect_switch,
     expect_whole,

@@ -15,7 +15,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import Words, expect
+from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd.strategies._base.unwrapped import format_bytes
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 

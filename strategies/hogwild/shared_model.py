@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim import Optimizer
 
-from lightning_sgd._validation import Words, expect
+from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies.hogwild.board import Board
 from lightning_sgd.strategies.hogwild.optimizer_states import InitialStates, existing_states

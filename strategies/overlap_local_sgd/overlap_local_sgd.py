@@ -9,8 +9,8 @@ from typing import Any, ClassVar, Literal, TypeAlias
 from lightning.pytorch import Trainer
 from torch import Tensor
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import (
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import (
     expect,
     expect_one_of,
     expect_whole,

@@ -14,8 +14,8 @@ from lightning.pytorch.core.optimizer import LightningOptimizer
 from lightning.pytorch.utilities import rank_zero_info
 from torch.optim import Optimizer
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import Words, expect, expect_switch
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import Words, expect, expect_switch
 from lightning_sgd.strategies._base.common_model import BufferRule
 from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
 from lightning_sgd.strategies._base.gradient_hooks import STEP_HOOKS, GradientReads, user_hooks

@@ -10,8 +10,8 @@ from typing import Any, Literal, TypeAlias
 import torch
 from torch import Tensor
 
-from lightning_sgd._arguments import check_arguments, named_calls
-from lightning_sgd._validation import (
+from lightning_sgd._inputs.arguments import check_arguments, named_calls
+from lightning_sgd._inputs.validation import (
     expect,
     expect_one_of,
     expect_switch,

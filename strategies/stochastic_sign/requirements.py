@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from torch.nn.parameter import is_lazy
 from torch.optim import SGD
 
-from lightning_sgd._validation import expect, warn_outside_intended_use
+from lightning_sgd._inputs.validation import expect, warn_outside_intended_use
 from lightning_sgd.optimizers.mass import MaSS
 from lightning_sgd.optimizers.tra import TRSGD
 from lightning_sgd.strategies._base.gradient_hooks import STEP_HOOKS, user_hooks

@@ -8,7 +8,7 @@ from typing import Any, Literal, TypeAlias
 import torch
 from torch import Tensor
 
-from lightning_sgd._devices import block_size
+from lightning_sgd._tensors.devices import block_size
 from lightning_sgd.functional.distributed.sign_votes import (
     as_words,
     count_planes,

@@ -10,15 +10,15 @@ import torch
 from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._devices import upload
-from lightning_sgd._validation import (
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import (
     Words,
     expect,
     expect_one_of,
     expect_switch,
     warn_no_effect,
 )
+from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import carry_over
 from lightning_sgd.functional.distributed.stochastic_sign import common_widths, smooth_widths
 from lightning_sgd.strategies._base.common_model import BufferRule

@@ -85,7 +85,7 @@ def test_frozen_base_and_batch_encoding(make, plugin):
         assert_identical(values, values_on_dicts)
 
 
-@pytest.mark.filterwarnings("ignore::lightning_sgd._validation.NoEffectWarning")
+@pytest.mark.filterwarnings("ignore::lightning_sgd._inputs.validation.NoEffectWarning")
 def test_tied_weights_stay_tied(make, plugin):
     if plugin.name == "AdversarialTraining":
         with pytest.raises(ValueError, match="Token ids cannot be perturbed"):

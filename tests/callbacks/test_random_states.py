@@ -14,7 +14,7 @@ from support.waiting import HANG_TIMEOUT
 from torch.utils.data import DataLoader
 
 from lightning_sgd import LocalSGDStrategy, RandomStates, ResumableDataLoader
-from lightning_sgd._random_states import random_states, set_random_states
+from lightning_sgd._run.random_states import random_states, set_random_states
 
 
 class Draws(Regression):

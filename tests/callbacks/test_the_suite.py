@@ -19,7 +19,7 @@ from support.callback_checks import Subject
 from support.steady_monitor import SteadyMonitor
 from torch.multiprocessing import ProcessRaisedException
 
-from lightning_sgd._preflight import HEADING
+from lightning_sgd._run.preflight import HEADING
 
 PROMISES = {**vars(checks), **vars(interruptions)}
 CHECKS = {name: check for name, check in PROMISES.items() if name.startswith("check_")}

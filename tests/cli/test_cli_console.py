@@ -8,7 +8,7 @@ import warnings
 import pytest
 from lightning.pytorch.utilities import rank_zero_info
 
-from lightning_sgd._preflight import HEADING
+from lightning_sgd._run.preflight import HEADING
 from lightning_sgd.cli.console import END_HEADING, quiet_console
 
 NOISE = "available: False", "Tip:", "Seed set", "values go to", "  ok ", "Measurements took"

@@ -19,8 +19,8 @@ from support.training import trainer
 from torch.utils.serialization import config
 
 import lightning_sgd
-from lightning_sgd._checkpoint_checks import check_checkpoint
-from lightning_sgd._run_checks import about_folder
+from lightning_sgd._run.checkpoint_checks import check_checkpoint
+from lightning_sgd._run.checks import about_folder
 from lightning_sgd.catalogue import plugins
 from lightning_sgd.strategies._base.checkpoint_files import load_verified, written_beside
 

@@ -26,7 +26,7 @@ from support.training import Regression, trainer
 from support.watching import assert_equal
 from torch.utils.data import DataLoader, TensorDataset
 
-from lightning_sgd._random_states import random_states, set_random_states
+from lightning_sgd._run.random_states import random_states, set_random_states
 from lightning_sgd.catalogue import plugins
 from lightning_sgd.strategies._base.checkpoint_files import load_verified, written_beside
 from lightning_sgd.strategies._base.checkpoint_format import (

@@ -25,7 +25,7 @@ def as_device(monkeypatch):
 
     def pretend(block):
         monkeypatch.setattr(torch.Tensor, "is_cpu", False)
-        monkeypatch.setattr("lightning_sgd._devices.CHUNK", block)
+        monkeypatch.setattr("lightning_sgd._tensors.devices.CHUNK", block)
 
     return pretend
 

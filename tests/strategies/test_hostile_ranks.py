@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 from support.processes import run_ranks
 
-from lightning_sgd._distributed import gather_bytes, gather_texts
+from lightning_sgd._tensors.distributed import gather_bytes, gather_texts
 from lightning_sgd.strategies import LocalSGDStrategy
 from lightning_sgd.strategies._base import agreement
 from lightning_sgd.strategies._comm import collectives, objects

@@ -18,7 +18,7 @@ from support.training import Regression, TwoOptimizers, batches, trainer
 
 import lightning_sgd
 from lightning_sgd import GossipPGAStrategy, SpectralFilter
-from lightning_sgd._protocols import CountsTraffic, HasReplicas, ReportsAggregation
+from lightning_sgd._run.protocols import CountsTraffic, HasReplicas, ReportsAggregation
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
 
 

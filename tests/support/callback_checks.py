@@ -19,7 +19,7 @@ import torch
 from lightning.pytorch import Callback
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 
-from lightning_sgd._preflight import HEADING
+from lightning_sgd._run.preflight import HEADING
 from support.callback_training import (
     NUM_BATCHES,
     NUM_EPOCHS,

@@ -8,7 +8,7 @@ from torch.optim.lr_scheduler import StepLR
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_sgd import DigitsClassifier
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.validation import expect
 
 BATCHES_PER_EPOCH = 3
 

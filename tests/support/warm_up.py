@@ -15,7 +15,8 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.utilities.seed import isolate_rng
 
-from lightning_sgd import RandomStates, _run_log
+from lightning_sgd import RandomStates
+from lightning_sgd._run import log
 from support.callback_training import Classifier, digits
 from support.training import Regression, batches, loss_of, network, trainer
 
@@ -31,7 +32,7 @@ def warm_up_training():
     if _warm_at == abc.get_cache_token():
         return
     import_module("torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook")
-    _run_log._versions()
+    log._versions()
     with tempfile.TemporaryDirectory() as folder, isolate_rng(), warnings.catch_warnings():
         warnings.simplefilter("ignore")
         trainer(folder).fit(Regression(torch.optim.SGD), batches())

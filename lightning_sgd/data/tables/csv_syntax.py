@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from itertools import chain, dropwhile, islice
 from typing import TYPE_CHECKING, NamedTuple
 
-from lightning_sgd._validation import Words, expect
+from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd.data.tables.notation import is_number, is_word
 
 if TYPE_CHECKING:

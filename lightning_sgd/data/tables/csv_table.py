@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from lightning_sgd._validation import warn_at_user_line
+from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd.data.tables.cells import Cells, PackedCells
 from lightning_sgd.data.tables.columns import Table, expect_unique
 from lightning_sgd.data.tables.csv_syntax import CsvFile, Layout

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import Words, expect
+from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd.data.tables.coding import FeatureCoding, TargetCoding
 from lightning_sgd.data.tables.columns import Table
 from lightning_sgd.data.tables.inference import (

@@ -10,7 +10,7 @@ from typing import Literal, TypeAlias
 
 import numpy as np
 
-from lightning_sgd._validation import Words, expect, warn_at_user_line
+from lightning_sgd._inputs.validation import Words, expect, warn_at_user_line
 from lightning_sgd.data.tables.columns import FEW_VALUES, Table, are_codes
 from lightning_sgd.data.tables.notation import is_number
 

@@ -14,9 +14,8 @@ from numpy.typing import NDArray  # noqa: TC002 - LightningCLI resolves annotati
 from torch import Tensor
 from torch.utils.data import DataLoader, DistributedSampler
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._run_log import announce
-from lightning_sgd._validation import (
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import (
     Words,
     expect,
     expect_one_of,
@@ -24,6 +23,7 @@ from lightning_sgd._validation import (
     warn_at_user_line,
     warn_no_effect,
 )
+from lightning_sgd._run.log import announce
 from lightning_sgd.data._resumable_module import ResumableDataModule
 from lightning_sgd.data.resumable import ResumableDataLoader
 from lightning_sgd.data.tables.batches import Batch, TableGroups, TableRows, as_it_is

@@ -8,7 +8,7 @@ from zipfile import BadZipFile
 
 import numpy as np
 
-from lightning_sgd._validation import Words, expect
+from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd.data.tables import svmlight, version1
 from lightning_sgd.data.tables.cells import PackedCells
 from lightning_sgd.data.tables.columns import Table

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray  # noqa: TC002 - a NamedTuple resolves its annotations
 
-from lightning_sgd._validation import Words, expect
+from lightning_sgd._inputs.validation import Words, expect
 
 
 class Split(NamedTuple):

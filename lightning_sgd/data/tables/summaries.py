@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from lightning_sgd._validation import Words, expect, warn_at_user_line
+from lightning_sgd._inputs.validation import Words, expect, warn_at_user_line
 from lightning_sgd.data.tables.notation import MARKS, Numbers, is_number
 
 if TYPE_CHECKING:

@@ -10,10 +10,8 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor, nn
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._batches import IGNORE_INDEX
-from lightning_sgd._devices import upload
-from lightning_sgd._validation import (
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import (
     Words,
     expect,
     expect_one_of,
@@ -22,6 +20,8 @@ from lightning_sgd._validation import (
     is_finite_at_least,
     warn_no_effect,
 )
+from lightning_sgd._tensors.batches import IGNORE_INDEX
+from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.adversarial.criterion import Criterion, LossFunction, model_outputs
 from lightning_sgd.functional.adversarial.frozen import Mode, frozen, module_of
 from lightning_sgd.functional.adversarial.perturbation_sets import SETS, Norm, PerturbationSet

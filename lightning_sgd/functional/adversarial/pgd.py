@@ -11,7 +11,7 @@ from typing import TypeAlias
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import Words, expect
+from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd.functional.adversarial.perturbation_sets import PerturbationSet
 
 SampleLosses: TypeAlias = Callable[[Tensor], Tensor]

@@ -10,7 +10,7 @@ from itertools import pairwise
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import warn_at_user_line
+from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd.functional.adversarial.criterion import Criterion, model_outputs
 from lightning_sgd.functional.adversarial.frozen import frozen, module_of
 from lightning_sgd.functional.adversarial.lp_attack import LpAttack, criterion_of

@@ -7,9 +7,9 @@ import math
 import torch
 from torch import Tensor
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._batches import IGNORE_INDEX
-from lightning_sgd._validation import expect, expect_one_of
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect, expect_one_of
+from lightning_sgd._tensors.batches import IGNORE_INDEX
 from lightning_sgd.functional.adversarial.perturbation_sets import Norm
 
 MAX_DISTANCES = 2**24

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 
-from lightning_sgd._arguments import named_calls
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.arguments import named_calls
+from lightning_sgd._inputs.validation import expect
 from lightning_sgd.functional.boosting.losses import (
     BinaryLogistic,
     BoostingLoss,

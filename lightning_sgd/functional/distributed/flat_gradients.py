@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import Words, expect
+from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd.functional.distributed.flat_buffers import real, unique
 from lightning_sgd.functional.precision import accumulation_dtype
 

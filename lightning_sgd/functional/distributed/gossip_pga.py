@@ -26,7 +26,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.validation import expect
 
 
 @torch.no_grad()

@@ -20,7 +20,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import expect, expect_whole, is_finite_at_least, is_whole
+from lightning_sgd._inputs.validation import expect, expect_whole, is_finite_at_least, is_whole
 
 NUM_COUNTS = 3
 """Columns of the table in which processes count updates and delays."""

@@ -21,7 +21,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 
-from lightning_sgd._validation import expect, is_whole
+from lightning_sgd._inputs.validation import expect, is_whole
 
 PERIOD_REMEDY = (
     "Pass an integer, or a schedule such as {0: 1, 1000: 8} that maps start steps to periods."

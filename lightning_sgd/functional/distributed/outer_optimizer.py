@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_sgd._validation import Words, expect, expect_one_of, is_finite_at_least
+from lightning_sgd._inputs.validation import Words, expect, expect_one_of, is_finite_at_least
 from lightning_sgd.functional.distributed.flat_buffers import real, same_tensors
 from lightning_sgd.functional.precision import accumulation_dtype
 

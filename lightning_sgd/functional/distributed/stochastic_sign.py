@@ -17,8 +17,8 @@ from typing import Literal, TypeAlias
 import torch
 from torch import Tensor
 
-from lightning_sgd._devices import block_size
-from lightning_sgd._validation import Words, expect, expect_one_of, is_finite_at_least
+from lightning_sgd._inputs.validation import Words, expect, expect_one_of, is_finite_at_least
+from lightning_sgd._tensors.devices import block_size
 
 Calibration: TypeAlias = Literal["classical", "analytic"]
 

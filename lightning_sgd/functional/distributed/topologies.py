@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect
 from lightning_sgd.functional.distributed.mixing import Mixing
 
 

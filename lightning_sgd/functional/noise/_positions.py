@@ -9,8 +9,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_sgd._batches import IGNORE_INDEX
-from lightning_sgd._validation import warn_at_user_line
+from lightning_sgd._inputs.validation import warn_at_user_line
+from lightning_sgd._tensors.batches import IGNORE_INDEX
 from lightning_sgd.functional.classification import expect_labels, read_labels
 
 MAX_POSITIONS = 128

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.validation import expect
 from lightning_sgd.functional.precision import float64_device, to_float64
 
 CHUNK = 2**19

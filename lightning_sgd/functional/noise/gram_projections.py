@@ -12,8 +12,8 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect
 from lightning_sgd.functional.precision import float64_device, to_float64
 from lightning_sgd.functional.spectra.gram import gram_matrix
 

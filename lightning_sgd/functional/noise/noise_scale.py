@@ -20,7 +20,7 @@ from dataclasses import astuple, dataclass
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.validation import expect
 from lightning_sgd.functional.precision import to_float64
 
 

@@ -13,7 +13,7 @@ from typing import TypeAlias
 import torch
 from torch import Tensor
 
-from lightning_sgd._devices import CHUNK
+from lightning_sgd._tensors.devices import CHUNK
 
 Lists: TypeAlias = tuple[list[Tensor], ...]
 

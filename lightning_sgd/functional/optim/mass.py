@@ -25,7 +25,7 @@ from functools import cache, partial
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import expect, is_finite_at_least
+from lightning_sgd._inputs.validation import expect, is_finite_at_least
 from lightning_sgd.functional.optim.kernels import portions, powers_of_two, runs
 
 

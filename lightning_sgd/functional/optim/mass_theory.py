@@ -11,8 +11,8 @@ import math
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect, is_finite_at_least
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect, is_finite_at_least
 from lightning_sgd.functional.optim.mass import mass_coefficients
 
 BatchSizeRegime: TypeAlias = Literal["linear", "diminishing", "saturation"]

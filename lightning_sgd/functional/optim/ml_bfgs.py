@@ -25,7 +25,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lightning_sgd._devices import CHUNK, upload
+from lightning_sgd._tensors.devices import CHUNK, upload
 from lightning_sgd.functional.precision import accumulation_dtype, widest_dtype
 
 _COLUMNS = 2**16

@@ -19,7 +19,7 @@ from typing import Literal, TypeAlias
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import (
+from lightning_sgd._inputs.validation import (
     expect,
     expect_one_of,
     is_finite_at_least,

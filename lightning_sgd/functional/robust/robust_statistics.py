@@ -9,7 +9,7 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
-from lightning_sgd._devices import block_size
+from lightning_sgd._tensors.devices import block_size
 from lightning_sgd.functional.robust.stacked_rows import all_finite
 
 BLOCK = 2**18

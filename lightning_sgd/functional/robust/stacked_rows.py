@@ -13,8 +13,8 @@ from typing import TypeAlias
 import torch
 from torch import Tensor
 
-from lightning_sgd._devices import block_size, upload
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.validation import expect
+from lightning_sgd._tensors.devices import block_size, upload
 from lightning_sgd.functional.precision import float64_device, full_precision
 
 Rows: TypeAlias = Tensor | Sequence[Tensor]

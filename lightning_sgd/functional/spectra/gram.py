@@ -8,7 +8,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.validation import expect
 from lightning_sgd.functional.precision import float64_device
 
 

@@ -19,7 +19,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.validation import expect
 from lightning_sgd.functional.precision import full_precision
 from lightning_sgd.functional.spectra.gram import (
     GramQueue,

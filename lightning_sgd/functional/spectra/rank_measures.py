@@ -15,7 +15,7 @@ from typing import Literal, TypeAlias
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.validation import expect
 
 SpectralNorm: TypeAlias = Literal["fro", "spectral"]
 

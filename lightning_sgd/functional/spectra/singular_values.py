@@ -28,7 +28,7 @@ from typing import Literal, NamedTuple, TypeAlias
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import expect, expect_one_of
+from lightning_sgd._inputs.validation import expect, expect_one_of
 from lightning_sgd.functional.precision import full_precision
 from lightning_sgd.functional.spectra.gram import (
     GramQueue,

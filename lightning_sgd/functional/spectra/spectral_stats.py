@@ -26,8 +26,8 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect, expect_one_of
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect, expect_one_of
 from lightning_sgd.functional.spectra import rank_measures
 from lightning_sgd.functional.spectra.norms import SchattenNorms, extreme_norms, schatten_norms
 from lightning_sgd.functional.spectra.rank_measures import SpectralNorm, threshold_rank

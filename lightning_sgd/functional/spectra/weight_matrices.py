@@ -18,7 +18,12 @@ from torch.nn.utils.prune import BasePruningMethod
 from torch.nn.utils.spectral_norm import SpectralNorm
 from torch.nn.utils.weight_norm import WeightNorm
 
-from lightning_sgd._validation import Words, expect, warn_no_effect, warn_outside_intended_use
+from lightning_sgd._inputs.validation import (
+    Words,
+    expect,
+    warn_no_effect,
+    warn_outside_intended_use,
+)
 from lightning_sgd.functional.layers import is_transposed_linear
 from lightning_sgd.functional.spectra.lora import FACTOR, FactorPair, pair_factors, product_core
 

@@ -44,8 +44,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect, expect_one_of, is_finite_at_least
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect, expect_one_of, is_finite_at_least
 
 Assumption: TypeAlias = Literal["smooth", "convex", "strongly_convex", "shifted"]
 Branch: TypeAlias = Literal["closed_form", "searched"]

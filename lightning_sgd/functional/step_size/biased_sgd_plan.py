@@ -18,8 +18,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect, is_finite_at_least
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect, is_finite_at_least
 from lightning_sgd.functional.step_size.biased_sgd import (
     BiasedSGDProblem,
     Step,

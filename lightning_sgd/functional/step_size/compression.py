@@ -9,9 +9,9 @@ from typing import Literal, TypeAlias
 import torch
 from torch import Tensor
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._devices import to_host
-from lightning_sgd._validation import expect, expect_one_of
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect, expect_one_of
+from lightning_sgd._tensors.devices import to_host
 from lightning_sgd.functional.precision import widest_dtype
 from lightning_sgd.functional.step_size.biased_sgd import BiasedSGDProblem
 

@@ -20,8 +20,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._validation import expect, expect_one_of
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import expect, expect_one_of
 
 Theorem: TypeAlias = Literal["serial", "hogwild", "hogwild_nonconvex"]
 """Theorem 2 (no delay), 5 (delayed reads, convex samples), 6 (delayed reads, samples need not be convex)."""

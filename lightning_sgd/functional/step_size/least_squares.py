@@ -22,9 +22,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._batches import leaves
-from lightning_sgd._validation import Words, expect
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd._tensors.batches import leaves
 from lightning_sgd.functional.precision import to_float64
 
 _NOTHING = "Check the dataset and the feature extraction."

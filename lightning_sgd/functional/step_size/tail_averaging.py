@@ -20,7 +20,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.validation import expect
 from lightning_sgd.functional.precision import to_float64
 from lightning_sgd.functional.step_size.least_squares import LeastSquaresConstants
 

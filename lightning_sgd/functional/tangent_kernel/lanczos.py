@@ -13,7 +13,7 @@ import math
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import Words, expect, expect_whole
+from lightning_sgd._inputs.validation import Words, expect, expect_whole
 from lightning_sgd.functional.precision import widest_dtype
 from lightning_sgd.functional.tangent_kernel.operator import SymmetricOperator
 

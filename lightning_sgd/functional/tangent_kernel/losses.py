@@ -30,8 +30,8 @@ from typing import Literal, TypeAlias
 import torch
 from torch import Tensor
 
-from lightning_sgd._batches import IGNORE_INDEX
-from lightning_sgd._validation import expect, expect_one_of
+from lightning_sgd._inputs.validation import expect, expect_one_of
+from lightning_sgd._tensors.batches import IGNORE_INDEX
 from lightning_sgd.functional.classification import expect_labels, read_labels
 from lightning_sgd.functional.precision import widest_dtype
 from lightning_sgd.functional.tangent_kernel.operator import TangentKernelOperator

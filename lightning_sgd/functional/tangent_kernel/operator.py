@@ -23,9 +23,9 @@ from torch import Tensor, nn
 from torch.func import functional_call
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._batches import logits_of
-from lightning_sgd._validation import Words, expect, expect_whole
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import Words, expect, expect_whole
+from lightning_sgd._tensors.batches import logits_of
 from lightning_sgd.functional.evaluation_mode import evaluating
 from lightning_sgd.functional.precision import full_precision
 

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import numpy as np
 from torch import Tensor
 
-from lightning_sgd._validation import expect_whole
+from lightning_sgd._inputs.validation import expect_whole
 
 NUM_NODES = 200
 """For the quadrature, whose integrand is smooth in the angle."""

@@ -9,7 +9,7 @@ import torch
 from scipy.optimize import nnls
 from torch import Generator, Tensor
 
-from lightning_sgd._validation import expect, expect_whole
+from lightning_sgd._inputs.validation import expect, expect_whole
 from lightning_sgd.functional.teacher_student.population_loss import (
     abs_kernel,
     directions,

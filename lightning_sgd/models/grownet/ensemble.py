@@ -8,7 +8,7 @@ from typing import Any, Literal, TypeAlias
 import torch
 from torch import Tensor, nn
 
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.validation import expect
 from lightning_sgd.models.grownet.learner import LearnerFactory
 
 BoostRate: TypeAlias = Literal["shared", "per_learner"]

@@ -10,9 +10,9 @@ import torch
 from lightning.pytorch.cli import OptimizerCallable
 from torch import Tensor
 
-from lightning_sgd._arguments import check_arguments
-from lightning_sgd._distributed import reduce_mean, reduce_sum
-from lightning_sgd._validation import Words, expect, warn_no_effect
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import Words, expect, warn_no_effect
+from lightning_sgd._tensors.distributed import reduce_mean, reduce_sum
 from lightning_sgd.data._hyperparameters import DistinctHyperparameters
 from lightning_sgd.functional.boosting import (
     BinaryLogistic,

@@ -6,7 +6,7 @@ from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.strategies import DDPStrategy, SingleDeviceStrategy
 from torch.nn.parallel import DistributedDataParallel
 
-from lightning_sgd._validation import Words, expect
+from lightning_sgd._inputs.validation import Words, expect
 
 AVERAGES = {"StochasticWeightAveraging", "WeightAveraging", "TailAveraging"}
 """Callbacks that keep a copy of all parameters; by name, because models know no callbacks of this package."""

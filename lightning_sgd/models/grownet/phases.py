@@ -13,9 +13,9 @@ from lightning.pytorch.cli import OptimizerCallable
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_sgd._run_log import announce
-from lightning_sgd._training_length import num_training_epochs
-from lightning_sgd._validation import warn_at_user_line
+from lightning_sgd._inputs.validation import warn_at_user_line
+from lightning_sgd._run.length import num_training_epochs
+from lightning_sgd._run.log import announce
 from lightning_sgd.models.grownet.ensemble import Ensemble
 from lightning_sgd.models.grownet.growth import expect_growth_possible, renew_optimizer
 from lightning_sgd.models.grownet.plan import Phase, StagePlan

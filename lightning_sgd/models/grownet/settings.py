@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Literal, TypeAlias
 
-from lightning_sgd._validation import (
+from lightning_sgd._inputs.validation import (
     expect,
     expect_one_of,
     expect_switch,

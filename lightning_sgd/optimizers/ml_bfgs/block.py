@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, TypeAlias, TypedDict
 import torch
 from torch import Tensor
 
-from lightning_sgd._devices import to_host
+from lightning_sgd._tensors.devices import to_host
 from lightning_sgd.functional.optim.ml_bfgs import (
     Damping,
     InverseHessian,

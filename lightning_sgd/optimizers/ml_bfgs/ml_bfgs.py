@@ -12,8 +12,7 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import ParamsT, StateDict
 
-from lightning_sgd._distributed import USE_FSDP2
-from lightning_sgd._validation import (
+from lightning_sgd._inputs.validation import (
     expect,
     expect_one_of,
     expect_whole,
@@ -21,6 +20,7 @@ from lightning_sgd._validation import (
     is_number,
     warn_no_effect,
 )
+from lightning_sgd._tensors.distributed import USE_FSDP2
 from lightning_sgd.functional.optim.kernels import portions
 from lightning_sgd.functional.optim.momentum_steps import (
     fused_sgd_works,

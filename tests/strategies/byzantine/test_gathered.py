@@ -19,7 +19,7 @@ from support.strategy_training import NUM_BATCHES, Run, flat, loader, sgd
 from support.training import Regression, trainer
 from support.waiting import HANG_SECONDS, HANG_TIMEOUT, short_timeout
 
-from lightning_sgd._validation import NoEffectWarning
+from lightning_sgd._inputs.validation import NoEffectWarning
 from lightning_sgd.strategies._comm import connections
 from lightning_sgd.strategies._comm.agreed_rows import AgreedRows
 from lightning_sgd.strategies._comm.collectives import Purpose

@@ -23,7 +23,7 @@ from support.waiting import HANG_TIMEOUT
 
 CHUNK = 2**13
 HAVE_CHUNKS = (
-    "_devices",
+    "_tensors.devices",
     "functional.optim.kernels",
     "functional.optim.ml_bfgs",
     "callbacks.communication_monitor.distance",

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from lightning.pytorch.callbacks import GradientAccumulationScheduler
 
-from lightning_sgd._protocols import PlansSteps, ReplaysBatches
+from lightning_sgd._run.protocols import PlansSteps, ReplaysBatches
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

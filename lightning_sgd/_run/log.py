@@ -20,9 +20,9 @@ from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from lightning.pytorch.utilities import rank_zero_info
 from torch.nn.parameter import is_lazy
 
-from lightning_sgd._commands import FINDINGS
-from lightning_sgd._files import atomic_path
-from lightning_sgd._validation import warn_at_user_line
+from lightning_sgd._inputs.validation import warn_at_user_line
+from lightning_sgd._system.commands import FINDINGS
+from lightning_sgd._system.files import atomic_path
 
 PACKAGES = "lightning-sgd", "lightning", "torch", "torchmetrics", "numpy"
 

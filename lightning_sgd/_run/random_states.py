@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
-from lightning_sgd._devices import torch_generators_kept, with_generator
+from lightning_sgd._tensors.devices import torch_generators_kept, with_generator
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

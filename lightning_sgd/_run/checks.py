@@ -18,9 +18,9 @@ from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning.pytorch.trainer.states import TrainerFn
 
-from lightning_sgd._distributed import gather_texts
-from lightning_sgd._run_log import is_remote
-from lightning_sgd._validation import InputError
+from lightning_sgd._inputs.validation import InputError
+from lightning_sgd._run.log import is_remote
+from lightning_sgd._tensors.distributed import gather_texts
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from lightning_sgd._training_length import count_steps, num_batches_done, num_training_steps
-from lightning_sgd._validation import expect, is_whole
+from lightning_sgd._inputs.validation import expect, is_whole
+from lightning_sgd._run.length import count_steps, num_batches_done, num_training_steps
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

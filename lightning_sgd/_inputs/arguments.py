@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_sgd._validation import Words, expect, expect_switch
+from lightning_sgd._inputs.validation import Words, expect, expect_switch
 
 Target = TypeVar("Target", bound=Callable[..., Any])
 

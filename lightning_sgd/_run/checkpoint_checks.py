@@ -15,8 +15,8 @@ from typing import IO, TYPE_CHECKING, NoReturn
 import torch
 from lightning.fabric.utilities.cloud_io import get_filesystem
 
-from lightning_sgd._files import Archive
-from lightning_sgd._validation import LIBRARIES, InputError, MissingInputError
+from lightning_sgd._inputs.validation import LIBRARIES, InputError, MissingInputError
+from lightning_sgd._system.files import Archive
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule

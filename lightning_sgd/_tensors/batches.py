@@ -20,8 +20,8 @@ from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence, pack_sequence, unpack_sequence
 from torch.utils import _pytree as pytree
 
-from lightning_sgd._devices import upload
-from lightning_sgd._validation import expect
+from lightning_sgd._inputs.validation import expect
+from lightning_sgd._tensors.devices import upload
 
 Place: TypeAlias = tuple[str, ...]
 """Keys, indices and attribute names that lead from a batch to one of its leaves."""

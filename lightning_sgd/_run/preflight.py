@@ -11,17 +11,17 @@ from lightning.pytorch.utilities import rank_zero_info
 from lightning.pytorch.utilities.combined_loader import CombinedLoader
 from torch.optim.lr_scheduler import SequentialLR
 
-from lightning_sgd._distributed import gather_within
-from lightning_sgd._protocols import (
+from lightning_sgd._inputs.validation import expect
+from lightning_sgd._run.checks import check_folders
+from lightning_sgd._run.length import num_training_epochs, num_training_steps, steps_per_batch
+from lightning_sgd._run.protocols import (
     BeginsLater,
     HasReplicas,
     KeepsRandomStates,
     LooksAtIntervals,
     PlansSteps,
 )
-from lightning_sgd._run_checks import check_folders
-from lightning_sgd._training_length import num_training_epochs, num_training_steps, steps_per_batch
-from lightning_sgd._validation import expect
+from lightning_sgd._tensors.distributed import gather_within
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

@@ -1,0 +1,1 @@
+"""What plug-ins know about a run: its length, log, random states, and the checks before its first step."""

@@ -1,0 +1,1 @@
+"""The operating system: commands, files, processes and the terminal."""

@@ -1,0 +1,1 @@
+"""Tensors in batches, on devices and across ranks."""
