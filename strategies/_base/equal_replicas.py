@@ -169,7 +169,7 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
         if self.can_exchange:
             # The stored format is a plain dictionary, whether or not a buffer differs.
             state = dict(state)
-            self._written = SavedWeights(state)
+            self._checkpoints.written = SavedWeights(state)
         return state
 
     def rank_state(self, checkpoint: checkpoints.Checkpoint) -> checkpoints.Checkpoint:

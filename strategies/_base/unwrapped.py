@@ -1,44 +1,27 @@
 """The base of strategies that leave the module unwrapped and communicate outside of forward and backward pass.
 
-Hooks of a subclass. "Ranks" says whether all ranks call a hook together, so that it may communicate.
+A method implements the hooks below. "Ranks" says whether all ranks call a hook together, so that it may communicate.
 
-===============================  =============================  ============================================  =====
-Hook                             Called by                      When                                          Ranks
-===============================  =============================  ============================================  =====
-``make_exchange``                ``setup``                      process groups are created                    all
-``begin``                        ``setup``                      the optimizers exist                          all
-``make_common_model``            ``begin``                      the replicas exist                            all
-``describe``                     ``on_train_start``             the start message is written                  each
-``on_train_start``               Lightning                      the first batch is next                       all
-``make_shared_stop``             ``on_train_start``             the training has been examined                all
-``on_train_batch_start``         Lightning                      a batch is next                               all
-``mark_diverged``                ``on_train_batch_start``       a batch is next, or a checkpoint was loaded   each
-``training_step``                Lightning                      the loss of a batch is computed               each
-``post_backward``                Lightning                      the gradients of a batch have been added up   each
-``before_step``                  ``optimizer_step``             gradients are complete, scaled and unclipped  all
-``after_step``                   ``optimizer_step``             the optimizer has stepped                     all
-``own_metrics``                  ``optimizer_step``             metrics are logged                            each
-``on_validation_start``          Lightning                      validation is next                            all
-``on_validation_end``            Lightning                      validation is over                            all
-``model_to_average``             ``common_model``               the common model is made                      all
-``lightning_module_state_dict``  Lightning                      a checkpoint is collected                     all
-``rank_state``                   ``save_checkpoint``            a checkpoint is written                       all
-``own_state``                    ``save_checkpoint``            a checkpoint is written                       all
-``shared_state``                 ``save_checkpoint``            a checkpoint is written                       each
-``average_over_ranks``           ``save_checkpoint``            a callback replaced the weights to be saved   all
-``load_shared_state``            ``load_optimizer_state_dict``  a checkpoint is loaded                        all
-``load_own_state``               ``load_optimizer_state_dict``  it has a state for each rank                  all
-``start_from_common``            ``load_optimizer_state_dict``  it has not: it is of another number of ranks  all
-``finalize``                     ``on_train_end``               training is over                              all
-``close``                        ``on_exception``               this rank has failed, or noticed a failure    each
-``teardown``                     Lightning                      the trainer is done                           each
-===============================  =============================  ============================================  =====
+=======================================  ===========================================================  =====
+Hook                                     When                                                         Ranks
+=======================================  ===========================================================  =====
+``begin``                                the optimizers exist                                         all
+``describe``                             the start message is written                                 each
+``before_step``                          gradients are complete, scaled and unclipped                 all
+``after_step``                           the optimizer has stepped                                    all
+``own_metrics``                          metrics are logged                                           all
+``own_state``, ``load_own_state``        a checkpoint is written, or read on the same ranks           all
+``shared_state``, ``load_shared_state``  a checkpoint is written, or read on any number of ranks      all
+=======================================  ===========================================================  =====
+
+The other hooks describe a family of methods, and are implemented by ``ParameterAveragingStrategy`` and
+``EqualReplicasStrategy``.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from datetime import timedelta
 from functools import cached_property
@@ -47,7 +30,9 @@ from typing import Any, ClassVar, Literal, TypeAlias
 
 import torch
 import torch.distributed as dist
+from lightning.fabric.utilities.types import _PATH
 from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.trainer.states import TrainerFn
 from torch import Tensor
 from torch.nn.parameter import is_lazy
@@ -91,7 +76,7 @@ StartMethod: TypeAlias = Literal["popen", "spawn", "fork", "forkserver"]
 InitialWeights: TypeAlias = Literal["broadcast", "verify"]
 
 
-class UnwrappedStrategy(RankCheckpoints, ABC):
+class UnwrappedStrategy(DDPStrategy, ABC):
     """Trains the module as it is, without DDP's wrapper.
 
     This class owns what does not depend on what is exchanged: equal weights at the start, the common model for
@@ -122,6 +107,12 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
     )
     """Every key that is logged."""
 
+    own_keys: tuple[str, ...] = ()
+    """Keys of :meth:`own_state`, by which a checkpoint of another strategy is known."""
+
+    keeps_random_states = True
+    """Read by the examination before the first step."""
+
     exchanged: ClassVar[str] = "parameters"
     """What the start message gives the size of."""
 
@@ -147,7 +138,8 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
         self.initial_weights = initial_weights
         self._local_gradients: LocalGradientCheck | None = None
         self.sigterm_every_n_batches = sigterm_every_n_batches
-        self.exchange = None
+        self.exchange: Collectives | None = None
+        self._checkpoints = RankCheckpoints(self)
         self.common_model: CommonModel | None = None
         self.shared_stop: SharedStop | None = None
         self._logged = Traffic()
@@ -178,7 +170,7 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
 
     def begin(self) -> None:
         """Reset everything for a new training."""
-        self._release_random_states()
+        self._checkpoints.release_random_states()
         self.shared_stop = None
         self._logged, self._last_batch = Traffic(), -1
         if self.exchange is not None:
@@ -212,6 +204,39 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
         """Return further metrics of this rank by key."""
         return {}
 
+    @property
+    @abstractmethod
+    def replicas(self) -> Sequence[Replica]:
+        """What this rank trains, one per optimizer; empty outside of training."""
+
+    @abstractmethod
+    def average_over_ranks(
+        self, state: Mapping[str, Any], exchange: Collectives
+    ) -> Mapping[str, Any]:
+        """Average over the ranks a model that a callback put in place, such as weight averaging's.
+
+        Args:
+            state: State dictionary of that model on this rank.
+            exchange: Connects all ranks, which call this together.
+        """
+
+    def start_from_common(self) -> None:
+        """Start all ranks from the shared model, because the checkpoint has no per-rank state for them."""
+
+    def own_state(self) -> dict[str, Any]:
+        """Return state of this rank: tensors, numbers, strings, lists and dictionaries."""
+        return {}
+
+    def load_own_state(self, state: dict[str, Any]) -> None:
+        """Restore :meth:`own_state` of this rank."""
+
+    def shared_state(self) -> dict[str, Any]:
+        """Return state that is the same on all ranks."""
+        return {}
+
+    def load_shared_state(self, state: dict[str, Any]) -> None:
+        """Restore :meth:`shared_state`, possibly on another number of ranks."""
+
     # What callbacks may ask for, see `lightning_sgd._run.protocols`.
 
     @property
@@ -232,11 +257,11 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
             return
         state = [*self._module.named_parameters(), *self._module.named_buffers()]
         verify_equal_layouts(self.exchange, state)
-        if self._is_resumed:
+        if self._checkpoints.is_resumed:
             # Each rank keeps what it has loaded. A frozen base that the checkpoint omits is treated as in a new run.
             self._verify_trainable([tensor for _, tensor in state if tensor.requires_grad])
             frozen = {name for name, p in self._module.named_parameters() if not p.requires_grad}
-            omitted = frozen - self._restored_names
+            omitted = frozen - self._checkpoints.restored_names
             if omitted and self.initial_weights == "broadcast":
                 broadcast_weights(self.exchange, self._module, keep=dict(state).keys() - omitted)
         elif self.initial_weights == "verify":
@@ -250,12 +275,12 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
             refuse_gloo_on_devices(self)
         super().setup_environment()
         check_folders(self._trainer)
-        self._awaits_checkpoint = True
+        self._checkpoints.is_awaited = True
 
     def setup(self, trainer: Trainer) -> None:
         """Create process groups and prepare the training."""
-        if self._awaits_checkpoint:  # this rank has loaded none, but others may have
-            self._awaits_checkpoint = False
+        if self._checkpoints.is_awaited:  # this rank has loaded none, but others may have
+            self._checkpoints.is_awaited = False
             agree_on_loading(trainer)
         check_data_loader(trainer)
         if trainer.state.fn != TrainerFn.FITTING:
@@ -270,7 +295,7 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
         )  # again: only now the optimizers are known
         self.begin()
         self._verify_trainable([tensor for replica in self.replicas for tensor in replica.tensors])
-        self._is_resumed = False
+        self._checkpoints.is_resumed = False
 
     def _verify_trainable(self, tensors: list[Tensor]) -> None:
         """Raise unless all ranks pass the same parameters."""
@@ -322,6 +347,11 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
     def _moves_gradients(self) -> bool:
         """Whether gradients are taken out of the module after each backward pass."""
         return False
+
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        """Restore the random generators before the first batch, and expect ranks to differ from now on."""
+        self._checkpoints.restore_random_states()
+        self.mark_diverged()
 
     def backward(
         self, closure_loss: Tensor, optimizer: Optimizer | None, *args: Any, **kwargs: Any
@@ -425,6 +455,23 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
 
     # Checkpoints.
 
+    def save_checkpoint(
+        self, checkpoint: dict[str, Any], filepath: _PATH, storage_options: Any | None = None
+    ) -> None:
+        """Write the common model, and what each rank needs to resume."""
+        self._checkpoints.save(checkpoint, filepath, storage_options)
+
+    def load_checkpoint(
+        self, checkpoint_path: _PATH, weights_only: bool | None = None
+    ) -> dict[str, Any]:
+        """Read this rank's part to resume on the same number of ranks, else the common model."""
+        return self._checkpoints.load(checkpoint_path, weights_only)
+
+    def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
+        """Restore the optimizers, then the counts, random generators and state of the method."""
+        super().load_optimizer_state_dict(checkpoint)
+        self._checkpoints.restore(checkpoint)
+
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Return the state dictionary of the common model; all ranks must call this together."""
         if self.common_model is None or self._has_failed:
@@ -432,7 +479,7 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
         else:
             with self.common_model.swapped_in():
                 state = self.common_model.snapshot(super().lightning_module_state_dict())
-        self._written = SavedWeights(state)
+        self._checkpoints.written = SavedWeights(state)
         return state
 
     def rank_state(self, checkpoint: dict[str, Any]) -> dict[str, Any]:
@@ -442,7 +489,7 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
         if common.is_diverged:
             with common.own():
                 own = common.snapshot(super().lightning_module_state_dict())
-        return self._written.for_rank(checkpoint, own, common.identical)
+        return self._checkpoints.written.for_rank(checkpoint, own, common.identical)
 
     # Failing ranks.
 
@@ -461,7 +508,7 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
     def on_exception(self, exception: BaseException) -> None:
         """Restore this rank's weights, abort the process groups, and report which rank failed."""
         self.close()
-        self._release_random_states()
+        self._checkpoints.release_random_states()
         if self.shared_stop is not None:
             self.shared_stop.remove()
         stops_alone = not isinstance(exception, ExchangeError) and not self._stops_together
@@ -500,6 +547,15 @@ class UnwrappedStrategy(RankCheckpoints, ABC):
         return self.shared_stop is not None and self.shared_stop.is_agreed
 
     # Shorthands.
+
+    @property
+    def num_ranks(self) -> int:
+        """Number of ranks in the training."""
+        return 1 if self.exchange is None else self.exchange.num_ranks
+
+    @property
+    def _num_steps(self) -> int:
+        return self.replicas[0].num_steps if self.replicas else 0
 
     @property
     def _module(self) -> LightningModule:

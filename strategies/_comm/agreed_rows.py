@@ -11,7 +11,6 @@ import numpy as np
 import torch
 from torch import Tensor
 from torch.distributed.constants import default_pg_timeout
-from torch.distributed.distributed_c10d import _get_default_store
 
 from lightning_sgd._inputs.validation import expect, warn_at_user_line
 from lightning_sgd.functional.robust.oral_messages import (
@@ -28,6 +27,8 @@ from lightning_sgd.strategies._comm.failures import ExchangeError
 
 if TYPE_CHECKING:
     from datetime import timedelta
+
+    from torch.distributed import ProcessGroup
 
 DIGEST_BYTES = 32
 """Of SHA-256: nobody can find two rows with the same digest."""
@@ -50,18 +51,22 @@ class AgreedRows(AllToAll):
     Args:
         timeout: For a whole gather. Each of its f + 2 rounds has an equal share: who is later is left out from then on.
         num_liars: Number of ranks that may lie [f].
+        group: The ranks to connect. Default: all ranks.
         device: The device of this rank. Default: the CPU.
     """
 
     def __init__(
-        self, timeout: timedelta | None, num_liars: int, *, device: torch.device | None = None
+        self,
+        timeout: timedelta | None,
+        num_liars: int,
+        *,
+        group: ProcessGroup | None = None,
+        device: torch.device | None = None,
     ) -> None:
-        super().__init__(timeout, device=device)
+        super().__init__(timeout, group=group, device=device)
         self.seconds = (timeout or default_pg_timeout).total_seconds()
         self.num_liars = num_liars
-        self.connections = Connections(
-            self.rank, self.num_ranks, _get_default_store(), self.seconds
-        )
+        self.connections = Connections(self.rank, self.num_ranks, self.store, self.seconds)
         self._rows = np.empty((0, 0), np.uint8)
         self._accused: set[int] = set()
         self._begin = 0.0

@@ -10,7 +10,13 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
-from lightning_sgd.strategies._comm.collectives import OUT_OF_SYNC, Collectives, Purpose, place
+from lightning_sgd.strategies._comm.collectives import (
+    OUT_OF_SYNC,
+    Collectives,
+    Purpose,
+    new_group,
+    place,
+)
 from lightning_sgd.strategies._comm.failures import ExchangeError, describe_mismatch
 from lightning_sgd.strategies._comm.fingerprints import short_hash
 from lightning_sgd.strategies._comm.in_flight import InFlight, start_messages
@@ -40,15 +46,22 @@ class AllToAll(Collectives):
 
     Args:
         timeout: How long a rank waits for the others.
+        group: The ranks to connect. Default: all ranks.
         device: The device of this rank. Default: the CPU.
     """
 
-    def __init__(self, timeout: timedelta | None, *, device: torch.device | None = None) -> None:
-        super().__init__(timeout, device=device)
+    def __init__(
+        self,
+        timeout: timedelta | None,
+        *,
+        group: dist.ProcessGroup | None = None,
+        device: torch.device | None = None,
+    ) -> None:
+        super().__init__(timeout, group=group, device=device)
         self._is_gloo = dist.get_backend(self.group) == "gloo"
         # Not `objects`: collectives are matched by their order, and there a rank that is a batch ahead has begun one
         # more. Ranks in different exchanges would hang instead of comparing their metadata.
-        self._control = None if self._is_gloo else dist.new_group(timeout=timeout, backend="gloo")
+        self._control = None if self._is_gloo else new_group(self.ranks, timeout, "gloo")
 
     @property
     def control_group(self) -> dist.ProcessGroup:
@@ -235,8 +248,7 @@ class AllToAll(Collectives):
         incoming = {peer: [receive[peer]] for peer in others if peer in receive}
         pending = InFlight(step=step, on_device=bool(outgoing or incoming) and not self._is_gloo)
         self._in_flight.append(pending)
-        self.traffic.num_bytes += float(sum(tensor.nbytes for (tensor,) in outgoing.values()))
-        self.traffic.num_messages += len(outgoing)
+        self._count(sum(tensor.nbytes for (tensor,) in outgoing.values()), len(outgoing))
         pending.works = start_messages(outgoing, incoming, self.group, tag)
         return pending
 

@@ -15,7 +15,12 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.constants import default_pg_timeout
-from torch.distributed.distributed_c10d import _abort_process_group, _get_default_store
+from torch.distributed.distributed_c10d import (
+    _abort_process_group,
+    _get_default_group,
+    _get_process_group_store,
+    _world,
+)
 
 from lightning_sgd._tensors.distributed import MAX_BYTES, gather, gather_bytes
 from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers
@@ -93,41 +98,49 @@ class Collectives:
 
     Args:
         timeout: How long a rank waits for the others.
+        group: The ranks to connect, which all construct this object together. Default: all ranks.
         in_background: Use a second group for exchanges that overlap with others.
         device: The device of this rank. Default: the CPU.
+
+    Attributes:
+        rank: This rank within the group, as all ranks that methods take and return.
+        ranks: The global ranks of the group.
     """
 
     def __init__(
         self,
         timeout: timedelta | None,
         *,
+        group: dist.ProcessGroup | None = None,
         in_background: bool = False,
         device: torch.device | None = None,
     ) -> None:
-        self.rank, self.num_ranks = dist.get_rank(), dist.get_world_size()
+        self.world: dist.ProcessGroup = group or _get_default_group()
+        self.ranks = dist.get_process_group_ranks(self.world)
+        self.rank, self.num_ranks = dist.get_rank(self.world), len(self.ranks)
+        self.store = _get_process_group_store(self.world)
         self.traffic = Traffic()
         self._in_flight: list[InFlight] = []
-        self.world = dist.group.WORLD
-        # `new_group` is collective: all ranks create the groups in this order.
-        self.group = dist.new_group(timeout=timeout)
+        # Creating a group is collective: all ranks do it in this order.
+        self.group = new_group(self.ranks, timeout)
         on_device = device is not None and device.type != "cpu"
         self._is_nccl = on_device and dist.get_backend(self.group) != "gloo"
         self.background = self.group
         if in_background:
-            # Two NCCL groups in flight can deadlock. In the default group, the collectives of metrics and callbacks
+            # Two NCCL groups in flight can deadlock. In the given group, the collectives of metrics and callbacks
             # queue behind ours instead, in the same order on all ranks.
-            self.background = self.world if self._is_nccl else dist.new_group(timeout=timeout)
+            self.background = self.world if self._is_nccl else new_group(self.ranks, timeout)
         # Objects travel on the CPU, whatever the backend of tensors is.
-        self.objects = dist.new_group(timeout=timeout, backend="gloo")
-        self.failure_reports = FailureReports(self.rank, self.num_ranks, _get_default_store())
+        self.objects = new_group(self.ranks, timeout, "gloo")
+        self.failure_reports = FailureReports(self.rank, self.num_ranks, self.store)
         self._queue: DeviceQueue | None = None
         if device is not None and on_device:
             self._queue = DeviceQueue(device, self.failure_reports, timeout or default_pg_timeout)
 
     @property
     def is_valid(self) -> bool:
-        """Whether the default process group at construction still exists."""
-        return dist.is_initialized() and dist.group.WORLD is getattr(self, "world", None)
+        """Whether the given process group still exists."""
+        return getattr(self, "world", None) in _world.pg_map
 
     @property
     def control_group(self) -> dist.ProcessGroup:
@@ -214,7 +227,7 @@ class Collectives:
         with self._timed(purpose, step):
             for buffer in flat.buffers:
                 pending = InFlight(step=step)
-                dist.broadcast(buffer, src=0, group=self._group_for(buffer))
+                dist.broadcast(buffer, group_src=0, group=self._group_for(buffer))
                 self._count(*broadcast_traffic(buffer.nbytes, self.num_ranks))
                 self._wait(pending)
 
@@ -247,7 +260,7 @@ class Collectives:
 
     def make_roll_call(self, timeout: timedelta) -> RollCall:
         """Create a roll call of these ranks."""
-        return RollCall(self.rank, self.num_ranks, _get_default_store(), timeout)
+        return RollCall(self.rank, self.num_ranks, self.store, timeout)
 
     def meet(self, purpose: Purpose, step: int) -> None:
         """Wait until all ranks are at the same place; a few bytes, which are not counted."""
@@ -305,7 +318,7 @@ class Collectives:
             limit = PART_FACTOR * sizes[0] + PART_BYTES
             if self.rank:
                 if size <= limit:
-                    dist.send(mine, dst=0, group=self.objects)
+                    dist.send(mine, group_dst=0, group=self.objects)
                 return None
             others = list(enumerate(sizes))[1:]
             return [part, *(self._receive_part(peer, size, limit) for peer, size in others)]
@@ -314,7 +327,7 @@ class Collectives:
         if not 0 <= length <= limit:
             return UnreadableError(f"it has {length} bytes, above the limit of {limit}")
         content = torch.empty(length, dtype=torch.uint8)
-        dist.recv(content, src=peer, group=self.objects)
+        dist.recv(content, group_src=peer, group=self.objects)
         try:
             return from_bytes(content, limit)
         except UnreadableError as error:
@@ -412,6 +425,17 @@ class Collectives:
         numbers = gather(torch.tensor([purpose, step]), self.num_ranks, self.control_group)
         places = [place(*row) for row in numbers.tolist()]
         raise ExchangeError(describe_mismatch(dict(enumerate(places))))
+
+
+def new_group(
+    ranks: Sequence[int], timeout: timedelta | None, backend: str | None = None
+) -> dist.ProcessGroup:
+    """Create a process group of some global ranks; all ranks create their disjoint groups at the same time."""
+    is_part = len(ranks) < dist.get_world_size()
+    group: dist.ProcessGroup = dist.new_group(
+        list(ranks) if is_part else None, timeout, backend, use_local_synchronization=is_part
+    )
+    return group
 
 
 def place(purpose: int, step: int) -> str:

@@ -68,18 +68,18 @@ def start_messages(
     Args:
         send: Buffers by destination rank.
         receive: Buffers by source rank.
-        group: Process group of all ranks.
+        group: The process group, within which ranks are numbered.
         first_tag: Tag of the first message of each pair; gloo matches messages by tag.
     """
     # Receives first: gloo tells the sender that a receiver is ready, and that notice would queue behind the
     # receiver's own sends. The two directions would then take turns.
     operations = [
-        dist.P2POp(dist.irecv, buffer, peer, group, tag)
+        dist.P2POp(dist.irecv, buffer, group=group, tag=tag, group_peer=peer)
         for peer, buffers in receive.items()
         for tag, buffer in enumerate(buffers, first_tag)
     ]
     operations += [
-        dist.P2POp(dist.isend, buffer, peer, group, tag)
+        dist.P2POp(dist.isend, buffer, group=group, tag=tag, group_peer=peer)
         for peer, buffers in send.items()
         for tag, buffer in enumerate(buffers, first_tag)
     ]

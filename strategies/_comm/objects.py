@@ -123,7 +123,7 @@ def broadcast(
 
     Args:
         thing: What the source sends.
-        source: Rank that sends.
+        source: Rank within the group that sends.
         device: What the backend of the group communicates from.
         group: The ranks; all by default.
         limit: Largest size that is accepted, in bytes.
@@ -131,13 +131,13 @@ def broadcast(
     Raises:
         UnreadableError: On a rank that refuses the content.
     """
-    is_source = dist.get_rank() == source
+    is_source = dist.get_rank(group) == source
     content = to_bytes(thing).to(device) if is_source else torch.empty(0, device=device)
     length = torch.tensor([len(content)], device=device)
-    dist.broadcast(length, src=source, group=group)
+    dist.broadcast(length, group_src=source, group=group)
     if not 0 <= int(length) <= limit:
         raise UnreadableError(f"it has {int(length)} bytes, above the limit of {limit}")
     if not is_source:
         content = torch.empty(int(length), dtype=torch.uint8, device=device)
-    dist.broadcast(content, src=source, group=group)
+    dist.broadcast(content, group_src=source, group=group)
     return thing if is_source else from_bytes(content.cpu(), limit)

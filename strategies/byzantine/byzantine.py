@@ -5,12 +5,13 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import Any, ClassVar, Literal, TypeAlias
 
+import torch.distributed as dist
 from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor
 
@@ -25,13 +26,13 @@ from lightning_sgd._inputs.validation import (
 from lightning_sgd.aggregation import Aggregator, Attack, Mimic, get_aggregator
 from lightning_sgd.functional.distributed.flat_buffers import carry_over
 from lightning_sgd.strategies._base.common_model import BufferRule
-from lightning_sgd.strategies._base.gradient_aggregation import Workers
+from lightning_sgd.strategies._base.gradient_aggregation import GradientAggregationStrategy, Workers
 from lightning_sgd.strategies._base.replica import GradientReplica, Replica
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod
 from lightning_sgd.strategies._comm.agreed_rows import AgreedRows, check_agreement
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
-from lightning_sgd.strategies.byzantine.bucket_scatter import Prepare
+from lightning_sgd.strategies.byzantine.bucket_scatter import PIECE, Prepare, count_buckets
 from lightning_sgd.strategies.byzantine.overlap import OverlappedAggregation
 from lightning_sgd.strategies.byzantine.robust_reduce import RobustReduce
 from lightning_sgd.strategies.byzantine.shard_audit import ShardAudit
@@ -54,7 +55,7 @@ MIN_IDLE = 10
 
 
 @check_arguments
-class ByzantineStrategy(RobustReduce, OverlappedAggregation):
+class ByzantineStrategy(GradientAggregationStrategy):
     r"""Aggregates gradients with a robust rule that tolerates a minority of faulty workers.
 
     A faulty worker may send anything: gradients from poisoned or mislabelled data or from faulty hardware, NaN,
@@ -193,6 +194,7 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
         self._measures_distances = False
         self._sharded: list[ShardedRule] = []
         self._plan: MixingPlan | None = None
+        self._overlapped: OverlappedAggregation | None = None
         self.audit: ShardAudit | None = None
         self.simulated_attack: SimulatedAttack | None = None
         self._has_warned = False
@@ -252,6 +254,7 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
 
     def begin(self) -> None:
         """Check that the rule supports this number of workers, and create one per optimizer."""
+        self._overlapped = self._make_overlap()
         super().begin()
         unit = "ranks" if self.workers == "rank" else "micro-batches"
         refuse_too_few(self.rule, self.num_workers, unit)
@@ -271,6 +274,22 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
         self.simulated_attack = self._make_attack()
         self.audit = None if self._sums is None else ShardAudit(self._sums)
 
+    def _make_overlap(self) -> OverlappedAggregation | None:
+        if self.exchange is None or self.num_shards == 1:
+            return None
+        # NCCL has no tags, and may deadlock if ranks start messages and other collectives in different orders.
+        is_gloo = dist.get_backend(self.exchange.group) == "gloo" and self.root_device.type == "cpu"
+        # With manual optimization nobody knows which backward pass is the last, nor for which optimizer.
+        if not (is_gloo and self.workers == "rank" and self._module.automatic_optimization):
+            return None
+        # On one host, sending is work for the cores that make the backward pass: there is no wait to hide.
+        is_wanted = self.num_nodes > 1 if self.overlap is None else self.overlap
+        return OverlappedAggregation(self.exchange, is_wanted=is_wanted)
+
+    def count_buckets(self, shard_size: int) -> int:
+        """Return the number of buckets, the same on all ranks: one where nothing can leave early."""
+        return 1 if self._overlapped is None else count_buckets(shard_size)
+
     def _make_attack(self) -> SimulatedAttack | None:
         if self.attack is None:
             return None
@@ -283,6 +302,12 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
 
     def on_train_start(self) -> None:
         """Write the start message, after a check that the rule has a guarantee for an incomplete group too."""
+        is_split = self._overlapped is not None and self.replicas[0].gradients.num_buckets > 1
+        if self.overlap and self.is_global_zero and not is_split:
+            warn_no_effect(
+                "`overlap` has no effect: it needs several ranks on CPUs with gloo, exchange='sharded', "
+                f"workers='rank', automatic optimization, and {3 * PIECE // 2} parameters per rank or more."
+            )
         super().on_train_start()
         if self.workers == "rank":
             return
@@ -299,7 +324,32 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
             return True
         return False
 
+    def teardown(self) -> None:
+        """Free the buffers."""
+        self._overlapped = None
+        super().teardown()
+
     # Training.
+
+    def optimizer_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Take a step, whose closure makes the last backward pass of those that are accumulated."""
+        with nullcontext() if self._overlapped is None else self._overlapped.step():
+            return super().optimizer_step(*args, **kwargs)
+
+    def pre_backward(self, closure_loss: Tensor) -> None:
+        """Begin the exchange, if an optimizer step follows this backward pass."""
+        super().pre_backward(closure_loss)
+        if self._overlapped is not None and self._overlapped.is_stepping:
+            (replica,) = self.replicas
+            if (buckets := self._overlapped.buckets_of(replica)) is not None:
+                buckets.watch(closure_loss, self.prepare_early(replica))
+
+    def scatter(
+        self, replica: GradientReplica, exchange: AllToAll, rows: Tensor
+    ) -> tuple[Tensor, list[list[int]]]:
+        """Send what has not left during the backward pass."""
+        buckets = None if self._overlapped is None else self._overlapped.buckets_of(replica)
+        return super().scatter(replica, exchange, rows) if buckets is None else buckets.finish(rows)
 
     @property
     def min_users(self) -> int:
@@ -427,6 +477,33 @@ class ByzantineStrategy(RobustReduce, OverlappedAggregation):
         if self.simulated_attack is not None:
             columns = self.simulated_attack.on_columns(columns, index, replica.num_steps)
         return sharded.carry_out(self._plan, columns, previous)
+
+    # Metrics.
+
+    def reduce(
+        self, tensor: Tensor, group: Any | None = None, reduce_op: Any | None = "mean"
+    ) -> Tensor:
+        """Reduce a logged value over the ranks, as DDP does or to the median of the finite values.
+
+        Args:
+            tensor: Value of this rank.
+            group: Process group; by default of all ranks.
+            reduce_op: ``mean`` or ``sum``; others are reduced as in DDP.
+        """
+        is_robust = self.robust_metrics and self.world_size > 1
+        usual = RobustReduce(group).reduce(tensor, reduce_op) if is_robust else None
+        return super().reduce(tensor, group, reduce_op) if usual is None else usual
+
+    def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:  # noqa: A002  # as in the base
+        """Decide by majority if metrics are robust; else as DDP does.
+
+        Args:
+            decision: Decision of this rank.
+            all: Whether DDP asks for all ranks, or for any.
+        """
+        if self.robust_metrics and self.world_size > 1:
+            return RobustReduce().decide(decision, self.root_device)
+        return super().reduce_boolean_decision(decision, all)
 
     # Checkpoints.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from lightning.pytorch.strategies import DDPStrategy
+import torch.distributed as dist
 from torch import Tensor
 
 from lightning_sgd._tensors.distributed import gather
@@ -19,44 +19,31 @@ REDUCTIONS = ("mean", "avg", "sum")
 """Reductions of which there is a robust form."""
 
 
-class RobustReduce(DDPStrategy):
-    """Takes medians over the ranks instead of means, and majorities instead of unanimity, if asked to."""
+class RobustReduce:
+    """Takes medians over the ranks instead of means, and majorities instead of unanimity.
 
-    robust_metrics = False
+    Args:
+        group: The process group whose values are reduced; ``None`` for that of Lightning.
+    """
 
-    def reduce(
-        self, tensor: Tensor, group: Any | None = None, reduce_op: Any | None = "mean"
-    ) -> Tensor:
-        """Reduce a logged value over the ranks, as DDP does or to the median of the finite values.
+    def __init__(self, group: dist.ProcessGroup | None = None) -> None:
+        self.group = group
 
-        Args:
-            tensor: Value of this rank.
-            group: Process group; by default of all ranks.
-            reduce_op: ``mean`` or ``sum``; others are reduced as in DDP.
-        """
+    def reduce(self, tensor: Tensor, reduce_op: Any) -> Tensor | None:
+        """Return the median of the finite values, or its multiple for a sum; ``None`` for other reductions."""
         # Lightning passes a word, torch's users an enumeration whose text ends in the word.
         name = str(reduce_op).rsplit(".", 1)[-1].lower()
-        is_robust = self.robust_metrics and self.world_size > 1 and name in REDUCTIONS
-        if not is_robust or not isinstance(tensor, Tensor):
-            return super().reduce(tensor, group, reduce_op)
-        rows = self._gather(tensor, group)
+        if name not in REDUCTIONS or not isinstance(tensor, Tensor):
+            return None
+        rows = self._gather(tensor)
         is_floating = tensor.is_floating_point()
         usual = finite_median(rows.double()).to(tensor) if is_floating else most_frequent(rows)
-        # A sum of that many usual values: a wrong rank can change it no more than the median.
+        # A sum of that many usual values: a faulty rank can change it no more than the median.
         return usual * len(rows) if name == "sum" else usual
 
-    def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:  # noqa: A002  # as in the base
-        """Decide by majority if metrics are robust; else as DDP does.
+    def decide(self, decision: bool, device: torch.device) -> bool:
+        """Return the decision of the majority."""
+        return is_majority(self._gather(torch.tensor(int(decision), device=device)).bool().tolist())
 
-        Args:
-            decision: Decision of this rank.
-            all: Whether DDP asks for all ranks, or for any.
-        """
-        if not self.robust_metrics or self.world_size == 1:
-            return super().reduce_boolean_decision(decision, all)
-        votes = self._gather(torch.tensor(int(decision), device=self.root_device), None)
-        return is_majority(votes.bool().tolist())
-
-    def _gather(self, tensor: Tensor, group: Any | None) -> Tensor:
-        num_ranks = torch.distributed.get_world_size(group)
-        return gather(tensor, num_ranks, group)
+    def _gather(self, tensor: Tensor) -> Tensor:
+        return gather(tensor, dist.get_world_size(self.group), self.group)
