@@ -26,6 +26,7 @@ from typing import Any
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
+
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.strategies import DDPStrategy, Strategy
@@ -37,11 +38,12 @@ from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import (
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_sgd import GossipPGAStrategy, LocalSGDStrategy, OverlapLocalSGDStrategy
+from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._lightning.signals import SIGTERM_HOOK
 from lightning_sgd._run.protocols import CountsTraffic
 from lightning_sgd._system.processes import START_METHOD
 from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
-from lightning_sgd.strategies._base.preemption import SIGTERM_HOOK
 
 WARM_UP = 10
 SELDOM = 100
@@ -104,13 +106,12 @@ class HeardDDP(DDPStrategy):
         """Reduce the number of Lightning's broadcasts."""
         assert self.lightning_module is not None
         loop, batches = self.lightning_module.trainer.fit_loop.epoch_loop, count(1)
-        check = getattr(loop, SIGTERM_HOOK)
 
-        def check_seldom() -> None:
+        def check_seldom(check: Callable[[], None]) -> None:
             if next(batches) % self.sigterm_every_n_batches == 0:
                 check()
 
-        setattr(loop, SIGTERM_HOOK, check_seldom)
+        Patches().wrap(loop, SIGTERM_HOOK, check_seldom)
 
 
 def post_local_sgd(period: int, **settings: Any) -> Strategy:

@@ -61,6 +61,7 @@ class RandomStates(Callback):
         """Keep the states of this rank until the first batch."""
         ranks = checkpoint["callbacks"].get(self.state_key, {}).get("ranks", ())
         if trainer.state.fn == TrainerFn.FITTING and len(ranks) == trainer.world_size:
+            self._release()
             self._pending = PendingRandomStates(trainer, ranks[trainer.global_rank], checkpoint)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:

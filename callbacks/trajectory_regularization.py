@@ -15,6 +15,7 @@ from torch.utils.hooks import RemovableHandle
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, expect_lightning, is_finite_at_least
+from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._run.log import announce
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import refuse_cut_gradients
@@ -103,7 +104,8 @@ class TrajectoryRegularization(Callback):
     @property
     def state_key(self) -> str:
         """Tells instances with different settings apart in a checkpoint."""
-        return self._generate_state_key(
+        return make_state_key(
+            self,
             lambda_w=self.lambda_w,
             inner_steps=self.inner_steps,
             inner_lr_decay=self.inner_lr_decay,

@@ -25,6 +25,8 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
+from lightning_sgd._lightning.modules import before_batch_transfer
+from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._run.random_states import random_states, set_random_states
 from lightning_sgd._tensors.batches import clone_batch, loader_batch_size, loss_of
 from lightning_sgd._tensors.devices import seed_torch, to_host
@@ -339,9 +341,9 @@ def side_effect_free(
         train_mode: Whether dropout and batch normalisation behave as in training, or as in evaluation.
         loader: The data loader from which batches are taken.
     """
-    with module_state_kept(module, loader):
-        vars(module)["log"] = _log_nothing
-        vars(module)["log_dict"] = _log_nothing
+    with module_state_kept(module, loader), Patches() as patches:
+        patches.replace(module, "log", _log_nothing)
+        patches.replace(module, "log_dict", _log_nothing)
         for part in module.modules():
             part.training = part.training and train_mode
         yield
@@ -374,5 +376,5 @@ def load_samples(loader: DataLoader[Any], indices: list[int]) -> Any:
 def to_device(batch: Any, trainer: Trainer) -> Any:
     """Prepare a batch as the training loop does: convert its precision, and run the batch-transfer hooks."""
     batch = trainer.precision_plugin.convert_input(batch)
-    batch = trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
+    batch = before_batch_transfer(trainer.lightning_module, batch)
     return trainer.strategy.batch_to_device(batch, dataloader_idx=0)

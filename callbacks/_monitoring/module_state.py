@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from lightning_sgd._lightning.modules import is_compiled
 from lightning_sgd.callbacks._monitoring.copy_on_write import copy_on_write, restore_all
 
 Undo: TypeAlias = Callable[[], object]
@@ -45,8 +46,8 @@ _LIBRARIES = {
 }
 """Objects of these packages are machinery, not state of a training step; modules, data sets and samplers are."""
 _HOOKS = vars(nn.Module()).keys() - {"_parameters", "_buffers", "_modules"}
-_COMPILED = "_compiler_ctx", "_orig_mod", "_compiled_call_impl"
-"""Attributes that Lightning, ``torch.compile`` and ``Module.compile`` set on a compiled module."""
+_COMPILED = "_orig_mod", "_compiled_call_impl"
+"""Attributes that ``torch.compile`` and ``Module.compile`` set on a compiled module."""
 _CONTAINERS = (list, dict, set, deque, bytearray)
 _GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 
@@ -179,8 +180,9 @@ def _is_dense(value: object) -> bool:
 
 def _watched(state: list[Any]) -> dict[int, Tensor]:
     """Return the frozen parameters that are copied on write, by identity; none if compiled code might write unseen."""
-    modules = (value for value in state if isinstance(value, nn.Module))
-    if any(getattr(module, name, None) is not None for module in modules for name in _COMPILED):
+    modules = [value for value in state if isinstance(value, nn.Module)]
+    marks = (getattr(module, name, None) for module in modules for name in _COMPILED)
+    if any(map(is_compiled, modules)) or any(mark is not None for mark in marks):
         return {}
     params = (value for value in state if isinstance(value, nn.Parameter))
     return {id(param): param for param in params if not param.requires_grad and _is_dense(param)}

@@ -16,6 +16,7 @@ from lightning.pytorch.utilities import rank_zero_info
 
 from lightning_sgd._compat.aliases import without_duplicates
 from lightning_sgd._inputs.validation import expect, expect_lightning
+from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._run.log import announce, keep_metrics, log_metrics, logger_names
 from lightning_sgd._run.preflight import ENOUGH_LOOKS, preflight
@@ -206,7 +207,7 @@ class Monitor(Callback):
     @property
     def state_key(self) -> str:
         """The name of this instance in a checkpoint."""
-        return self._generate_state_key(**self.identity())
+        return make_state_key(self, **self.identity())
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Expect a checkpoint after this hook, for this stage only: ``trainer.test`` restores callbacks, too."""

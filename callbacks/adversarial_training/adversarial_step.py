@@ -18,6 +18,7 @@ from torch.nn.functional import cross_entropy, kl_div, log_softmax
 from torch.nn.parallel import DistributedDataParallel
 
 from lightning_sgd._inputs.validation import Words, expect, warn_at_user_line
+from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._tensors.batches import (
     BatchPlaces,
     ModelCall,
@@ -26,7 +27,6 @@ from lightning_sgd._tensors.batches import (
     with_value_at,
 )
 from lightning_sgd._tensors.devices import upload
-from lightning_sgd.callbacks._training.patched_attributes import PatchedAttributes
 from lightning_sgd.functional.adversarial.criterion import Criterion, model_outputs
 from lightning_sgd.functional.adversarial.frozen import frozen
 from lightning_sgd.functional.adversarial.lp_attack import LpAttack, criterion_of, perturbation_set
@@ -271,12 +271,9 @@ class AdversarialStep:
             return None if output is None else output + term
 
         # Within `training_step`, so that DDP sees one forward pass.
-        patches = PatchedAttributes()
-        patches.wrap(self.module, "training_step", with_second_term)
-        try:
+        with Patches() as patches:
+            patches.wrap(self.module, "training_step", with_second_term)
             return train_on(batch.content)
-        finally:
-            patches.restore()
 
 
 def _classifier(attack: LpAttack, outputs: Tensor, targets: Tensor) -> Criterion:

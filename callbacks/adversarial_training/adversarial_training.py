@@ -15,11 +15,12 @@ from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect_lightning
+from lightning_sgd._lightning.checkpoints import make_state_key
+from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._run.log import announce, logger_names
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.worker_results import WorkerResults
-from lightning_sgd.callbacks._training.patched_attributes import PatchedAttributes
 from lightning_sgd.callbacks.adversarial_training.adversarial_step import (
     AdversarialStep,
     ForwardFunction,
@@ -128,8 +129,13 @@ class AdversarialTraining(Callback):
         self.keys, self.forward_fn = (input_key, target_key), forward_fn
         check_settings(attack, self.eval_attack, objective, ratio, beta, num_eval_batches)
         # Computed once, because Lightning asks for it in every hook.
-        self._state_key = self._generate_state_key(
-            norm=attack.norm, eps=attack.eps, steps=attack.steps, objective=objective, ratio=ratio
+        self._state_key = make_state_key(
+            self,
+            norm=attack.norm,
+            eps=attack.eps,
+            steps=attack.steps,
+            objective=objective,
+            ratio=ratio,
         )
         self._is_passive, self._restored = False, False
         self.num_batches = 0
@@ -138,7 +144,7 @@ class AdversarialTraining(Callback):
         self.curve: RobustCurve | None = None
         self._step: AdversarialStep | None = None
         self._evaluation: RobustEvaluation | None = None
-        self._patches = PatchedAttributes()
+        self._patches = Patches()
         self._worker_results = WorkerResults()
 
     @property
@@ -278,7 +284,7 @@ class AdversarialTraining(Callback):
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Release the loop, draw the robust curve, and announce what was found."""
-        self._patches.restore()
+        self._patches.remove()
         if self._is_passive:
             rank_zero_info("AdversarialTraining: see the earlier instance.")
             return
@@ -299,11 +305,11 @@ class AdversarialTraining(Callback):
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
         """Release the loop."""
-        self._patches.restore()
+        self._patches.remove()
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Release the loop and the module."""
-        self._patches.restore()
+        self._patches.remove()
         self._step, self._evaluation = None, None
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -344,7 +350,7 @@ class AdversarialTraining(Callback):
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out what belongs to one training."""
-        of_training = {"_step": None, "_evaluation": None, "_patches": PatchedAttributes()}
+        of_training = {"_step": None, "_evaluation": None, "_patches": Patches()}
         return {**self.__dict__, **of_training}
 
     # Messages.

@@ -19,6 +19,7 @@ from lightning_sgd._inputs.validation import (
     is_whole,
     warn_no_effect,
 )
+from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._run.length import count_steps
 from lightning_sgd._run.log import announce, log_metrics
 from lightning_sgd._run.preflight import preflight
@@ -185,7 +186,7 @@ class BatchSizeDoubling(Callback):
     def state_key(self) -> str:
         """Tells instances with different settings apart in a checkpoint."""
         names = "every", "unit", "plan", "when", "mode"
-        return self._generate_state_key(**{name: getattr(self, name) for name in names})
+        return make_state_key(self, **{name: getattr(self, name) for name in names})
 
     @property
     def batch_size(self) -> int:

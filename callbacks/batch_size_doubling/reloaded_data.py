@@ -7,7 +7,8 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 from lightning_sgd._inputs.validation import Words, expect
-from lightning_sgd.callbacks._training.patched_attributes import PatchedAttributes
+from lightning_sgd._lightning.loops import data_source, discard_train_dataloader
+from lightning_sgd._lightning.patches import Patches
 from lightning_sgd.data.effective_batch import effective_batch_size
 
 _REMEDY = (
@@ -29,7 +30,7 @@ class ReloadedData:
 
     def __init__(self, trainer: Any, factor: int) -> None:
         self._trainer = trainer  # connectors set attributes that the class does not declare
-        source = trainer.fit_loop._data_source
+        source = data_source(trainer)
         modules = trainer.datamodule, trainer.lightning_module
         owners = [x for x in modules if x is not None and (_size(x) or _size(x.hparams))]
         got = Words("'reload' for data without the attribute `batch_size`")
@@ -37,13 +38,13 @@ class ReloadedData:
         got = Words("'reload' for a loader passed to `fit`")
         expect(source.is_module(), "mode", "'accumulate'", got, _REMEDY)
         self._owner, self._batch_size = owners[0], _size(owners[0])
-        self._patches = PatchedAttributes()
-        self._patches.replace_attribute(trainer, "reload_dataloaders_every_n_epochs", 1)
+        self._patches = Patches()
+        self._patches.replace(trainer, "reload_dataloaders_every_n_epochs", 1)
         self._patches.wrap(trainer.fit_loop, "setup_data", self._load)
         self.multiply(factor)
         if factor > 1:
             # `estimated_stepping_batches` may have loaded the data at the initial size.
-            trainer.fit_loop._combined_loader = None
+            discard_train_dataloader(trainer)
 
     def multiply(self, factor: int) -> None:
         """Load batches of ``factor`` times the initial size from the next epoch on."""
@@ -62,7 +63,7 @@ class ReloadedData:
     def restore(self) -> None:
         """Restore the batch size and the trainer."""
         self.multiply(1)
-        self._patches.restore()
+        self._patches.remove()
 
     def _load(self, setup_data: Callable[[], None]) -> None:
         trainer, hparams = self._trainer, self._owner.hparams

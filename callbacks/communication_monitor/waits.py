@@ -10,7 +10,9 @@ import torch
 from lightning.pytorch import Trainer
 from torch import Tensor, nn
 
-from lightning_sgd.strategies._base.preemption import SIGTERM_HOOK
+from lightning_sgd._lightning.loops import training_results
+from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._lightning.signals import SIGTERM_HOOK
 from lightning_sgd.strategies._comm.stopwatch import Stopwatch
 
 WRAPPERS = {"DistributedDataParallel", "FullyShardedDataParallel"}
@@ -40,12 +42,10 @@ class Waits:
     def __init__(self, trainer: Trainer) -> None:
         self.place = "initial weights"
         self._watch = Stopwatch.of(trainer.strategy.root_device)
-        self._loop = trainer.fit_loop.epoch_loop
-        self._check_signals = getattr(self._loop, SIGTERM_HOOK, None)
-        if self._check_signals is not None:
-            # By `__dict__`, because mypy takes a method that is assigned for a mistake.
-            self._loop.__dict__[SIGTERM_HOOK] = self._timed_check
-        self._loop._results.__dict__["log"] = _uncompiled(self._timed_log)
+        self._results = training_results(trainer)
+        self._patches = Patches()
+        self._patches.wrap(trainer.fit_loop.epoch_loop, SIGTERM_HOOK, self._timed_check)
+        self._patches.replace(self._results, "log", _uncompiled(self._timed_log))
         self._handles = list(self._hook_entries(trainer.strategy.model))
 
     @property
@@ -70,23 +70,21 @@ class Waits:
         """Remove all hooks, when no batch follows."""
         while self._handles:
             self._handles.pop().remove()
-        self._loop.__dict__.pop(SIGTERM_HOOK, None)
-        self._loop._results.__dict__.pop("log", None)
+        self._patches.remove()
 
     def _start(self, place: str) -> None:
         self.place = place
         self._watch.start()
 
-    def _timed_check(self) -> None:
-        assert self._check_signals is not None
+    def _timed_check(self, check_signals: Callable[[], None]) -> None:
         self._start("stop signals")
         try:
-            self._check_signals()
+            check_signals()
         finally:
             self._watch.stop()
 
     def _timed_log(self, *args: Any, **kwargs: Any) -> None:
-        results = self._loop._results
+        results = self._results
         # Callbacks before this one may log while the wait for gradients has not been ended.
         is_timed = kwargs.get("sync_dist") and not self.is_waiting
         if is_timed:

@@ -8,15 +8,16 @@ from contextlib import contextmanager
 import torch
 from lightning.pytorch import LightningModule, Trainer
 
+from lightning_sgd._lightning.loops import data_source
+from lightning_sgd._lightning.patches import Patches
 from lightning_sgd.callbacks._monitoring.extra_batches import side_effect_free
-from lightning_sgd.callbacks._training.patched_attributes import PatchedAttributes
 
 
 def replace_train_dataloader(
-    trainer: Trainer, patches: PatchedAttributes, replace: Callable[[object], object]
+    trainer: Trainer, patches: Patches, replace: Callable[[object], object]
 ) -> None:
     """Replace the training data loader, whether Lightning gets it from an argument, the module or a data module."""
-    patches.wrap(trainer.fit_loop._data_source, "dataloader", lambda original: replace(original()))
+    patches.wrap(data_source(trainer), "dataloader", lambda original: replace(original()))
 
 
 @contextmanager

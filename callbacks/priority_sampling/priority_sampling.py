@@ -18,12 +18,13 @@ from lightning_sgd._inputs.validation import (
     expect_lightning,
     warn_no_effect,
 )
+from lightning_sgd._lightning.checkpoints import make_state_key
+from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._run.length import num_training_epochs, num_training_steps, run_progress
 from lightning_sgd._run.log import announce, is_log_due, log_metrics, logger_names
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._tensors.distributed import gather_numbers
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
-from lightning_sgd.callbacks._training.patched_attributes import PatchedAttributes
 from lightning_sgd.callbacks.priority_sampling.borrowed import replace_train_dataloader
 from lightning_sgd.callbacks.priority_sampling.fingerprint import differ, fingerprint_of
 from lightning_sgd.callbacks.priority_sampling.report import STEM, draw_priorities
@@ -192,12 +193,12 @@ class PrioritySampling(Callback):
         name = score if isinstance(score, str) else score.__name__
         rule = None if selection is None else type(selection).__name__
         # Computed once, because Lightning asks for it in every hook.
-        self._state_key = self._generate_state_key(
-            score=name, beta=self.beta, selection=rule, seed=self.seed, **self.settings
+        self._state_key = make_state_key(
+            self, score=name, beta=self.beta, selection=rule, seed=self.seed, **self.settings
         )
         self.run: PriorityRun | None = None
         self._arrived: deque[BatchRows] = deque()
-        self._patches = PatchedAttributes()
+        self._patches = Patches()
         self._restored: dict[str, Any] | None = None
         self._is_passive, self._warned = False, False
         self._is_data_checked = True  # stays so with the user's own sampler
@@ -384,7 +385,7 @@ class PrioritySampling(Callback):
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out what belongs to one training."""
-        of_training = {"run": None, "_patches": PatchedAttributes(), "_restored": None}
+        of_training = {"run": None, "_patches": Patches(), "_restored": None}
         return {**self.__dict__, **of_training, "_arrived": deque()}
 
     # Small things.
@@ -396,7 +397,7 @@ class PrioritySampling(Callback):
         return {**self.settings, **{name: getattr(self, name) for name in (*names, *more)}}
 
     def _release(self) -> None:
-        self._patches.restore()
+        self._patches.remove()
         if self.run is not None:
             self.run.listener.stop()
             self.run.transfer.end()

@@ -22,6 +22,7 @@ from lightning_sgd._inputs.validation import (
     expect_whole,
     warn_no_effect,
 )
+from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._run.log import announce
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import HasReplicas, SharesWeights
@@ -163,7 +164,7 @@ class TailAveraging(Callback):
     def state_key(self) -> str:
         """Tells instances with different averages apart in a checkpoint."""
         names = "kind", "start", "every_n_steps", "decay"
-        return self._generate_state_key(**{name: getattr(self, name) for name in names})
+        return make_state_key(self, **{name: getattr(self, name) for name in names})
 
     @property
     def num_averaged(self) -> int:

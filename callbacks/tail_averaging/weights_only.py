@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import cache, wraps
+from functools import cache
 from typing import Any
 
 from lightning.pytorch import Trainer
-from lightning.pytorch.trainer.connectors.checkpoint_connector import _CheckpointConnector
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import warn_at_user_line
-from lightning_sgd.callbacks._training.patched_attributes import PatchedAttributes
+from lightning_sgd._lightning.checkpoints import (
+    watch_weights_only_checkpoints,
+    wrap_dump_checkpoint,
+)
+from lightning_sgd._lightning.patches import Patches
 
 
 class WeightsOnlyCheckpoints:
     """Replaces entries of ``state_dict`` in the weights-only checkpoints of a trainer."""
 
     def __init__(self) -> None:
-        self._patches = PatchedAttributes()
+        self._patches = Patches()
 
     def attach(self, trainer: Trainer, get_values: Callable[[], Mapping[str, Tensor]]) -> None:
         """Save what ``get_values`` returns, which all ranks call together, until :meth:`detach`."""
@@ -30,31 +33,27 @@ class WeightsOnlyCheckpoints:
             return checkpoint
 
         self.detach()
-        self._patches.wrap(trainer._checkpoint_connector, "dump_checkpoint", dump)
+        wrap_dump_checkpoint(self._patches, trainer, dump)
 
     def detach(self) -> None:
         """Restore Lightning's behavior."""
-        self._patches.restore()
+        self._patches.remove()
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave the trainer out of copies."""
-        return {"_patches": PatchedAttributes()}
+        return {"_patches": Patches()}
 
 
 @cache
 def check_saves_after_fit(check: Callable[[Trainer, Mapping[str, Any]], None]) -> None:
     """Pass ``check`` the ``state_dict`` of every weights-only checkpoint that is saved outside a run."""
-    # On the class: if `fit` forks or spawns, no hook ever runs in the main process, so its trainer is out of reach.
-    original = _CheckpointConnector.dump_checkpoint
 
-    @wraps(original)
-    def dump(self: _CheckpointConnector, weights_only: bool | None = None) -> dict[str, Any]:
-        checkpoint = original(self, weights_only)
-        if weights_only and self.trainer.state.finished:
-            check(self.trainer, checkpoint.get("state_dict", {}))
-        return checkpoint
+    def after_fit(trainer: Trainer, checkpoint: dict[str, Any]) -> None:
+        if trainer.state.finished:
+            check(trainer, checkpoint.get("state_dict", {}))
 
-    _CheckpointConnector.dump_checkpoint = dump  # type: ignore[method-assign]  # see above
+    # For all trainers, and for good: if `fit` forks or spawns, no hook ever runs in the main process.
+    watch_weights_only_checkpoints(Patches(), after_fit)
 
 
 def warn_unless_average(state: Mapping[str, Any], values: Mapping[str, Tensor]) -> None:

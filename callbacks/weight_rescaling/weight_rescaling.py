@@ -19,6 +19,7 @@ from lightning_sgd._inputs.validation import (
     is_finite_at_least,
     warn_at_user_line,
 )
+from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._run.log import announce, is_log_due, log_metrics, logger_names
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._tensors.devices import to_host
@@ -175,8 +176,8 @@ class WeightRescaling(Callback):
     def state_key(self) -> str:
         """Tells instances with different settings apart in a checkpoint."""
         interval = [self.every_n_steps, self.every_n_epochs]
-        return self._generate_state_key(
-            **self.settings._asdict(), interval=interval, layers=self.patterns
+        return make_state_key(
+            self, **self.settings._asdict(), interval=interval, layers=self.patterns
         )
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:

@@ -19,6 +19,7 @@ from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning.pytorch.trainer.states import TrainerFn
 
 from lightning_sgd._inputs.validation import InputError
+from lightning_sgd._lightning.loops import data_source
 from lightning_sgd._run.log import is_remote
 from lightning_sgd._tensors.distributed import gather_texts
 
@@ -30,13 +31,14 @@ FILE_LOGGERS = (CSVLogger, TensorBoardLogger)
 
 def check_data_loader(trainer: Trainer) -> None:
     """Raise if the running entry point of the Trainer has no data loader."""
-    loop, limit = {
-        TrainerFn.FITTING: (trainer.fit_loop, trainer.limit_train_batches),
-        TrainerFn.VALIDATING: (trainer.validate_loop, trainer.limit_val_batches),
-        TrainerFn.TESTING: (trainer.test_loop, trainer.limit_test_batches),
-        TrainerFn.PREDICTING: (trainer.predict_loop, trainer.limit_predict_batches),
-    }[trainer.state.fn or TrainerFn.FITTING]
-    source = loop._data_source  # type: ignore[attr-defined]  # every loop has it, but their base class does not
+    entry_point = trainer.state.fn or TrainerFn.FITTING
+    limit = {
+        TrainerFn.FITTING: trainer.limit_train_batches,
+        TrainerFn.VALIDATING: trainer.limit_val_batches,
+        TrainerFn.TESTING: trainer.limit_test_batches,
+        TrainerFn.PREDICTING: trainer.limit_predict_batches,
+    }[entry_point]
+    source = data_source(trainer, entry_point)
     if limit != 0 and not source.is_defined():
         raise MisconfigurationException(about_missing_loader(source.name, source.instance))
 

@@ -21,6 +21,7 @@ from lightning.pytorch.utilities import rank_zero_info
 from torch.nn.parameter import is_lazy
 
 from lightning_sgd._inputs.validation import warn_at_user_line
+from lightning_sgd._lightning.loops import is_accumulating, num_stepped_batches
 from lightning_sgd._system.commands import FINDINGS
 from lightning_sgd._system.files import atomic_path
 
@@ -68,7 +69,7 @@ def log_metrics(trainer: Trainer, values: Mapping[str, float], num_uncounted: in
         values: Values by metric key.
         num_uncounted: 1 in the hooks of a batch that stepped, which Lightning counts only after them.
     """
-    step = max(0, trainer.fit_loop.epoch_loop._batches_that_stepped + num_uncounted - 1)
+    step = max(0, num_stepped_batches(trainer) + num_uncounted - 1)
     for logger in trainer.loggers:
         with reporting(trainer, f"{type(logger).__name__} failed to log metrics"):
             logger.log_metrics(dict(values), step=step)
@@ -83,10 +84,9 @@ def keep_metrics(trainer: Trainer, values: Mapping[str, float]) -> None:
 
 def is_log_due(trainer: Trainer) -> bool:
     """Decide as Lightning does whether to log after this batch: once per batch that steps, however many optimizers."""
-    loop = trainer.fit_loop.epoch_loop
     every: int = trainer.log_every_n_steps  # type: ignore[attr-defined]  # set by a connector
-    num_stepped = loop._batches_that_stepped + 1
-    return bool(every and not loop._should_accumulate() and num_stepped % every == 0)
+    num_stepped = num_stepped_batches(trainer) + 1
+    return bool(every and not is_accumulating(trainer) and num_stepped % every == 0)
 
 
 def logger_names(trainer: Trainer) -> str:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
 
+from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._tensors.devices import torch_generators_kept, with_generator
 
 if TYPE_CHECKING:
@@ -90,8 +91,7 @@ class PendingRandomStates:
         loop = checkpoint.get("loops", {}).get("fit_loop", {})
         progress = loop.get("epoch_loop.batch_progress", {})
         self.is_between_epochs = bool(progress.get("is_last_batch", False))
-        # Attributes of the instances, because Lightning has no hook before an iterator is created.
-        self._watched = (trainer.strategy, trainer.fit_loop.epoch_loop)
+        self._patches = Patches()
         if self.is_between_epochs:
             self._restore_before_iterators(trainer)
 
@@ -103,27 +103,24 @@ class PendingRandomStates:
 
     def release(self) -> None:
         """Remove the hooks from the trainer."""
-        strategy, loop = self._watched
-        strategy.__dict__.pop("process_dataloader", None)
-        loop.__dict__.pop("on_run_start", None)
+        self._patches.remove()
 
     def _restore_before_iterators(self, trainer: Trainer) -> None:
-        strategy, loop = trainer.strategy, trainer.fit_loop.epoch_loop
-        process, start = strategy.process_dataloader, loop.on_run_start
+        loop = trainer.fit_loop.epoch_loop
 
-        def process_dataloader(dataloader: object) -> object:
+        def process_dataloader(process: Callable[[object], object], dataloader: object) -> object:
             # The last call of the strategy before the first iterator. Loaders of a validation come later.
             if trainer.training:
                 set_random_states(self.states, self._device)
             return process(dataloader)
 
-        def on_run_start(data_fetcher: Any) -> None:
+        def on_run_start(start: Callable[[Any], None], data_fetcher: Any) -> None:
             # A checkpoint of the validation after the last batch: Lightning ends the old epoch without a batch, and
             # creates a second iterator under the condition that its own method has.
             if not loop.restarting and not trainer.fit_loop.is_resuming:
                 set_random_states(self.states, self._device)
             start(data_fetcher)
 
-        # By `__dict__`, because mypy takes a method that is assigned for a mistake.
-        strategy.__dict__["process_dataloader"] = process_dataloader
-        loop.__dict__["on_run_start"] = on_run_start
+        # Lightning has no hook before an iterator is created.
+        self._patches.wrap(trainer.strategy, "process_dataloader", process_dataloader)
+        self._patches.wrap(loop, "on_run_start", on_run_start)

@@ -25,6 +25,7 @@ from lightning.pytorch.strategies import DDPStrategy
 from rich.filesize import decimal
 from torch.utils._pytree import tree_leaves
 
+from lightning_sgd._lightning.launchers import launch_as_scripts
 from lightning_sgd._run.preflight import Finding, examine_settings
 from lightning_sgd._tensors.distributed import local_part
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
@@ -163,8 +164,7 @@ def _run_rank(folder: str, *words: str) -> None:
     strategy = built.trainer.strategy
     if isinstance(strategy, DDPStrategy):
         # Forked or spawned ranks would not return here with their findings.
-        strategy._start_method = "popen"
-        strategy._configure_launcher()
+        launch_as_scripts(strategy)
     rows = [astuple(finding) for finding in dry_run(built)]
     Path(folder, f"{built.trainer.global_rank}.json").write_text(json.dumps(rows), encoding="utf-8")
 

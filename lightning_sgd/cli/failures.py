@@ -14,6 +14,8 @@ from lightning.pytorch.trainer.states import TrainerFn
 from torch.multiprocessing.spawn import ProcessRaisedException
 
 from lightning_sgd._inputs.validation import InputError
+from lightning_sgd._lightning.checkpoints import resolve_checkpoint_path
+from lightning_sgd._lightning.cli import config_value
 from lightning_sgd._run.checkpoint_checks import check_checkpoint, reject, reject_weights_only
 from lightning_sgd._run.checks import about_missing_loader
 
@@ -64,8 +66,5 @@ def reject_unreadable(path: str, cause: str) -> NoReturn:
 
 def _resolved_path(cli: LightningCLI) -> str:
     """Return the file behind a name such as ``last``, even if only a forked rank has resolved it."""
-    given, command = cli._get(cli.config, "ckpt_path"), TrainerFn(cli.subcommand)
-    resolve = cli.trainer._checkpoint_connector._parse_ckpt_path
-    return str(
-        cli.trainer.ckpt_path or resolve(command, given, model_provided=True, model_connected=True)
-    )
+    given, command = config_value(cli, "ckpt_path"), TrainerFn(cli.subcommand)
+    return str(cli.trainer.ckpt_path or resolve_checkpoint_path(cli.trainer, command, given))

@@ -13,6 +13,8 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.cli import SaveConfigCallback
 from lightning.pytorch.loggers import CSVLogger, Logger
 
+from lightning_sgd._lightning.loops import num_stepped_batches
+from lightning_sgd._lightning.modules import logger_prefix
 from lightning_sgd._run.checks import about_folder, default_folder
 
 METRICS = "metrics.csv"
@@ -37,7 +39,7 @@ class ContinueLog(Callback):
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:  # noqa: ARG002  # as Lightning calls it
         """Replay the metrics logged before the checkpoint."""
-        num_done = trainer.fit_loop.epoch_loop._batches_that_stepped
+        num_done = num_stepped_batches(trainer)
         rows, self.rows = self.rows, []
         if not trainer.is_global_zero or trainer.ckpt_path is None:
             return
@@ -61,7 +63,7 @@ def log_beside_training(trainer: Trainer, command: str) -> None:
     def beside(logger: Logger) -> Logger:
         if not isinstance(logger, CSVLogger) or not _has(logger.log_dir, METRICS):
             return logger
-        return CSVLogger(logger.log_dir, name=command, prefix=logger._prefix)
+        return CSVLogger(logger.log_dir, name=command, prefix=logger_prefix(logger))
 
     before, trainer.loggers = trainer.loggers, list(map(beside, trainer.loggers))
     if trainer.loggers[:1] != before[:1]:

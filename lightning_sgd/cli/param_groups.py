@@ -11,18 +11,16 @@ from torch import nn
 from torch.optim import Optimizer
 
 from lightning_sgd._inputs.validation import Words, expect, warn_no_effect
+from lightning_sgd._lightning.cli import OptimizerHookMixin, config_value
+from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._run.log import announce
 from lightning_sgd.optimizers import param_groups
 
 if TYPE_CHECKING:
-    from lightning.pytorch.cli import LightningArgumentParser, LightningCLI
-
-    Base = LightningCLI
-else:
-    Base = object
+    from lightning.pytorch.cli import LightningArgumentParser
 
 
-class ParamGroupsMixin(Base):
+class ParamGroupsMixin(OptimizerHookMixin):
     """Add optimizer parameter groups to a LightningCLI config. See :func:`~lightning_sgd.param_groups`.
 
     List the mixin first: ``class MyCLI(ParamGroupsMixin, LightningCLI): ...``. The config then accepts the keys
@@ -49,12 +47,12 @@ class ParamGroupsMixin(Base):
             help="If false, disable weight decay for biases, normalization layers and scale parameters.",
         )
 
-    def _add_configure_optimizers_method_to_model(self, subcommand: str | None) -> None:
+    def _attach_optimizer(self, subcommand: str | None) -> None:
         """Build the optimizer from groups; LightningCLI passes it what ``parameters()`` of the model returns."""
-        groups = self._get(self.config_init, "param_groups") or []
-        decays = self._get(self.config_init, "decay_norms_and_biases")
+        groups = config_value(self, "param_groups", instantiated=True) or []
+        decays = config_value(self, "decay_norms_and_biases", instantiated=True)
         if not groups and decays:
-            super()._add_configure_optimizers_method_to_model(subcommand)
+            super()._attach_optimizer(subcommand)
             return
         model = self.model
         made = param_groups(model, groups, decay_norms_and_biases=decays)
@@ -65,12 +63,9 @@ class ParamGroupsMixin(Base):
             # Copies, because torch writes into what it gets.
             return [dict(group) for group in made]
 
-        # As an attribute of the object, which hides the method of its class.
-        vars(model)["parameters"] = parameters
-        try:
-            super()._add_configure_optimizers_method_to_model(subcommand)
-        finally:
-            del vars(model)["parameters"]
+        with Patches() as patches:
+            patches.replace(model, "parameters", parameters)
+            super()._attach_optimizer(subcommand)
         expect(
             bool(asked),
             "param_groups" if groups else "decay_norms_and_biases",
@@ -92,7 +87,7 @@ class ParamGroupsMixin(Base):
         )
         # Lightning asks for the code behind the attribute, and pickling for its name.
         told = update_wrapper(partial(_tell_and_configure, sentence, configure), configure)
-        model.configure_optimizers = MethodType(told, model)
+        Patches().replace(model, "configure_optimizers", MethodType(told, model))  # for good
 
 
 def _check_settings(optimizer: Optimizer, groups: list[dict[str, Any]]) -> None:

@@ -22,12 +22,13 @@ from lightning.pytorch.cli import (
     LRSchedulerTypeUnion,
     ReduceLROnPlateau,
 )
-from lightning.pytorch.strategies.launchers import _SubprocessScriptLauncher
 from lightning.pytorch.utilities.model_helpers import is_overridden
 from torch.optim import Optimizer
 from torch.utils.serialization import config as serialization
 
 from lightning_sgd._inputs.validation import InputError
+from lightning_sgd._lightning.cli import HookedCLI, config_value, subcommand_parser
+from lightning_sgd._lightning.launchers import launched_processes
 from lightning_sgd._run.checkpoint_checks import check_checkpoint, reject
 from lightning_sgd._run.checks import about_folder, about_folders
 from lightning_sgd.callbacks import RandomStates, average_of
@@ -83,7 +84,7 @@ class Switch(argparse.Action):
         """Store nothing."""
 
 
-class CommandLine(ParamGroupsMixin, LightningCLI):
+class CommandLine(ParamGroupsMixin, HookedCLI):
     """The commands ``fit``, ``validate``, ``test`` and ``predict``.
 
     Differences from LightningCLI:
@@ -130,10 +131,9 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
         try:
             yield
         except (InputError, UsageError) as error:
-            launcher = self.trainer.strategy.launcher if hasattr(self, "trainer") else None
-            if isinstance(launcher, _SubprocessScriptLauncher):
+            if hasattr(self, "trainer"):
                 # At exit: once Lightning notices a dead rank, it kills this process, too.
-                for process in launcher.procs:
+                for process in launched_processes(self.trainer.strategy):
                     atexit.register(process.kill)
             raise UsageError(str(error)) from error
 
@@ -143,10 +143,8 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
         # Each parser takes a while to make. A config in front of the command may have sections for several.
         return {self._command: found[self._command]} if self._command in found else found
 
-    def _prepare_subcommand_parser(
-        self, klass: type, subcommand: str, **kwargs: Any
-    ) -> LightningArgumentParser:
-        parser = super()._prepare_subcommand_parser(klass, subcommand, **kwargs)
+    def _build_parser(self, klass: type, subcommand: str, **kwargs: Any) -> LightningArgumentParser:
+        parser = super()._build_parser(klass, subcommand, **kwargs)
         # Lightning has an option of this name for the others, which prints their results.
         if subcommand in {"fit", "predict"}:
             help_text = "Show all messages from Lightning and the plug-ins."
@@ -188,26 +186,26 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
         callbacks: list[Callback] = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
         if self.subcommand != "fit":
             log_beside_training(trainer, str(self.subcommand))
-        elif self._get(self.config, "ckpt_path"):
+        elif config_value(self, "ckpt_path"):
             callbacks.insert(0, ContinueLog(trainer))
         is_there = any(isinstance(callback, RandomStates) for callback in callbacks)
-        if self._get(self.config, "save_random_states") and not is_there:
+        if config_value(self, "save_random_states") and not is_there:
             # The first one, so that nothing draws before the states are restored.
             callbacks.insert(0, RandomStates())
         return trainer
 
-    def _instantiate_trainer(self, config: dict[str, Any], callbacks: list[Callback]) -> Trainer:
+    def _build_trainer(self, config: dict[str, Any], callbacks: list[Callback]) -> Trainer:
         """Let ``enable_progress_bar=false`` override a progress bar in the config, which Lightning would reject."""
         if config.get("enable_progress_bar") is False and (listed := config.get("callbacks")):
             listed = listed if isinstance(listed, list) else [listed]
             config["callbacks"] = [each for each in listed if not isinstance(each, ProgressBar)]
-        return super()._instantiate_trainer(config, callbacks)
+        return super()._build_trainer(config, callbacks)
 
-    def _set_seed(self) -> None:
+    def _apply_seed(self) -> None:
         try:
-            super()._set_seed()
+            super()._apply_seed()
         except ValueError as error:
-            seed, source = self._get(self.config, "seed_everything"), "seed_everything"
+            seed, source = config_value(self, "seed_everything"), "seed_everything"
             if seed is True:
                 seed, source = os.environ.get("PL_GLOBAL_SEED"), "PL_GLOBAL_SEED"
             expected = f"expected an integer from 0 to {2**32 - 1}"
@@ -226,7 +224,7 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
         if self._is_quiet:
             self._console.enter_context(quiet_console())
 
-    def _parse_ckpt_path(self) -> None:
+    def _read_checkpoint(self) -> None:
         """Load the model's hyperparameters from the checkpoint, except those set on the command line."""
         prefix = f"{self.config.subcommand}.model"
         typed = [s.path[-1] for s in self._settings if s.path[0] == "model" and s.source is None]
@@ -253,15 +251,15 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
         try:
             # Lightning would read every tensor here, and again when it restores them.
             with serialization.patch({"load.mmap": True}):  # type: ignore[attr-defined]  # added at import
-                super()._parse_ckpt_path()
+                super()._read_checkpoint()
         except RuntimeError:  # the legacy format, or a file system without mmap
-            super()._parse_ckpt_path()
+            super()._read_checkpoint()
 
     def _explain(self, message: str, words: list[str]) -> str:
         command = next((word for word in words if word in self.subcommands()), "fit")
         settings = read_settings(words, command)
         try:
-            misspelling = find_misspelling(self._parser(command), settings, command)
+            misspelling = find_misspelling(subcommand_parser(self, command), settings, command)
         except (AttributeError, TypeError, ValueError):
             misspelling = None  # a search that fails must not hide the message that it explains
         return misspelling or one_line(message, settings, command)
@@ -288,14 +286,14 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
         if self._is_quiet and _is_ours(self.datamodule):
             warnings.filterwarnings("ignore", MANY_WORKERS)  # ends with the quiet console
 
-    def _run_subcommand(self, subcommand: str) -> None:
+    def _execute(self, subcommand: str) -> None:
         """Run the subcommand, reporting validation errors before the first batch as usage errors."""
         # Before other ranks start, and before the loggers create their folders.
         problem = about_folders(self.trainer, is_fit=subcommand == "fit")
         if problem := problem or about_config_folder(self.trainer, subcommand):
             raise UsageError(problem)
         try:
-            super()._run_subcommand(subcommand)
+            super()._execute(subcommand)
         except Exception as error:
             diagnose(error, self)
             if not isinstance(error, ValueError):
@@ -324,7 +322,7 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
 
     def before_fit(self) -> None:
         """Check before training that ``--test_after_fit`` will be able to run."""
-        if not self._get(self.config, "test_after_fit"):
+        if not config_value(self, "test_after_fit"):
             return
         if not is_overridden("test_step", self.model):
             raise UsageError(_cannot_test(self.model, "test_step"))
@@ -344,13 +342,13 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
         """Load the average of a checkpoint if asked to, and prepare the file of predictions for a table."""
         self._load_average()
         if isinstance(self.datamodule, TableDataModule):
-            file = PredictionFile(self._get(self.config, "predictions"), self.datamodule)
+            file = PredictionFile(config_value(self, "predictions"), self.datamodule)
             if problem := about_folder("predictions", str(file.path.parent)):
                 raise UsageError(problem)
             self.trainer.callbacks.append(file)  # type: ignore[attr-defined]  # set by a connector
 
     def _load_average(self) -> None:
-        if self._get(self.config, "use") is None:
+        if config_value(self, "use") is None:
             return
         settings = self.config_init[self.subcommand]
         if settings.ckpt_path is None:
@@ -362,7 +360,7 @@ class CommandLine(ParamGroupsMixin, LightningCLI):
 
     def after_fit(self) -> None:
         """Test if asked to; the same trainer writes into the same log."""
-        if self._get(self.config, "test_after_fit"):
+        if config_value(self, "test_after_fit"):
             self.trainer.test(
                 self.model, datamodule=self.datamodule, ckpt_path=self._best_checkpoint()
             )
@@ -407,7 +405,7 @@ class Preview(CommandLine):
             warnings.filterwarnings("ignore", "LightningCLI's args parameter")
             super().__init__(list(words))
 
-    def _run_subcommand(self, subcommand: str) -> None:
+    def _execute(self, subcommand: str) -> None:
         getattr(self, f"before_{subcommand}")()
 
 

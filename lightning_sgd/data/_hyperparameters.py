@@ -7,6 +7,12 @@ from typing import Any
 from lightning.pytorch import LightningModule
 from lightning.pytorch.core.mixins.hparams_mixin import HyperparametersMixin
 
+from lightning_sgd._lightning.modules import (
+    UNLOGGED_HYPERPARAMETERS,
+    attached_trainer,
+    logs_hyperparameters,
+)
+
 
 class DistinctHyperparameters(HyperparametersMixin):
     """Avoid the error that Lightning raises when it logs a name with two values, such as two seeds."""
@@ -16,16 +22,16 @@ class DistinctHyperparameters(HyperparametersMixin):
         """The hyperparameters to log. Those that clash start with ``data/`` or, failing that, ``model/``."""
         own = super().hparams_initial
         if isinstance(self, LightningModule):
-            prefix, other = "model", getattr(self._trainer, "datamodule", None)
+            prefix, other = "model", getattr(attached_trainer(self), "datamodule", None)
             if isinstance(other, DistinctHyperparameters):
                 return own
         else:
             prefix = "data"
             other = getattr(getattr(self, "trainer", None), "lightning_module", None)
-        if other is None or not other._log_hyperparams:
+        if other is None or not logs_hyperparameters(other):
             return own
         theirs = other.hparams_initial
-        for name in (own.keys() & theirs.keys()) - {"_class_path"}:  # which Lightning does not log
+        for name in (own.keys() & theirs.keys()) - UNLOGGED_HYPERPARAMETERS:
             if type(theirs[name]) is not type(own[name]) or theirs[name] != own[name]:
                 own[f"{prefix}/{name}"] = own.pop(name)
         return own

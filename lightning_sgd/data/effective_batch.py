@@ -8,6 +8,7 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.utilities import CombinedLoader
 
 from lightning_sgd._inputs.validation import expect
+from lightning_sgd._lightning.loops import data_source
 from lightning_sgd._tensors.batches import loader_batch_size
 
 
@@ -39,7 +40,7 @@ def effective_batch_size(trainer: Trainer) -> int:
 
 def _only_train_loader(trainer: Trainer) -> object:
     loaders: Any = trainer.train_dataloader
-    source = trainer.fit_loop._data_source
+    source = data_source(trainer)
     if loaders is None and source.instance is not None and source.is_defined():
         loaders = source.dataloader()
     expect(

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import torch
-from lightning.pytorch.loops.fit_loop import _FitLoop as FitLoop
 from torch.utils.data import (
     DataLoader,
     Dataset,
@@ -21,9 +19,7 @@ from torch.utils.data import (
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, warn_at_user_line
-
-if TYPE_CHECKING:
-    from types import FrameType
+from lightning_sgd._lightning.loops import calling_trainer, count_epoch_as_started
 
 T_co = TypeVar("T_co", covariant=True)
 
@@ -200,17 +196,8 @@ def _count_the_epoch() -> None:
     Lightning counts the epoch of the checkpoint as done then, but not the next as begun. A checkpoint in the middle of
     that one would look as if it had not begun, and resuming from it would repeat the epoch.
     """
-    # A data loader is not told by which trainer it is used, hence the look at the callers.
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
-        loop = frame.f_locals.get("self")
-        if isinstance(loop, FitLoop):
-            progress: Any = loop.epoch_progress  # its annotation names a base class
-            if progress.current.ready == progress.current.processed:
-                progress.increment_ready()
-                progress.increment_started()
-            return
-        frame = frame.f_back
+    if (trainer := calling_trainer()) is not None:
+        count_epoch_as_started(trainer)
 
 
 def _innermost_sampler(loader: DataLoader[Any]) -> Iterable[Any]:

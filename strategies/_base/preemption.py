@@ -13,6 +13,13 @@ from lightning.fabric.plugins.environments.slurm import SLURMEnvironment
 from lightning.pytorch.utilities import rank_zero_info
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 
+from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._lightning.plugins import cluster_environment
+from lightning_sgd._lightning.signals import (
+    SIGTERM_HOOK,
+    mark_sigterm_received,
+    user_signal_handlers,
+)
 from lightning_sgd._run.log import announce
 
 if TYPE_CHECKING:
@@ -20,9 +27,6 @@ if TYPE_CHECKING:
 
     from lightning_sgd.strategies._comm.collectives import Collectives
     from lightning_sgd.strategies._comm.in_flight import PendingAny
-
-SIGTERM_HOOK = "_broadcast_sigterm_tensor"
-"""Method of Lightning's training loop that is called before every batch to learn whether to stop."""
 
 EXIT_CODE = 128 + signal.SIGTERM
 """What a shell reports of a process that SIGTERM ended: schedulers tell preemption from success by it."""
@@ -60,8 +64,8 @@ class SharedStop:
         self._was_requeued = False
         self._batches = count(1)
         self._pending: PendingAny | None = None
-        # By `__dict__`, because mypy takes a method that is assigned for a mistake.
-        trainer.fit_loop.epoch_loop.__dict__[SIGTERM_HOOK] = self.check
+        self._patches = Patches()
+        self._patches.replace(trainer.fit_loop.epoch_loop, SIGTERM_HOOK, self.check)
         # Python lets the main thread alone set handlers.
         is_main = threading.current_thread() is threading.main_thread()
         self._replaced: dict[int, Any] = dict(self._replace_handlers()) if is_main else {}
@@ -78,14 +82,14 @@ class SharedStop:
 
     @property
     def _requeue_signal(self) -> int | None:
-        environment = self.trainer._accelerator_connector.cluster_environment
+        environment = cluster_environment(self.trainer)
         if not isinstance(environment, SLURMEnvironment) or not environment.auto_requeue:
             return None
         return environment.requeue_signal
 
     def remove(self) -> None:
         """Restore Lightning's handlers and hook."""
-        self.trainer.fit_loop.epoch_loop.__dict__.pop(SIGTERM_HOOK, None)
+        self._patches.remove()
         while self._replaced:
             signal.signal(*self._replaced.popitem())
 
@@ -153,10 +157,8 @@ class SharedStop:
         if not self.every_n_batches:
             self._let_lightning_know()
         # Handlers that users set before the training; Lightning's own would communicate.
-        lightnings = self._replaced[signal.SIGTERM]
-        for handler in getattr(lightnings, "signal_handlers", []):
-            if callable(handler) and getattr(handler, "__self__", None) is not self._connector:
-                handler(number, frame)
+        for handler in user_signal_handlers(self.trainer, self._replaced[signal.SIGTERM]):
+            handler(number, frame)
 
     def _on_interrupt(self, number: int, frame: Any) -> None:
         if self._notes[Note.INTERRUPT]:  # somebody does not want to wait, or a rank stands still
@@ -170,8 +172,4 @@ class SharedStop:
         self._notes[Note.REQUEUE] = True
 
     def _let_lightning_know(self) -> None:
-        self._connector.received_sigterm = True
-
-    @property
-    def _connector(self) -> Any:
-        return self.trainer._signal_connector
+        mark_sigterm_received(self.trainer)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, ClassVar
@@ -21,6 +21,8 @@ from lightning_sgd._inputs.validation import (
     warn_no_effect,
     warn_outside_intended_use,
 )
+from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._lightning.plugins import requested_devices
 from lightning_sgd.functional.distributed.flat_buffers import real
 from lightning_sgd.functional.distributed.hogwild import (
     DelayRecord,
@@ -168,6 +170,7 @@ class HogwildStrategy(EqualReplicasStrategy):
         self._replicas: list[Replica] = []
         self._next_look, self._threads_before = 0.0, 0
         self._nonfinite_steps: list[int] = []
+        self._patches = Patches()
 
     def describe(self) -> str:
         """Describe how the parameters are updated."""
@@ -190,7 +193,7 @@ class HogwildStrategy(EqualReplicasStrategy):
     def setup(self, trainer: Trainer) -> None:
         """Limit the threads, and prepare the training."""
         # What the Trainer was told, before it took the number of the strategy; 1 is also "auto".
-        given = trainer._accelerator_connector._devices_flag
+        given = requested_devices(trainer)
         if self.is_global_zero and given not in (1, self.num_processes):
             warn_no_effect(f"`devices` = {given} has no effect when `num_processes` is set.")
         self._threads_before = torch.get_num_threads()
@@ -229,14 +232,11 @@ class HogwildStrategy(EqualReplicasStrategy):
                     f"processes: set it to {exchange.num_ranks}."
                 )
         # Callbacks such as WeightAveraging change the weights at the end, when others may still train.
-        loop = self._trainer.fit_loop
-        end = loop.on_run_end
+        self._patches.wrap(self._trainer.fit_loop, "on_run_end", self._leave_and_end)
 
-        def leave_and_end() -> None:
-            self._leave()
-            end()
-
-        loop.__dict__["on_run_end"] = leave_and_end
+    def _leave_and_end(self, end: Callable[[], None]) -> None:
+        self._leave()
+        end()
 
     def _schedules(self) -> list[DiminishingLR]:
         found = [config.scheduler for config in self._trainer.lr_scheduler_configs]
@@ -403,7 +403,7 @@ class HogwildStrategy(EqualReplicasStrategy):
         if self.shared is not None:
             self._nonfinite_steps = self.shared.board.nonfinite_steps.tolist()
             self.shared.close()
-            self._trainer.fit_loop.__dict__.pop("on_run_end", None)
+            self._patches.remove()
         self.shared = None
 
     def finalize(self) -> None:

@@ -16,6 +16,8 @@ from torch.optim import Optimizer
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import Words, expect, expect_switch
+from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._lightning.plugins import AFTER_CLOSURE_HOOK, run_after_closure
 from lightning_sgd.strategies._base.common_model import BufferRule
 from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
 from lightning_sgd.strategies._base.gradient_hooks import STEP_HOOKS, GradientReads, user_hooks
@@ -131,6 +133,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         expect_switch(full_gradients, "full_gradients", may_be_none=True)
         self.full_gradients = full_gradients
         self._gathers = False
+        self._patches = Patches()
         self._reads: GradientReads | None = None
         self._replicas: Sequence[Replica] = []
 
@@ -180,10 +183,10 @@ class ShardedStepStrategy(EqualReplicasStrategy):
             for index, optimizer in enumerate(self.optimizers)
         ]
         if exchange is not None:
-            # By `__dict__`, because mypy takes a method that is assigned for a mistake.
-            self.precision_plugin.__dict__["clip_grad_by_norm"] = self._clip_by_norm
-            self.precision_plugin.__dict__["clip_grad_by_value"] = self._clip_by_value
-            self.precision_plugin.__dict__["_after_closure"] = self._run_hooks
+            plugin = self.precision_plugin
+            self._patches.replace(plugin, "clip_grad_by_norm", self._clip_by_norm)
+            self._patches.replace(plugin, "clip_grad_by_value", self._clip_by_value)
+            self._patches.replace(plugin, AFTER_CLOSURE_HOOK, self._run_hooks)
             self._gathers = self._needs_full_gradients(exchange)
             self._reads = None
             hooks = user_hooks(self._trainer, STEP_HOOKS)
@@ -204,8 +207,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
 
     def teardown(self) -> None:
         """Restore the methods of the precision plugin, and free the buffers."""
-        for name in ("clip_grad_by_norm", "clip_grad_by_value", "_after_closure"):
-            self.precision_plugin.__dict__.pop(name, None)
+        self._patches.remove()
         super().teardown()
 
     def on_train_start(self) -> None:
@@ -242,10 +244,9 @@ class ShardedStepStrategy(EqualReplicasStrategy):
 
     def _run_hooks(self, model: LightningModule, optimizer: Optimizer) -> None:
         """Run ``on_before_optimizer_step`` and clipping, then shard the gradients that were gathered for them."""
-        plugin = self.precision_plugin
         # In every step: a hook may read gradients only now and then.
         with nullcontext() if self._reads is None else self._reads.watch():
-            type(plugin)._after_closure(plugin, model, optimizer)
+            run_after_closure(self.precision_plugin, model, optimizer)
         self._in_step(optimizer).cut_gradients(has_scaler=self.has_scaler)
 
     def after_step(self, replica: Replica) -> None:

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import Words, expect, warn_no_effect
+from lightning_sgd._lightning.loops import should_update_logs
 from lightning_sgd._tensors.distributed import reduce_mean, reduce_sum
 from lightning_sgd.data._hyperparameters import DistinctHyperparameters
 from lightning_sgd.functional.boosting import (
@@ -270,7 +271,7 @@ class GrowNet(DistinctHyperparameters, PhasedModule):
             self.train()
         # Not in every step: `log` takes as long as the step of a small learner.
         is_first_or_last = batch_idx == 0 or self.trainer.is_last_batch
-        if is_first_or_last or self.trainer._logger_connector.should_update_logs:
+        if is_first_or_last or should_update_logs(self.trainer):
             loss = self.loss.task_loss(scores.detach(), *labels)
             self.log("train/loss", loss, prog_bar=True, batch_size=len(x))
         return self._weigh_rank(objective, labels)

@@ -7,6 +7,8 @@ from lightning.pytorch.strategies import DDPStrategy, SingleDeviceStrategy
 from torch.nn.parallel import DistributedDataParallel
 
 from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd._lightning.modules import is_compiled
+from lightning_sgd._lightning.plugins import syncs_batchnorm
 
 AVERAGES = {"StochasticWeightAveraging", "WeightAveraging", "TailAveraging"}
 """Callbacks that keep a copy of all parameters; by name, because models know no callbacks of this package."""
@@ -28,7 +30,7 @@ def expect_growth_possible(trainer: Trainer, module: LightningModule) -> None:
         "GrowNet adds parameters during training, which other strategies do not support.",
     )
     expect(
-        getattr(strategy, "_layer_sync", None) is None,
+        not syncs_batchnorm(strategy),
         "sync_batchnorm",
         "False",
         True,
@@ -43,7 +45,7 @@ def expect_growth_possible(trainer: Trainer, module: LightningModule) -> None:
             "The average would not include parameters added after the first epoch.",
         )
     expect(
-        getattr(module, "_compiler_ctx", None) is None,
+        not is_compiled(module),
         "model",
         "without `torch.compile`",
         Words("a compiled one"),

@@ -1,0 +1,52 @@
+"""How Lightning names, finds and assembles checkpoints."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeAlias
+
+from lightning.fabric.utilities.types import _PATH
+from lightning.pytorch import Callback, Trainer
+from lightning.pytorch.trainer.connectors.checkpoint_connector import _CheckpointConnector
+from lightning.pytorch.trainer.states import TrainerFn
+
+from lightning_sgd._lightning.patches import Patches, require
+
+CheckpointPath: TypeAlias = _PATH
+
+Dump: TypeAlias = Callable[..., dict[str, Any]]
+
+
+def wrap_dump_checkpoint(patches: Patches, trainer: Trainer, wrapper: Dump) -> None:
+    """Call ``wrapper(original, weights_only)`` to assemble each checkpoint of a trainer."""
+    patches.wrap(require(trainer, "_checkpoint_connector"), "dump_checkpoint", wrapper)
+
+
+def watch_weights_only_checkpoints(
+    patches: Patches, hook: Callable[[Trainer, dict[str, Any]], None]
+) -> None:
+    """Call ``hook(trainer, checkpoint)`` before any trainer of this process writes a weights-only checkpoint."""
+
+    def dump(original: Dump, self: Any, weights_only: bool | None = None) -> dict[str, Any]:
+        checkpoint = original(self, weights_only)
+        if weights_only:
+            hook(self.trainer, checkpoint)
+        return checkpoint
+
+    patches.wrap(_CheckpointConnector, "dump_checkpoint", dump)
+
+
+def resolve_checkpoint_path(
+    trainer: Trainer, entry_point: TrainerFn, given: CheckpointPath | None
+) -> CheckpointPath | None:
+    """Return the file behind a ``ckpt_path`` such as ``last`` or ``best``."""
+    resolve = require(require(trainer, "_checkpoint_connector"), "_parse_ckpt_path")
+    path: CheckpointPath | None = resolve(
+        entry_point, given, model_provided=True, model_connected=True
+    )
+    return path
+
+
+def make_state_key(callback: Callback, **settings: Any) -> str:
+    """Return the key of a callback's state in checkpoints, which tells instances apart by their settings."""
+    return str(require(callback, "_generate_state_key")(**settings))

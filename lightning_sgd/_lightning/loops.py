@@ -1,0 +1,103 @@
+"""The counters, data sources and logged results of the Trainer's loops."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, Any, Protocol, cast
+
+from lightning.pytorch import Trainer
+from lightning.pytorch.loops.fit_loop import _FitLoop
+from lightning.pytorch.trainer.states import TrainerFn
+
+from lightning_sgd._lightning.patches import assign, require
+
+if TYPE_CHECKING:
+    from types import FrameType
+
+
+class DataSource(Protocol):
+    """Where a loop gets its data loader: an argument of ``fit``, or the hook ``name`` of ``instance``."""
+
+    instance: object
+    name: str
+
+    def dataloader(self) -> Any:
+        """Return the data loader; Lightning calls this whenever it loads the data."""
+
+    def is_defined(self) -> bool:
+        """Return false for a module or data module that does not implement the hook."""
+
+    def is_module(self) -> bool:
+        """Return whether the data loader comes from a hook."""
+
+
+class Results(Protocol):
+    """Collects what ``LightningModule.log`` is given."""
+
+    def log(self, *args: Any, **kwargs: Any) -> None:
+        """Record a value, and reduce it across ranks if the keyword ``sync_dist`` is true."""
+
+
+def data_source(trainer: Trainer, entry_point: TrainerFn = TrainerFn.FITTING) -> DataSource:
+    """Return the data source of an entry point; for ``fit``, that of the training data."""
+    loop = {
+        TrainerFn.FITTING: trainer.fit_loop,
+        TrainerFn.VALIDATING: trainer.validate_loop,
+        TrainerFn.TESTING: trainer.test_loop,
+        TrainerFn.PREDICTING: trainer.predict_loop,
+    }[entry_point]
+    return cast("DataSource", require(loop, "_data_source"))
+
+
+def discard_train_dataloader(trainer: Trainer) -> None:
+    """Make the fit loop load the training data again when it next sets it up."""
+    assign(trainer.fit_loop, "_combined_loader", None)
+
+
+def training_results(trainer: Trainer) -> Results:
+    """Return the object that receives the values logged during training."""
+    return cast("Results", require(trainer.fit_loop.epoch_loop, "_results"))
+
+
+def num_stepped_batches(trainer: Trainer) -> int:
+    """Return the loggers' step: the number of finished batches that stepped, however many optimizers there are."""
+    return int(require(trainer.fit_loop.epoch_loop, "_batches_that_stepped"))
+
+
+def is_accumulating(trainer: Trainer) -> bool:
+    """Return whether the current batch only accumulates gradients."""
+    return bool(require(trainer.fit_loop.epoch_loop, "_should_accumulate")())
+
+
+def should_update_logs(trainer: Trainer) -> bool:
+    """Return whether Lightning passes the values of the current step to the loggers."""
+    return bool(require(require(trainer, "_logger_connector"), "should_update_logs"))
+
+
+def progress_trackers(trainer: Trainer) -> list[Any]:
+    """Return the objects from which Lightning computes steps and epochs; each has a ``state_dict``."""
+    epoch_loop = trainer.fit_loop.epoch_loop
+    return [
+        trainer.fit_loop.epoch_progress,
+        epoch_loop.batch_progress,
+        epoch_loop.automatic_optimization.optim_progress,
+        epoch_loop.manual_optimization.optim_step_progress,
+    ]
+
+
+def calling_trainer() -> Trainer | None:
+    """Return the trainer whose fit loop is on the call stack, for code that is not told, such as a data loader."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if isinstance(loop := frame.f_locals.get("self"), _FitLoop):
+            return loop.trainer
+        frame = frame.f_back
+    return None
+
+
+def count_epoch_as_started(trainer: Trainer) -> None:
+    """Count the current epoch as started, unless Lightning has."""
+    progress = require(trainer.fit_loop, "epoch_progress")
+    if progress.current.ready == progress.current.processed:
+        progress.increment_ready()
+        progress.increment_started()

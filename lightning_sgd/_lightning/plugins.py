@@ -1,0 +1,37 @@
+"""What the Trainer has chosen for its strategy and precision plugin."""
+
+from __future__ import annotations
+
+from typing import cast
+
+from lightning.fabric.plugins import ClusterEnvironment
+from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch.plugins import Precision
+from lightning.pytorch.strategies import ParallelStrategy, Strategy
+from torch.optim import Optimizer
+
+from lightning_sgd._lightning.patches import require
+
+AFTER_CLOSURE_HOOK = "_after_closure"
+"""Method of a precision plugin that is called with module and optimizer between the backward pass and the update."""
+
+
+def run_after_closure(plugin: Precision, module: LightningModule, optimizer: Optimizer) -> None:
+    """Run ``on_before_optimizer_step`` and gradient clipping, bypassing a patch of the instance."""
+    require(type(plugin), AFTER_CLOSURE_HOOK)(plugin, module, optimizer)
+
+
+def cluster_environment(trainer: Trainer) -> ClusterEnvironment:
+    """Return the environment for which Lightning installs signal handlers; the strategy may hold another."""
+    connector = require(trainer, "_accelerator_connector")
+    return cast("ClusterEnvironment", require(connector, "cluster_environment"))
+
+
+def requested_devices(trainer: Trainer) -> object:
+    """Return the Trainer's ``devices`` before a strategy's own devices override it; ``"auto"`` is 1 on the CPU."""
+    return require(require(trainer, "_accelerator_connector"), "_devices_flag")
+
+
+def syncs_batchnorm(strategy: Strategy) -> bool:
+    """Return whether the strategy converts batch normalization, as with ``sync_batchnorm=True``."""
+    return isinstance(strategy, ParallelStrategy) and require(strategy, "_layer_sync") is not None

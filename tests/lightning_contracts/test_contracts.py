@@ -1,0 +1,515 @@
+"""What we rely on in Lightning's private API and in each patched attribute, checked without our plug-ins."""
+
+import os
+import queue
+import signal
+import sys
+from datetime import timedelta
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+import torch
+from lightning.fabric.plugins.environments import LightningEnvironment
+from lightning.pytorch import Callback, LightningModule, Trainer
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
+from lightning.pytorch.demos.boring_classes import (
+    BoringDataModule,
+    BoringModel,
+    ManualOptimBoringModel,
+)
+from lightning.pytorch.loggers import CSVLogger
+from lightning.pytorch.plugins import TorchSyncBatchNorm
+from lightning.pytorch.strategies import DDPStrategy
+from lightning.pytorch.trainer.states import TrainerFn
+from lightning.pytorch.utilities.compile import from_compiled
+from torch.utils.data import DataLoader
+
+from lightning_sgd._lightning import checkpoints, cli, launchers, loops, modules, plugins, signals
+from lightning_sgd._lightning.patches import Patches
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*but have no `val_dataloader`")
+
+QUIET = {
+    "accelerator": "cpu",
+    "logger": False,
+    "enable_checkpointing": False,
+    "enable_progress_bar": False,
+    "enable_model_summary": False,
+    "max_epochs": 1,
+    "limit_train_batches": 2,
+    "limit_val_batches": 0,
+}
+
+
+@pytest.fixture(autouse=True)
+def _in_temporary_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def patches():
+    with Patches() as patches:
+        yield patches
+
+
+def make_trainer(**settings):
+    """Return a trainer; settings that begin with ``on_`` are hooks."""
+    hooks = {name: settings.pop(name) for name in list(settings) if name.startswith("on_")}
+    return Trainer(**{**QUIET, "callbacks": [LambdaCallback(**hooks)], **settings})
+
+
+def record(patches, owner, name, events):
+    """Append the name of a method to ``events`` before each call."""
+
+    def call(original, *args, **kwargs):
+        events.append(name)
+        return original(*args, **kwargs)
+
+    patches.wrap(owner, name, call)
+
+
+def loader(value=0.0):
+    return DataLoader(torch.full((4, 32), value))
+
+
+# Loops.
+
+
+@pytest.mark.parametrize(
+    ("entry_point", "hook"),
+    [("fit", "train"), ("validate", "val"), ("test", "test"), ("predict", "predict")],
+)
+def test_each_entry_point_has_the_data_source_of_its_hook(entry_point, hook):
+    trainer, data = make_trainer(fast_dev_run=True), BoringDataModule()
+    getattr(trainer, entry_point)(BoringModel(), datamodule=data)
+    source = loops.data_source(trainer, TrainerFn(entry_point))
+    assert (source.instance, source.name) == (data, f"{hook}_dataloader")
+    assert source.is_module()
+    assert source.is_defined()
+    source.instance = LightningModule()
+    assert not source.is_defined()
+
+
+def test_the_fit_loop_trains_on_what_its_data_source_returns(patches):
+    seen, given = [], loader(0.0)
+
+    def replace(trainer, _):
+        source = loops.data_source(trainer)
+        assert not source.is_module()
+        assert source.dataloader() is given
+        patches.wrap(source, "dataloader", lambda _: loader(1.0))
+
+    trainer = make_trainer(
+        on_fit_start=replace, on_train_batch_start=lambda t, m, batch, i: seen.append(batch.mean())
+    )
+    trainer.fit(BoringModel(), given)
+    assert seen == [1.0, 1.0]
+
+
+def test_a_discarded_loader_is_loaded_again(patches):
+    events, model = [], BoringModel()
+
+    def load_early(trainer, _):
+        trainer.fit_loop.setup_data()
+        loops.discard_train_dataloader(trainer)
+
+    record(patches, model, "train_dataloader", events)
+    make_trainer(on_fit_start=load_early).fit(model)
+    assert len(events) == 2
+
+
+def test_the_reload_interval_is_read_in_every_epoch_and_data_loads_in_setup_data(patches):
+    events, model = [], BoringModel()
+
+    def reload(trainer, _):
+        patches.replace(trainer, "reload_dataloaders_every_n_epochs", 1)
+        record(patches, trainer.fit_loop, "setup_data", events)
+        record(patches, model, "train_dataloader", events)
+
+    make_trainer(on_train_start=reload, max_epochs=3).fit(model)
+    assert events == ["setup_data"] + 2 * ["setup_data", "train_dataloader"]
+
+
+def test_counters_follow_accumulation_and_the_logging_interval():
+    seen = []
+
+    def read(trainer, *_):
+        readers = loops.num_stepped_batches, loops.is_accumulating, loops.should_update_logs
+        seen.append([reader(trainer) for reader in readers])
+
+    make_trainer(
+        on_train_batch_end=read,
+        limit_train_batches=4,
+        accumulate_grad_batches=2,
+        log_every_n_steps=2,
+    ).fit(BoringModel())
+    assert seen == [[0, True, False], [0, False, False], [1, True, True], [1, False, True]]
+
+
+def test_logged_values_pass_through_the_results_with_sync_dist_as_a_keyword(patches, monkeypatch):
+    def log(_, module, *__):
+        # On one device Lightning turns `sync_dist` off.
+        monkeypatch.setattr(type(trainer._accelerator_connector), "is_distributed", True)
+        module.log("a", 1.0, sync_dist=True)
+        module.log_dict({"b": 1.0})
+
+    trainer, spy = make_trainer(on_train_batch_end=log, limit_train_batches=1), mock.Mock()
+    patches.replace(loops.training_results(trainer), "log", spy)
+    trainer.fit(BoringModel())
+    assert [call.kwargs["sync_dist"] for call in spy.call_args_list] == [True, False]
+    assert not trainer.callback_metrics
+
+
+def test_a_data_loader_finds_the_trainer_on_the_stack():
+    found = []
+
+    def collate(rows):
+        found.append(loops.calling_trainer())
+        return torch.stack(rows)
+
+    trainer = make_trainer()
+    trainer.fit(BoringModel(), DataLoader(torch.zeros(2, 32), collate_fn=collate))
+    assert found == [trainer, trainer]
+    assert loops.calling_trainer() is None
+
+
+def test_an_epoch_is_counted_as_started_once():
+    trainer = make_trainer(on_train_batch_start=lambda t, *_: loops.count_epoch_as_started(t))
+    trainer.fit(BoringModel())
+    current = trainer.fit_loop.epoch_progress.current
+    assert (current.ready, current.started, current.processed) == (1, 1, 1)
+    loops.count_epoch_as_started(trainer)
+    loops.count_epoch_as_started(trainer)
+    assert (current.ready, current.started, current.processed) == (2, 2, 1)
+
+
+@pytest.mark.parametrize("kind", ["automatic", "manual"])
+def test_patched_methods_are_called_in_this_order(kind, patches):
+    events, trainer = [], make_trainer(limit_train_batches=1)
+    model = BoringModel() if kind == "automatic" else ManualOptimBoringModel()
+    epoch_loop = trainer.fit_loop.epoch_loop
+    order = [
+        (trainer.strategy, "process_dataloader"),
+        (epoch_loop, "on_run_start"),
+        (trainer.precision_plugin, "convert_input"),
+        (model, "on_before_batch_transfer"),
+        (trainer.strategy, "batch_to_device"),
+        (model, "on_after_batch_transfer"),
+        (getattr(epoch_loop, f"{kind}_optimization"), "run"),
+        (trainer.strategy, "training_step"),
+        (model, "training_step"),
+        (model, "on_after_backward"),
+        (trainer.precision_plugin, plugins.AFTER_CLOSURE_HOOK),
+        (model, "on_before_optimizer_step"),
+        (trainer.fit_loop, "on_run_end"),
+        (model, "on_train_end"),
+    ]
+    for owner, name in order:
+        record(patches, owner, name, events)
+    trainer.fit(model)
+    assert events == [name for _, name in order]
+
+
+def test_iterators_are_created_after_process_dataloader_and_then_in_on_run_start(patches):
+    events, trainer = [], make_trainer(max_epochs=2)
+
+    class Watched(DataLoader):
+        def __iter__(self):
+            events.append("iter")
+            return super().__iter__()
+
+    record(patches, trainer.strategy, "process_dataloader", events)
+    record(patches, trainer.fit_loop.epoch_loop, "on_run_start", events)
+    trainer.fit(BoringModel(), Watched(torch.zeros(2, 32)))
+    assert events == ["process_dataloader", "iter", "on_run_start", "on_run_start", "iter"]
+
+
+@pytest.mark.parametrize("kind", ["automatic", "manual"])
+def test_the_optimization_loop_takes_the_batch_from_its_last_argument(kind, patches):
+    seen, trainer = [], make_trainer(limit_train_batches=1)
+    model = BoringModel() if kind == "automatic" else ManualOptimBoringModel()
+
+    def run(original, *args):
+        return original(*args[:-1], type(args[-1])(args[-1], batch=torch.ones(1, 32)))
+
+    patches.wrap(getattr(trainer.fit_loop.epoch_loop, f"{kind}_optimization"), "run", run)
+    model.layer.register_forward_pre_hook(lambda _, inputs: seen.append(inputs[0].mean()))
+    trainer.fit(model, loader(0.0))
+    assert seen == [1.0]
+
+
+# Signals.
+
+
+def test_the_sigterm_hook_runs_before_every_batch_on_several_ranks(patches, monkeypatch):
+    events = []
+
+    def pretend_two_ranks(*_):
+        monkeypatch.setattr(torch.distributed, "is_initialized", lambda: True)
+        monkeypatch.setattr(Trainer, "world_size", 2)
+
+    trainer = make_trainer(
+        on_train_epoch_start=pretend_two_ranks,
+        on_train_batch_start=lambda *_: events.append("batch"),
+        on_train_epoch_end=lambda *_: monkeypatch.undo(),
+    )
+    patches.replace(
+        trainer.fit_loop.epoch_loop, signals.SIGTERM_HOOK, lambda: events.append("hook")
+    )
+    trainer.fit(BoringModel())
+    assert events == ["hook", "batch", "hook", "batch"]
+
+
+def test_a_marked_sigterm_stops_the_run():
+    trainer = make_trainer(on_train_batch_start=lambda t, *_: signals.mark_sigterm_received(t))
+    with pytest.raises(SystemExit):
+        trainer.fit(BoringModel())
+    assert trainer.received_sigterm
+    assert trainer.global_step == 1
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Lightning installs no handlers")
+def test_the_users_handler_is_told_apart_from_lightnings():
+    found, own = [], mock.Mock(spec=lambda: None)
+
+    def read(trainer, _):
+        found.extend(signals.user_signal_handlers(trainer, signal.getsignal(signal.SIGTERM)))
+
+    before = signal.signal(signal.SIGTERM, own)
+    try:
+        make_trainer(on_train_start=read).fit(BoringModel())
+    finally:
+        signal.signal(signal.SIGTERM, before)
+    assert found == [own]
+
+
+# Checkpoints.
+
+
+def test_checkpoints_are_what_dump_checkpoint_returns(patches):
+    trainer, seen = make_trainer(), []
+    trainer.fit(BoringModel())
+    checkpoints.watch_weights_only_checkpoints(patches, lambda t, c: seen.append((t, set(c))))
+    checkpoints.wrap_dump_checkpoint(
+        patches,
+        trainer,
+        lambda original, weights_only: {**original(weights_only), "only": weights_only},
+    )
+    for weights_only in (False, True):
+        trainer.save_checkpoint("a.ckpt", weights_only=weights_only)
+        assert torch.load("a.ckpt")["only"] is weights_only
+    [(saver, keys)] = seen
+    assert saver is trainer
+    assert "state_dict" in keys
+    assert "optimizer_states" not in keys
+
+
+def test_names_of_checkpoints_are_resolved(tmp_path):
+    saver = ModelCheckpoint(tmp_path, save_last=True)
+    trainer = make_trainer(callbacks=[saver], enable_checkpointing=True)
+    trainer.fit(BoringModel())
+    paths = {"last": str(tmp_path / "last.ckpt"), "best": saver.best_model_path, "a.ckpt": "a.ckpt"}
+    for name, path in paths.items():
+        assert checkpoints.resolve_checkpoint_path(trainer, TrainerFn.TESTING, name) == path
+        assert isinstance(path, checkpoints.CheckpointPath)
+
+
+def test_state_keys_keep_the_format_of_stored_checkpoints():
+    assert checkpoints.make_state_key(Callback(), b=1, a="x") == "Callback{'b': 1, 'a': 'x'}"
+
+
+# Modules and loggers.
+
+
+def test_the_trainer_of_a_module_is_none_until_it_is_attached():
+    model, trainer = BoringModel(), make_trainer()
+    assert modules.attached_trainer(model) is modules.attached_trainer(None) is None
+    model.trainer = trainer
+    assert modules.attached_trainer(model) is trainer
+
+
+@pytest.mark.slow
+def test_a_compiled_module_is_recognized():
+    model = BoringModel()
+    assert not modules.is_compiled(model)
+    assert not modules.is_compiled(model.layer)
+    assert from_compiled(torch.compile(model, backend="eager")) is model
+    assert modules.is_compiled(model)
+
+
+def test_the_transfer_hook_of_a_data_module_is_found():
+    class Doubling(BoringDataModule):
+        def on_before_batch_transfer(self, batch, dataloader_idx):
+            return 2 * batch
+
+    seen = []
+    trainer = make_trainer(
+        on_train_start=lambda _, m: seen.append(modules.before_batch_transfer(m, 3))
+    )
+    trainer.fit(BoringModel(), Doubling())
+    assert seen == [6]
+
+
+@pytest.mark.parametrize("logs", [False, True])
+def test_which_hyperparameters_are_logged(logs):
+    model, logger = BoringModel(), CSVLogger(".")
+    model.save_hyperparameters(
+        {"a": 1, **dict.fromkeys(modules.UNLOGGED_HYPERPARAMETERS, "x")}, logger=logs
+    )
+    make_trainer(logger=logger, log_every_n_steps=1).fit(model)
+    assert modules.logs_hyperparameters(model) is logs
+    assert logger.experiment.hparams == ({"a": 1} if logs else {})
+
+
+def test_the_prefix_of_a_logger():
+    assert modules.logger_prefix(CSVLogger(".", prefix="a")) == "a"
+
+
+# Strategies and precision plugins.
+
+
+@pytest.mark.parametrize("algorithm", ["norm", "value"])
+def test_hooks_and_clipping_run_only_within_after_closure(algorithm, patches):
+    events, model = [], BoringModel()
+    trainer = make_trainer(
+        limit_train_batches=1, gradient_clip_val=0.5, gradient_clip_algorithm=algorithm
+    )
+    plugin = trainer.precision_plugin
+
+    def after_closure(module, optimizer):
+        events.append("enter")
+        plugins.run_after_closure(plugin, module, optimizer)
+        events.append("exit")
+
+    def clip(optimizer, clip_val):
+        events.append((optimizer, clip_val))
+
+    record(patches, model, "on_before_optimizer_step", events)
+    patches.replace(plugin, plugins.AFTER_CLOSURE_HOOK, after_closure)
+    patches.replace(plugin, f"clip_grad_by_{algorithm}", clip)
+    trainer.fit(model)
+    assert events == ["enter", "on_before_optimizer_step", (trainer.optimizers[0], 0.5), "exit"]
+
+
+def test_the_cluster_environment_is_known_for_any_strategy():
+    environment = LightningEnvironment()
+    assert plugins.cluster_environment(make_trainer(plugins=[environment])) is environment
+
+
+@pytest.mark.parametrize(("devices", "expected"), [(2, 2), ("auto", 1)])
+def test_requested_devices_ignore_those_of_the_strategy(devices, expected):
+    strategy = DDPStrategy(parallel_devices=3 * [torch.device("cpu")])
+    trainer = make_trainer(strategy=strategy, devices=devices)
+    assert (plugins.requested_devices(trainer), trainer.num_devices) == (expected, 3)
+
+
+def test_synchronized_batch_normalization_is_recognized():
+    assert not plugins.syncs_batchnorm(make_trainer().strategy)
+    assert not plugins.syncs_batchnorm(make_trainer(strategy="ddp").strategy)
+    for settings in ({"sync_batchnorm": True}, {"plugins": [TorchSyncBatchNorm()]}):
+        assert plugins.syncs_batchnorm(make_trainer(strategy="ddp", **settings).strategy)
+
+
+def test_a_subclass_of_ddp_has_the_timeout_and_chooses_its_launcher():
+    class Own(DDPStrategy):
+        def _configure_launcher(self):
+            self._launcher = (self._start_method, self._timeout)
+
+    strategy = Own(start_method="spawn", timeout=timedelta(seconds=7))
+    assert make_trainer(strategy=strategy).strategy.launcher == ("spawn", timedelta(seconds=7))
+
+
+def test_a_subclass_of_ddp_chooses_the_wrapper_of_the_model():
+    class Own(DDPStrategy):
+        def _setup_model(self, model):
+            return torch.nn.Sequential(model)
+
+    strategy, model = make_trainer(strategy=Own()).strategy, BoringModel()
+    strategy.connect(model)
+    strategy.configure_ddp()
+    assert list(strategy.model) == [model]
+
+
+# Launchers.
+
+
+def test_ranks_can_be_started_as_scripts_and_are_then_listed():
+    trainer = make_trainer(strategy=DDPStrategy(start_method="spawn"), devices=3)
+    assert launchers.launched_processes(trainer.strategy) == []
+    launchers.launch_as_scripts(trainer.strategy)
+    with (
+        mock.patch("subprocess.Popen") as popen,
+        mock.patch(f"{type(trainer.strategy.launcher).__module__}._launch_process_observer"),
+    ):
+        trainer.strategy.launcher.launch(lambda: None)
+    assert launchers.launched_processes(trainer.strategy) == 2 * [popen.return_value]
+
+
+@pytest.mark.parametrize("model", [BoringModel, ManualOptimBoringModel])
+def test_the_launcher_unshares_weights_and_brings_back_the_progress(model, monkeypatch):
+    worker, main, model = make_trainer(max_epochs=2), make_trainer(strategy="ddp"), model()
+    main.strategy.connect(model.share_memory())
+    launcher = launchers.ProgressLauncher(main.strategy, start_method="spawn")
+    launcher._start_method = "forkserver"  # which not every platform has
+
+    def in_this_process(function, args, **_):
+        function(0, worker, *args[1:])
+        return SimpleNamespace(processes=[], join=lambda: True)
+
+    def fit():
+        assert not model.layer.weight.is_shared()
+        worker.fit(model)
+
+    monkeypatch.setattr(torch.multiprocessing, "start_processes", in_this_process)
+    monkeypatch.setattr(torch.multiprocessing, "get_context", lambda _: queue)
+    monkeypatch.setattr("tempfile.mkdtemp", os.getcwd)
+    launcher.launch(fit, trainer=main)
+    assert (main.global_step, main.current_epoch) == (4, 2)
+    assert main.fit_loop.epoch_loop.total_batch_idx == 3
+
+
+# LightningCLI.
+
+
+@pytest.mark.slow
+def test_the_hooks_of_the_command_line_run_in_order(patches, monkeypatch):
+    class Own(cli.OptimizerHookMixin, cli.HookedCLI):
+        @staticmethod
+        def subcommands():
+            return {"fit": cli.HookedCLI.subcommands()["fit"]}
+
+        def _attach_optimizer(self, subcommand):
+            with Patches() as meanwhile:
+                meanwhile.replace(self.model, "parameters", lambda: [self.model.layer.bias])
+                super()._attach_optimizer(subcommand)
+
+    events = []
+    order = [
+        "_build_parser",
+        "_read_checkpoint",
+        "_apply_seed",
+        "_attach_optimizer",
+        "_build_trainer",
+        "_execute",
+    ]
+    for name in order:
+        record(patches, Own, name, events)
+    monkeypatch.setattr(sys, "argv", ["any"])
+    with pytest.warns(UserWarning, match="will be overridden"):
+        built = Own(
+            BoringModel,
+            trainer_defaults=QUIET,
+            save_config_callback=None,
+            args=["fit", "--seed_everything=3", "--optimizer=SGD"],
+        )
+    assert events == order
+    assert cli.config_value(built, "seed_everything") == torch.initial_seed() == 3
+    assert cli.config_value(built, "trainer").max_epochs == built.trainer.max_epochs == 1
+    assert cli.config_value(built, "model", instantiated=True) is built.model
+    assert "--ckpt_path" in cli.subcommand_parser(built, "fit").format_usage()
+    [optimizer] = built.trainer.optimizers
+    assert optimizer.param_groups[0]["params"] == [built.model.layer.bias]
+    made = built.model.configure_optimizers.__func__.keywords
+    assert made == {"optimizer": optimizer, "lr_scheduler": None}
+    assert built.trainer.global_step == 2
