@@ -113,8 +113,9 @@ class ByzantineMonitor(Monitor):
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Gather the names of the hosts; then look for the first time."""
-        self.hosts = gather_texts(trainer, socket.gethostname())
-        self._unit = "rank" if trainer.world_size > 1 else "micro_batch"
+        size = trainer.world_size // _num_replicas(trainer)
+        self.hosts = gather_texts(trainer, socket.gethostname())[::size]
+        self._unit = "replica" if size > 1 else "rank" if trainer.world_size > 1 else "micro_batch"
         super().on_train_start(trainer, pl_module)
 
     def on_train_batch_start(
@@ -212,9 +213,9 @@ class ByzantineMonitor(Monitor):
         return f"{found}{self.too_few(trainer, tally.num_steps, ENOUGH_STEPS)}"
 
     def _name(self, worker: int) -> str:
-        if self._unit != "rank":
+        if self._unit == "micro_batch":
             return f"micro-batch {worker}"
-        return f"rank {worker} on host {self.hosts[worker]}"
+        return f"{self._unit} {worker} on host {self.hosts[worker]}"
 
     def state_dict(self) -> dict[str, Any]:
         """Return the counts, and the state of the schedule."""
@@ -237,10 +238,15 @@ def _reports(trainer: Trainer) -> Sequence[StepReport]:
 
 
 def _num_units(trainer: Trainer, report: StepReport | None) -> int:
-    """Return the number of ranks, or of micro-batches on one device."""
+    """Return the number of replicas, or of micro-batches on one device."""
     if trainer.world_size == 1 and report is not None:
         return report.num_workers
-    return trainer.world_size
+    return _num_replicas(trainer)
+
+
+def _num_replicas(trainer: Trainer) -> int:
+    number: int = getattr(trainer.strategy, "num_replicas", trainer.world_size)
+    return number
 
 
 def _per_unit(report: StepReport | None, num_units: int) -> float:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any, ClassVar, Literal, TypeAlias
@@ -33,7 +32,8 @@ from lightning_sgd.strategies._base.parameter_averaging import (
     StartMethod,
 )
 from lightning_sgd.strategies._base.replica import Replica, copy_all_, copy_matching_
-from lightning_sgd.strategies._comm.collectives import Collectives
+from lightning_sgd.strategies._base.replica_layout import RanksPerReplica
+from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.in_flight import PendingSendRecv
 
 MixingOrder: TypeAlias = Literal["adapt_then_combine", "overlap"]
@@ -104,6 +104,8 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         process_group_backend: As in ``DDPStrategy``; defaults to NCCL on GPUs and gloo elsewhere.
         timeout: How long a rank waits for the others before raising an error.
         start_method: How processes are started on one machine; ``popen`` for scripts, ``fork`` for notebooks.
+        ranks_per_replica: Number of consecutive ranks that form a replica, or ``node`` for all of a machine. They
+            average gradients in every step, or shard the model with FSDP2, and the method runs between replicas.
 
     Raises:
         ValueError: If an argument is out of range; at the start of training, if the graph does not exist for the number
@@ -148,6 +150,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         process_group_backend: str | None = None,
         timeout: timedelta = timedelta(minutes=30),
         start_method: StartMethod = "popen",
+        ranks_per_replica: RanksPerReplica = 1,
     ) -> None:
         super().__init__(
             buffers=buffers,
@@ -157,6 +160,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
             process_group_backend=process_group_backend,
             timeout=timeout,
             start_method=start_method,
+            ranks_per_replica=ranks_per_replica,
         )
         expect_one_of(order, MixingOrder, "order")
         expect_one_of(wire_dtype, WireType, "wire_dtype")
@@ -189,19 +193,19 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         """Describe when models are averaged, and how they are mixed in between."""
         start = "at first " if self.adaptive else ""
         often = "at the end" if self.period is None else f"{start}every {self.period} steps"
-        beta = f", β = {self.mixing.beta:.3g}" if self.exchange is not None else ""
+        beta = f", β = {self.mixing.beta:.3g}" if self._peers is not None else ""
         when = " during the next step" if self.in_background else ""
         return f"averaged {often}, else mixed over {self.topology}{when}{beta}"
 
     def setup(self, trainer: Trainer) -> None:
-        """Create the mixing matrices, or raise if the graph does not exist for this number of ranks."""
-        self.mixing = self.topology.on(self.world_size)
+        """Create the mixing matrices, or raise if the graph does not exist for this number of replicas."""
+        self.mixing = self.topology.on(self.num_replicas)
         super().setup(trainer)
         self._reset()
-        if self.exchange is None:
+        if (peers := self._peers) is None:
             return
         for replica in self.replicas:
-            self._mixers.append(Mixer(self.exchange, self.mixing, replica, self.wire_dtype))
+            self._mixers.append(Mixer(peers, self.mixing, replica, self.wire_dtype))
             self._losses.append(Smoothed(self.loss_smoothing))
             if self.adaptive:
                 self._periods.append(self._adaptive_period())
@@ -233,6 +237,9 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
     def _average(self, replica: Replica) -> None:
         for tensor in replica.extra_tensors:
             tensor.copy_(self._losses[replica.index].value)
+            if self._inside is not None:
+                self._inside.meet(Purpose.ROUND, replica.num_steps)
+                self._inside.mean_([tensor], Purpose.ROUND, replica.num_steps)
         moved = self.average(replica, measure=True)
         assert moved is not None
         self._moved[replica.index] = moved
@@ -259,8 +266,8 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         """Return the distance from the mean at the last global average, and the adaptive period."""
         metrics = {}
         if self._moved:
-            metrics["gossip/consensus_distance"] = math.hypot(*map(float, self._moved.values()))
-        if self.adaptive:
+            metrics["gossip/consensus_distance"] = self._norm(self._moved.values())
+        if self._periods:
             metrics["gossip/period"] = float(self._periods[0].value)
         return metrics
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from functools import partial
 from typing import Any, ClassVar, Literal, TypeAlias
 
+import torch
 from lightning.pytorch import Trainer
 from torch import Tensor
 
@@ -22,6 +24,7 @@ from lightning_sgd.functional.distributed.outer_optimizer import (
     describe_outer_step,
     due_fragments,
 )
+from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.functional.optim.averaging import RunningMean
 from lightning_sgd.strategies._base.common_model import BufferPolicy, OptimizerStatePolicy
 from lightning_sgd.strategies._base.outer_rounds import (
@@ -29,15 +32,17 @@ from lightning_sgd.strategies._base.outer_rounds import (
     PeakBytes,
     load_outer_states,
     read_outer_settings,
+    refuse_on_shards,
 )
 from lightning_sgd.strategies._base.parameter_averaging import (
     InitialWeights,
     ParameterAveragingStrategy,
     StartMethod,
-    average_gradients,
     describe_warm_up,
+    expect_compression,
 )
 from lightning_sgd.strategies._base.replica import Replica
+from lightning_sgd.strategies._base.replica_layout import RanksPerReplica
 
 WhatToAverage: TypeAlias = Literal["last", "tail"]
 
@@ -95,6 +100,10 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         outer_lr: Learning rate of ``nesterov`` or ``adam``; null for 0.7 and 0.01.
         fragments: Number of fragments to split the weights into. Each is averaged every ``period`` steps, staggered
             so that a step sends at most one.
+        ranks_per_replica: Number of consecutive ranks that form a replica, or ``node`` for all of a machine. They
+            average gradients in every step, or shard the model with FSDP2, and the method runs between replicas.
+        compression: Send each round's displacement as ``bf16``, or as ``int8`` or ``int4`` in blocks of 256, with
+            error feedback. Null sends 32 bits per weight.
 
     Raises:
         ValueError: If an argument is out of range, or arguments contradict each other.
@@ -134,6 +143,8 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         outer_optimizer: OuterOptimizerName | MakeOptimizer = "average",
         outer_lr: float | None = None,
         fragments: int = 1,
+        ranks_per_replica: RanksPerReplica = 1,
+        compression: Compression | None = None,
     ) -> None:
         super().__init__(
             buffers=buffers,
@@ -143,6 +154,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
             process_group_backend=process_group_backend,
             timeout=timeout,
             start_method=start_method,
+            ranks_per_replica=ranks_per_replica,
         )
         expect_one_of(average, WhatToAverage, "average", "The default is 'last'.")
         self.schedule = PeriodSchedule(period)
@@ -158,12 +170,18 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         self._tails: list[RunningMean] = []
         self.make_outer = read_outer_settings(outer_optimizer, outer_lr, fragments, self.period)
         self.outer_optimizer, self.outer_lr, self.fragments = outer_optimizer, outer_lr, fragments
+        expect_compression(compression)
+        remedy = "Only rounds are compressed, not the final average. Set a period, such as 32."
+        expect(
+            compression is None or period is not None,
+            "compression",
+            "null without a period",
+            compression,
+            remedy,
+        )
+        self.compression = compression
         self._rounds: list[OuterRounds] = []
         self._peak_bytes = PeakBytes()
-
-    @property
-    def _replaces_all_reduce(self) -> bool:
-        return self.num_ranks > 1 and any(r.num_steps < self.warmup_steps for r in self.replicas)
 
     def describe(self) -> str:
         """Describe when models are averaged."""
@@ -180,7 +198,8 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
             every = ", ".join(f"{h} steps from step {k}" for k, h in self.schedule.table.items())
         parts = f" in {self.fragments} fragments" if self.fragments > 1 else ""
         outer = "" if self.make_outer is None else f", then {describe_outer_step(self.make_outer)}"
-        return f"{begin}averaged every {every}{parts}{outer}"
+        wire = "" if self.compression is None else f" as {self.compression}"
+        return f"{begin}averaged every {every}{parts}{wire}{outer}"
 
     def describe_alone(self) -> str:
         """Describe what also applies on a single rank: the outer optimizer or the tail average."""
@@ -189,7 +208,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
 
     def first_effect(self, trainer: Trainer) -> tuple[float, str]:
         """Return the step at which the first round ends, and the argument that controls it."""
-        is_idle = self.exchange is None and self.make_outer is None
+        is_idle = self._peers is None and self.make_outer is None
         if is_idle or not isinstance(self.period, int):
             return 0, "period"
         return self.warmup_steps + self.period // self.fragments, "period"
@@ -198,9 +217,19 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         """Prepare the training, without a tail."""
         self._tails, self._rounds, self._peak_bytes = [], [], PeakBytes()
         super().setup(trainer)
-        if self.common_model is not None and (self.make_outer is not None or self.fragments > 1):
+        self._make_means(self.fragments)
+        make = self.make_outer
+        if self._is_sharded:
+            refuse_on_shards(make)
+        if make is None and self.compression is not None and self._peers is not None:
+            make = partial(
+                torch.optim.SGD, lr=1.0
+            )  # an average, which remembers where the round began
+        if self.common_model is not None and (make is not None or self.fragments > 1):
             self._rounds = [
-                OuterRounds(self.common_model, replica, self.make_outer, self.fragments)
+                OuterRounds(
+                    self.common_model, replica, make, self.fragments, self._means[replica.index]
+                )
                 for replica in self.replicas
             ]
 
@@ -223,13 +252,11 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         super().on_train_start()
 
     def before_step(self, replica: Replica) -> None:
-        """Average gradients during the warm-up."""
+        """Average gradients where they are shared; after the warm-up, let the rounds follow the parameters."""
         self._peak_bytes.begin_step(self.exchange)
-        if replica.num_steps >= self.warmup_steps:
-            if self._rounds:
-                self._rounds[replica.index].begin()
-        elif self.exchange is not None:
-            average_gradients(self.exchange, replica)
+        super().before_step(replica)
+        if self._rounds and replica.num_steps >= self.warmup_steps:
+            self._rounds[replica.index].begin()
 
     def after_step(self, replica: Replica) -> None:
         """Average models if a period has ended, and update the tail."""
@@ -260,20 +287,20 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
 
     def shared_state(self) -> dict[str, Any]:
         """Return the states of the outer optimizers."""
-        return (
-            {"outer": [rounds.state_dict() for rounds in self._rounds]} if self.make_outer else {}
-        )
+        has_outer = self.make_outer is not None or self.compression is not None
+        return {"outer": [rounds.state_dict() for rounds in self._rounds]} if has_outer else {}
 
     def load_shared_state(self, state: dict[str, Any]) -> None:
         """Restore the states of the outer optimizers."""
         load_outer_states(self._rounds, state.get("outer", []))
 
     def own_state(self) -> dict[str, Any]:
-        """Return the tails."""
-        return {"tails": [tail.state_dict() for tail in self._tails]}
+        """Return the tails and the error feedback."""
+        return {"tails": [tail.state_dict() for tail in self._tails], **self._residuals()}
 
     def load_own_state(self, state: dict[str, Any]) -> None:
-        """Restore the tails."""
+        """Restore the tails and the error feedback."""
+        self._load_residuals(state)
         self._tails = []
         for replica, saved in zip(self.replicas, state["tails"], strict=False):
             self._tail(replica).load_state_dict(saved)

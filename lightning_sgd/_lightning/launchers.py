@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from lightning.fabric.strategies.launchers.multiprocessing import _disable_module_memory_sharing
@@ -14,7 +15,8 @@ from lightning.pytorch.strategies.launchers import (
 )
 
 from lightning_sgd._lightning.loops import progress_trackers
-from lightning_sgd._lightning.patches import assign, require
+from lightning_sgd._lightning.patches import Patches, assign, require
+from lightning_sgd._tensors.distributed import full_tensor, is_sharded
 
 if TYPE_CHECKING:
     from subprocess import Popen
@@ -31,6 +33,7 @@ class ProgressLauncher(_MultiProcessingLauncher):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         # An override of a method that Lightning has renamed would silently never run.
         require(_MultiProcessingLauncher, "_wrapping_function")
+        require(_MultiProcessingLauncher, "_collect_rank_zero_results")
         super().__init__(*args, **kwargs)
 
     def _wrapping_function(self, *args: Any, **kwargs: Any) -> None:
@@ -40,6 +43,20 @@ class ProgressLauncher(_MultiProcessingLauncher):
         if self._start_method == "forkserver" and on_cpu:
             _disable_module_memory_sharing(self._strategy.lightning_module)
         super()._wrapping_function(*args, **kwargs)
+
+    def _collect_rank_zero_results(self, trainer: Trainer, results: Any) -> Any:
+        # The module of the first process is not sharded.
+        def with_full_tensors(state_dict: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+            state = state_dict()
+            for name in [name for name, value in state.items() if is_sharded(value)]:
+                whole = full_tensor(state[name])
+                state[name] = whole.cpu() if trainer.local_rank == 0 else None
+            return state
+
+        with Patches() as patches:
+            if any(map(is_sharded, trainer.lightning_module.parameters())):
+                patches.wrap(trainer.lightning_module, "state_dict", with_full_tensors)
+            return super()._collect_rank_zero_results(trainer, results)
 
     def get_extra_results(self, trainer: Trainer) -> dict[str, Any]:
         """Return what Lightning sends back, and the progress."""

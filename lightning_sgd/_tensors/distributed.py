@@ -6,6 +6,7 @@ All ranks must call them in the same order. Messages are numeric tensors or UTF-
 from __future__ import annotations
 
 import time
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import torch
@@ -218,6 +219,34 @@ def is_flattened(tensor: Tensor) -> bool:
 def local_part(tensor: Tensor) -> Tensor:
     """Return this rank's shard of a ``DTensor``, or a plain tensor unchanged."""
     return tensor.to_local() if is_sharded(tensor) else tensor  # type: ignore[attr-defined]  # a DTensor
+
+
+def first_row(tensor: Tensor) -> int:
+    """Return the index of this rank's first row, for a ``DTensor`` that is sharded along dimension 0 only."""
+    mesh = tensor.device_mesh  # type: ignore[attr-defined]  # a DTensor
+    position: int = sum(mesh.get_coordinate())
+    num_shards: int = mesh.size()
+    return min(position * -(-len(tensor) // num_shards), len(tensor))
+
+
+@dataclass(frozen=True)
+class LocalRows:
+    """In the state of a strategy, this rank's rows of a tensor that its replica shards in any consecutive parts.
+
+    Attributes:
+        local: The rows, possibly none.
+        begin: Index of the first one in the full tensor.
+        total: Number of rows of the full tensor.
+    """
+
+    local: Tensor
+    begin: int
+    total: int
+
+
+def rows_of(saved: Tensor | LocalRows, begin: int, count: int) -> Tensor:
+    """Return this rank's rows from a checkpoint, which holds either these or the full tensor."""
+    return saved.local if isinstance(saved, LocalRows) else saved[begin : begin + count]
 
 
 def full_tensor(tensor: Tensor) -> Tensor:

@@ -233,18 +233,21 @@ def about_strategy(trainer: Trainer, ranks: int | None = None) -> Finding:
     from lightning.pytorch.accelerators import CPUAccelerator
 
     from lightning_sgd.strategies import ByzantineStrategy, GossipPGAStrategy
+    from lightning_sgd.strategies._base.replica_layout import replica_size
 
     strategy, ranks = trainer.strategy, ranks or trainer.world_size
     name, cores = type(strategy).__name__, os.cpu_count() or 1
     count = f"{ranks} rank{'s' if ranks > 1 else ''}"
     alone = ranks == 1
     try:
+        size = getattr(strategy, "ranks_per_replica", 1)
+        replicas = trainer.num_nodes if size == "node" else ranks // replica_size(size, 1, ranks)
         if isinstance(strategy, ByzantineStrategy):
             alone = ranks == 1 and strategy.workers == "rank"
             per_rank = 1 if strategy.workers == "rank" else trainer.accumulate_grad_batches
-            strategy.rule.check(ranks * per_rank)
+            strategy.rule.check(replicas * per_rank)
         if isinstance(strategy, GossipPGAStrategy) and not alone:
-            strategy.topology.on(ranks)
+            strategy.topology.on(replicas)
     except ValueError as error:
         return Finding("problem", "strategy", f"{name} on {count}: {error}")
     if alone and name in {plugin.name for plugin in plugins("strategy")}:

@@ -14,6 +14,8 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
 from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd._tensors.distributed import is_sharded
+from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
 from lightning_sgd.functional.robust.robust_statistics import majority
 from lightning_sgd.strategies._base.replica import copy_all_
 from lightning_sgd.strategies._comm.agreed_rows import AgreedRows, bytes_of
@@ -36,19 +38,29 @@ def broadcast_weights(
 ) -> None:
     """Copy rank 0's parameters and buffers, except those named in ``keep``, to all ranks.
 
-    Tensors that are identical already, such as pretrained weights, are not sent.
+    Tensors that are identical already, such as pretrained weights, are not sent. Shards come from the first replica.
     """
     named = [*module.named_parameters(), *module.named_buffers()]
     differing = set(exchange.differing([tensor for _, tensor in named], 0))
     skipped = {name for name, tensor in named if tensor not in differing}
     skipped.update(keep, getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
+    for name, tensor in named:
+        if is_sharded(tensor) and name not in skipped:
+            flat = FlatBuffers([tensor])
+            flat.pack()
+            exchange.peers.broadcast(flat, Purpose.WEIGHTS, 0)
+            flat.unpack()
+            skipped.add(name)
     _sync_module_states(module, exchange.group, BUCKET_BYTES, 0, skipped)
 
 
 def verify_equal_weights(exchange: Collectives, module: torch.nn.Module) -> None:
     """Raise if ranks start from different parameters or buffers, by a few bytes each."""
-    state = module.state_dict().values()
-    mine = fingerprint(value for value in state if isinstance(value, Tensor))
+    state = [value for value in module.state_dict().values() if isinstance(value, Tensor)]
+    of_shards = torch.tensor(
+        exchange.checksums([tensor for tensor in state if is_sharded(tensor)]), dtype=torch.int64
+    )
+    mine = fingerprint([*(tensor for tensor in state if not is_sharded(tensor)), of_shards])
     prints = exchange.gather_numbers([mine])
     others = [rank for rank, print_ in enumerate(prints) if print_ != prints[0]]
     remedy = "Call `seed_everything` before creating the model, or set initial_weights='broadcast'."

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 import torch
 from lightning.fabric.plugins import CheckpointIO, TorchCheckpointIO
 from lightning.fabric.utilities.cloud_io import get_filesystem
-from lightning.fabric.utilities.types import _PATH
 from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning.pytorch.trainer.states import TrainerFn
 
 from lightning_sgd._inputs.validation import InputError, MissingInputError
+from lightning_sgd._lightning.checkpoints import CheckpointPath
 from lightning_sgd._run.checkpoint_checks import LoadedChecksums, check_checkpoint, is_download
 from lightning_sgd._run.log import is_remote
 from lightning_sgd._system.files import atomic_path
@@ -28,7 +28,7 @@ LOADED, NO_CHECKPOINT = "loaded", "none"
 
 
 @contextmanager
-def written_beside(path: _PATH) -> Iterator[_PATH]:
+def written_beside(path: CheckpointPath) -> Iterator[CheckpointPath]:
     """Yield the path to write to: a temporary one that replaces a local file once complete, or the URL itself."""
     if is_remote(str(path)):
         yield path
@@ -40,12 +40,14 @@ def written_beside(path: _PATH) -> Iterator[_PATH]:
         yield part
 
 
-def is_there(path: _PATH) -> bool:
+def is_there(path: CheckpointPath) -> bool:
     """Return whether a file exists, also on a remote file system."""
     return bool(get_filesystem(path).exists(str(path)))
 
 
-def load_verified(io: CheckpointIO, path: _PATH, weights_only: bool | None) -> dict[str, Any]:
+def load_verified(
+    io: CheckpointIO, path: CheckpointPath, weights_only: bool | None
+) -> dict[str, Any]:
     """Load a file and verify its checksums, which ``torch.load`` ignores."""
     torch.cuda.empty_cache()
     if is_download(path):
@@ -65,7 +67,9 @@ def load_verified(io: CheckpointIO, path: _PATH, weights_only: bool | None) -> d
     return checkpoint
 
 
-def load_on_all_ranks(trainer: Trainer, path: _PATH, weights_only: bool | None) -> dict[str, Any]:
+def load_on_all_ranks(
+    trainer: Trainer, path: CheckpointPath, weights_only: bool | None
+) -> dict[str, Any]:
     """Load the Trainer's checkpoint, and raise on every rank if any cannot. This is a collective."""
     io = trainer.strategy.checkpoint_io
     try:

@@ -245,10 +245,9 @@ class MeanModel(CommonModel):
     def _compare_places(self) -> None:
         """Find out a rank that ends with equal weights while others go on; the mean itself is not used."""
         if self.exchange is not None:
-            flat = self.replicas[0].flat
-            flat.pack()
-            step = self.replicas[0].num_steps
-            self.exchange.all_reduce_mean(flat, Purpose.CONSENSUS, step)
+            self.exchange.peers.expect_same_place(
+                self.replicas[0].flat, Purpose.CONSENSUS, self._step
+            )
 
     def _load(self) -> None:
         assert self.exchange is not None
@@ -278,7 +277,7 @@ class MeanModel(CommonModel):
     ) -> Tensor | None:
         flat = replica.flat
         flat.pack(None if source is None else [*source, *replica.extra_tensors])
-        exchange.all_reduce_mean(flat, purpose, replica.num_steps)
+        exchange.peers.all_reduce_mean(flat, purpose, replica.num_steps)
         moved = replica.distance() if measure else None
         flat.unpack()
         return moved
@@ -304,6 +303,8 @@ class MeanModel(CommonModel):
         flat.unpack()
 
     def _average_state(self, exchange: Collectives, replica: Replica) -> None:
+        if exchange.peers.num_ranks == 1:
+            return
         if self.state_policy == "reset":
             replica.optimizer.state.clear()
         if self.state_policy != "average":
@@ -315,7 +316,7 @@ class MeanModel(CommonModel):
         elif tensors:
             flat = FlatBuffers(tensors)
             flat.pack()
-            exchange.all_reduce_mean(flat, Purpose.STATE, replica.num_steps)
+            exchange.peers.all_reduce_mean(flat, Purpose.STATE, replica.num_steps)
             flat.unpack()
 
     def _warn_of_missing_state(self) -> None:

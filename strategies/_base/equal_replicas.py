@@ -6,7 +6,6 @@ from abc import ABC
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-import torch
 from lightning.pytorch import Trainer
 from lightning.pytorch.strategies import Strategy
 from lightning.pytorch.trainer.states import TrainerFn
@@ -19,6 +18,7 @@ from lightning_sgd.strategies._base import checkpoint_format as checkpoints
 from lightning_sgd.strategies._base.agreement import agree_on_weights
 from lightning_sgd.strategies._base.common_model import AgreedBuffers, BufferRule
 from lightning_sgd.strategies._base.replica import Replica
+from lightning_sgd.strategies._base.replica_layout import RanksPerReplica
 from lightning_sgd.strategies._base.saved_weights import SavedWeights
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod, UnwrappedStrategy
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
@@ -41,6 +41,7 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
         process_group_backend: As of ``DDPStrategy``.
         timeout: How long a rank waits for the others before it gives up.
         start_method: How processes are started on one machine.
+        ranks_per_replica: How many consecutive ranks form a replica.
     """
 
     exchange: AllToAll | None
@@ -58,6 +59,7 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
         process_group_backend: str | None,
         timeout: timedelta,
         start_method: StartMethod,
+        ranks_per_replica: RanksPerReplica = 1,
     ) -> None:
         super().__init__(
             initial_weights=initial_weights,
@@ -65,6 +67,7 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
             process_group_backend=process_group_backend,
             timeout=timeout,
             start_method=start_method,
+            ranks_per_replica=ranks_per_replica,
         )
         remedy = (
             "Use 'mean' to average buffers across ranks, or 'median' to tolerate a faulty rank."
@@ -83,10 +86,6 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
     def equal_optimizers(self) -> Sequence[Optimizer]:
         """The optimizers whose states are equal on all ranks, as the weights are."""
         return self.optimizers
-
-    def make_missing_loss(self) -> Tensor:
-        """Return a loss without gradients in place of one that a batch does not have."""
-        return torch.zeros((), device=self.root_device, requires_grad=True)
 
     # Set-up.
 
@@ -109,9 +108,6 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
         else:
             super().setup(trainer)
 
-    def _setup_model(self, model: torch.nn.Module) -> torch.nn.Module:  # type: ignore[override]  # never wrapped
-        return model
-
     def make_common_model(self) -> AgreedBuffers:
         """Create the buffers on which all ranks agree; weights are equal anyway."""
         return AgreedBuffers(
@@ -122,13 +118,6 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
         return dict(self._module.named_buffers())
 
     # Training.
-
-    def training_step(self, *args: Any, **kwargs: Any) -> Any:
-        """Return the loss, or a constant if there is none, so that this rank steps together with the others."""
-        output = super().training_step(*args, **kwargs)
-        if output is not None or self.is_alone or not self._module.automatic_optimization:
-            return output
-        return self.make_missing_loss()
 
     def after_step(self, replica: Replica) -> None:
         """Record that all ranks took the same step."""

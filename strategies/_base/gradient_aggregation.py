@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import TYPE_CHECKING, Literal, TypeAlias, cast
 
 import torch
 from lightning.pytorch import Trainer
@@ -14,11 +14,16 @@ from lightning_sgd._inputs.validation import expect, expect_one_of, warn_no_effe
 from lightning_sgd.strategies._base.common_model import BufferRule
 from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
 from lightning_sgd.strategies._base.replica import GradientReplica, Replica
+from lightning_sgd.strategies._base.replica_layout import RanksPerReplica
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
+from lightning_sgd.strategies._comm.collectives import Purpose
+from lightning_sgd.strategies._comm.replica_groups import ReplicaGroup
 
 if TYPE_CHECKING:
     from datetime import timedelta
+
+    from torch.distributed import ProcessGroup
 
 Workers: TypeAlias = Literal["rank", "micro_batch", "both"]
 
@@ -41,6 +46,7 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         process_group_backend: As of ``DDPStrategy``.
         timeout: How long a rank waits for the others before it gives up.
         start_method: How processes are started on one machine.
+        ranks_per_replica: How many consecutive ranks form a replica.
     """
 
     against_sync_batchnorm = (
@@ -57,6 +63,7 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         process_group_backend: str | None,
         timeout: timedelta,
         start_method: StartMethod,
+        ranks_per_replica: RanksPerReplica = 1,
     ) -> None:
         super().__init__(
             buffers=buffers,
@@ -65,6 +72,7 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
             process_group_backend=process_group_backend,
             timeout=timeout,
             start_method=start_method,
+            ranks_per_replica=ranks_per_replica,
         )
         expect_one_of(workers, Workers, "workers", "The default is 'rank'.")
         self.workers = workers
@@ -138,6 +146,22 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
 
     # Set-up.
 
+    def _make_peers(self, group: ProcessGroup, inside: ReplicaGroup | None) -> AllToAll:
+        return AllToAll(self._timeout, group=group, device=self.root_device)
+
+    @property
+    def _peers(self) -> AllToAll | None:
+        """What connects the replicas."""
+        return None if self.exchange is None else cast("AllToAll", self.exchange.peers)
+
+    def agree(self) -> None:
+        """Compare the weights of all ranks, and give those of the majority to the others."""
+        if self.can_exchange and self._inside is not None and self._peers is not None:
+            # A rank that is still training waits on one of these levels, and not in the group of all ranks.
+            self._inside.meet(Purpose.WEIGHTS, self._num_steps)
+            self._peers.gather_hashes(0, Purpose.WEIGHTS, self._num_steps)
+        super().agree()
+
     def begin(self) -> None:
         """Create the replicas."""
         is_split = self.workers == "micro_batch" and self.exchange is not None
@@ -148,7 +172,9 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         expect(not manual, "workers", "'rank'", self.workers, remedy)
         names = {id(param): name for name, param in self._module.named_parameters()}
         self._replicas = [
-            GradientReplica(index, optimizer, self.num_shards, names, self.count_buckets)
+            GradientReplica(
+                index, optimizer, self.num_shards, names, self.count_buckets, self._inside
+            )
             for index, optimizer in enumerate(self.optimizers)
         ]
         for replica in self._replicas:
@@ -209,25 +235,26 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
             if self.exchange is None and self.is_identity_on_one_rank:
                 return
             replica.pack(1 / self._loss_scale(), absent=is_absent)
+        replica.average_inside()
         if replica.tensors:
             rows = self.prepare(replica, replica.gradients.rows[: replica.gradients.num_packed])
             self._unpack(replica, *self._combine(replica, rows))
-        elif self.exchange is not None:
-            self.exchange.expect_no_gradients(replica.num_steps)
+        elif self._peers is not None:
+            self._peers.expect_no_gradients(replica.num_steps)
         replica.clear()
         self._scale = None
 
     def _combine(self, replica: GradientReplica, rows: Tensor) -> tuple[Tensor | None, list[bool]]:
-        if self.exchange is None:
+        if (peers := self._peers) is None:
             return self.aggregate(replica, rows, [replica.num_absent]), replica.gradients.used
         # Order of collectives on all ranks: shards, those of `aggregate`, masks of used parameters if they differ,
         # results, those of `inspect`.
-        columns, metadata = self.scatter(replica, self.exchange, rows)
+        columns, metadata = self.scatter(replica, peers, rows)
         shard = self.aggregate(replica, columns, [num_absent for _, num_absent in metadata])
-        used = replica.used_by(self.exchange, metadata, lambda count: count >= self.min_users)
+        used = replica.used_by(peers, metadata, lambda count: count >= self.min_users)
         if shard is None:
             return None, used
-        return self.inspect(replica, rows, replica.gather(self.exchange, shard)), used
+        return self.inspect(replica, rows, replica.join(replica.gather(peers, shard))), used
 
     def _unpack(self, replica: GradientReplica, result: Tensor | None, used: list[bool]) -> None:
         gradients = replica.gradients

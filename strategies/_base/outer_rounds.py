@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
+import torch
 from lightning.pytorch.utilities import rank_zero_warn
+from torch import Tensor
 
-from lightning_sgd._inputs.validation import expect, expect_whole, warn_no_effect
+from lightning_sgd._inputs.validation import Words, expect, expect_whole, warn_no_effect
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, real
 from lightning_sgd.functional.distributed.outer_optimizer import (
     MakeOptimizer,
@@ -18,7 +20,9 @@ from lightning_sgd.functional.distributed.outer_optimizer import (
 )
 from lightning_sgd.strategies._base.common_model import MeanModel
 from lightning_sgd.strategies._base.replica import Replica, copy_all_
+from lightning_sgd.strategies._base.requirements import is_elementwise
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
+from lightning_sgd.strategies._comm.round_means import ExactMean
 
 
 class OuterRounds:
@@ -29,6 +33,7 @@ class OuterRounds:
         replica: Parameters of one optimizer.
         make: Builds the outer optimizer; ``None`` for an average.
         num_fragments: Number of fragments that are exchanged one by one.
+        means: What averages each fragment; empty if there is no other replica.
     """
 
     def __init__(
@@ -37,9 +42,16 @@ class OuterRounds:
         replica: Replica,
         make: MakeOptimizer | None,
         num_fragments: int,
+        means: Sequence[ExactMean],
     ) -> None:
         self.common_model, self.replica, self.num_fragments = common_model, replica, num_fragments
         self.outer = None if make is None else OuterOptimizer(make, num_fragments)
+        self.means = means
+        replica.on_change.append(self._reset_means)
+
+    def _reset_means(self, replica: Replica, before: list[Tensor]) -> None:
+        for mean in self.means:
+            mean.reset()
 
     def begin(self) -> None:
         """Before a step: add unfrozen parameters to the outer optimizer, and remove frozen ones."""
@@ -48,16 +60,24 @@ class OuterRounds:
         new = self.outer.include(self.replica.tensors)
         self.outer.retain(self.replica.tensors)
         # A checkpoint of plain averages, written between two of them, has other weights for every rank.
-        if new and not self.replica.is_shared:
-            self._average(FlatBuffers(new))
+        if new and self.means and not self.replica.is_shared:
+            flat = FlatBuffers(new)
+            flat.pack()
+            self.means[0].peers.all_reduce_mean(flat, Purpose.ROUND, self.replica.num_steps)
+            flat.unpack()
 
     def average(self, fragment: int = 0) -> None:
         """Continue on all ranks from the new shared weights of a fragment."""
         tensors = self.replica.tensors
         parts = [fragment_of(tensor, fragment, self.num_fragments) for tensor in tensors]
         flat = self.replica.flat if self.num_fragments == 1 else FlatBuffers(parts)
-        self._average(flat)
-        if self.outer is not None:
+        flat.pack()
+        if self.means:
+            origin = [] if self.outer is None else self.outer.fragment(tensors, fragment)
+            self.means[fragment].compute(flat, origin, self.replica.num_steps)
+        if self.outer is None:
+            flat.unpack()
+        else:
             copy_all_(
                 [real(part) for part in parts], self.outer.step(tensors, flat.views, fragment)
             )
@@ -66,13 +86,6 @@ class OuterRounds:
             self.common_model.average_rest(self.replica)
         if self.num_fragments == 1:
             self.replica.share()
-
-    def _average(self, flat: FlatBuffers) -> None:
-        flat.pack()
-        if self.common_model.exchange is not None:
-            exchange = self.common_model.exchange
-            exchange.all_reduce_mean(flat, Purpose.ROUND, self.replica.num_steps)
-        flat.unpack()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the outer optimizer, which is the same on all ranks."""
@@ -127,6 +140,15 @@ def read_outer_settings(
         is_possible, "fragments", "1, or at most `period` if that is constant", fragments, remedy
     )
     return make
+
+
+def refuse_on_shards(make: MakeOptimizer | None) -> None:
+    """Raise unless the outer optimizer gives the same result on shards as on full tensors."""
+    if make is not None:
+        optimizer = make([torch.zeros(1, requires_grad=True)])
+        remedy = "It sees only this rank's shards. Use 'nesterov', 'adam' or another of torch's elementwise optimizers."
+        got = Words(type(optimizer).__name__)
+        expect(is_elementwise(optimizer), "outer_optimizer", "elementwise under FSDP2", got, remedy)
 
 
 class PeakBytes:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -12,6 +13,7 @@ from torch import Tensor
 from lightning_sgd._inputs.validation import Words, expect, expect_one_of
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
+from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.strategies._base import checkpoint_format as checkpoints
 from lightning_sgd.strategies._base.common_model import (
     BufferPolicy,
@@ -19,18 +21,23 @@ from lightning_sgd.strategies._base.common_model import (
     OptimizerStatePolicy,
 )
 from lightning_sgd.strategies._base.replica import Replica
+from lightning_sgd.strategies._base.replica_layout import RanksPerReplica, has_shards
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod, UnwrappedStrategy
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
+from lightning_sgd.strategies._comm.replica_groups import Counterparts, ReplicaGroup
 from lightning_sgd.strategies._comm.roll_call import RollCall
+from lightning_sgd.strategies._comm.round_means import CompressedMean, ExactMean
 
 if TYPE_CHECKING:
     from datetime import timedelta
+
+    from torch.distributed import ProcessGroup
 
 __all__ = ["InitialWeights", "ParameterAveragingStrategy", "StartMethod"]
 
 
 class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
-    """Trains one model per rank, without a wrapper and without reducing gradients.
+    """Trains one model per replica, without a wrapper; gradients are averaged only inside a replica.
 
     A subclass says what happens after an optimizer step (:meth:`after_step`), mostly by calling :meth:`average`. This
     class owns the mean of the models, with buffers and optimizer state, and what each rank needs to resume.
@@ -43,10 +50,15 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         process_group_backend: As of ``DDPStrategy``.
         timeout: How long a rank waits for the others before it gives up.
         start_method: How processes are started on one machine.
+        ranks_per_replica: How many consecutive ranks form a replica.
     """
 
     common_model: MeanModel | None
+    compression: Compression | None = None
+    warmup_steps = 0
     _roll_call: RollCall | None = None
+    _takes_shards = True
+    _is_sharded = False
 
     against_sync_batchnorm = (
         "Forward passes are not synchronized; `buffers='average'` averages the statistics."
@@ -62,6 +74,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         process_group_backend: str | None,
         timeout: timedelta,
         start_method: StartMethod,
+        ranks_per_replica: RanksPerReplica = 1,
     ) -> None:
         super().__init__(
             initial_weights=initial_weights,
@@ -69,6 +82,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             process_group_backend=process_group_backend,
             timeout=timeout,
             start_method=start_method,
+            ranks_per_replica=ranks_per_replica,
         )
         expect_one_of(buffers, BufferPolicy, "buffers", "The default is 'average'.")
         remedy = "The default is 'keep'."
@@ -110,8 +124,73 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             self.state_policy,
         )
 
+    @property
+    def _needs_peers(self) -> bool:
+        return super()._needs_peers or self.compression is not None
+
+    def _make_peers(self, group: ProcessGroup, inside: ReplicaGroup | None) -> Counterparts:
+        return Counterparts(
+            self._timeout,
+            group=group,
+            inside=inside,
+            is_sharded=has_shards(self._module),
+            in_background=self.in_background,
+            device=self.root_device,
+        )
+
+    @property
+    def _peers(self) -> Collectives | None:
+        """What connects the replicas; ``None`` if there is only one."""
+        return None if self.exchange is None or self.num_replicas == 1 else self.exchange.peers
+
+    def _make_means(self, num_fragments: int) -> None:
+        """Create what averages each fragment of each optimizer's parameters; nothing for a single replica."""
+        self._means: list[list[ExactMean]] = [[] for _ in self.replicas]
+        if (peers := self._peers) is None:
+            return
+        for means in self._means:
+            for _ in range(num_fragments):
+                if self.compression is None:
+                    means.append(ExactMean(peers))
+                else:
+                    assert isinstance(peers, Counterparts)
+                    means.append(CompressedMean(peers, self.compression))
+
+    def _residuals(self) -> dict[str, Any]:
+        """Return the error feedback of the compression, as a part of :meth:`own_state`."""
+        if self.compression is None:
+            return {}
+        return {"residuals": [mean.state_dict() for means in self._means for mean in means]}
+
+    def _load_residuals(self, state: Mapping[str, Any]) -> None:
+        means, saved = [mean for means in self._means for mean in means], state.get("residuals", [])
+        if len(saved) == len(means):  # else of other fragments
+            for mean, each in zip(means, saved, strict=True):
+                mean.load_state_dict(each)
+
+    def _norm(self, parts: Iterable[Tensor]) -> float:
+        """Combine norms of this rank's tensors into that of the replica; its ranks call this together."""
+        norm = math.hypot(*map(float, parts))
+        if self._inside is None or not self._is_sharded:
+            return norm
+        return math.sqrt(self._inside.add_up(norm**2, self._num_steps))
+
+    @property
+    def _replaces_all_reduce(self) -> bool:
+        if self._inside is not None and not self._is_sharded:
+            return True
+        return self.num_replicas > 1 and any(r.num_steps < self.warmup_steps for r in self.replicas)
+
+    def before_step(self, replica: Replica) -> None:
+        """Average the gradients inside the replica, unless FSDP2 has; during the warm-up, also between replicas."""
+        if self._inside is not None and not self._is_sharded:
+            average_inside(self._inside, replica)
+        if replica.num_steps < self.warmup_steps and self._peers is not None:
+            average_gradients(self._peers, replica)
+
     def begin(self) -> None:
         """Reset everything for a new run."""
+        self._is_sharded = has_shards(self._module)
         super().begin()
         if self.exchange is not None and self._timeout is not None:
             self._roll_call = self.exchange.make_roll_call(self._timeout)
@@ -163,9 +242,31 @@ def describe_warm_up(num_steps: int) -> str:
     return f"exchanged as gradients for {num_steps} steps, then " if num_steps else ""
 
 
+def expect_compression(compression: object) -> None:
+    """Raise unless this is a format of compression or ``None``."""
+    if compression is not None:
+        expect_one_of(
+            compression, Compression, "compression", "Omit it to send 32 bits per weight."
+        )
+
+
+@torch.no_grad()
+def average_inside(inside: ReplicaGroup, replica: Replica) -> None:
+    """Average the gradients of a replica's ranks, as DDP does with ``find_unused_parameters``."""
+    params, step = replica.tensors, replica.num_steps
+    remedy = "Set sparse=False in the embedding, or ranks_per_replica=1."
+    dense = not any(p.grad is not None and p.grad.is_sparse for p in params)
+    expect(dense, "gradients", "dense inside a replica", Words("a sparse one"), remedy)
+    used = inside.any_of([param.grad is not None for param in params], step)
+    for param, is_used in zip(params, used, strict=True):
+        if is_used and param.grad is None:
+            param.grad = torch.zeros_like(param)
+    inside.mean_([p.grad for p in params if p.grad is not None], Purpose.GRADIENTS, step)
+
+
 @torch.no_grad()
 def average_gradients(exchange: Collectives, replica: Replica) -> None:
-    """Average the gradients of all ranks, as DDP does, during the warm-up.
+    """Average the gradients of all replicas, as DDP does, during the warm-up.
 
     A missing gradient counts as zero, unless it is missing on all ranks; then it stays missing.
     """

@@ -6,10 +6,11 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from lightning.fabric.plugins import TorchCheckpointIO
-from lightning.fabric.utilities.types import _PATH
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities import rank_zero_warn
 
+from lightning_sgd._lightning.checkpoints import CheckpointPath
+from lightning_sgd._lightning.modules import attached_trainer
 from lightning_sgd._run.random_states import PendingRandomStates, random_states
 from lightning_sgd.strategies._base import checkpoint_format as checkpoints
 from lightning_sgd.strategies._base.checkpoint_files import (
@@ -49,7 +50,10 @@ class RankCheckpoints:
     # Saving.
 
     def save(
-        self, checkpoint: dict[str, Any], filepath: _PATH, storage_options: Any | None = None
+        self,
+        checkpoint: dict[str, Any],
+        filepath: CheckpointPath,
+        storage_options: Any | None = None,
     ) -> None:
         """Write the common model, and under one more key what each rank needs to resume.
 
@@ -70,7 +74,9 @@ class RankCheckpoints:
         elif self.strategy.is_global_zero:
             self._write(checkpoint, filepath, storage_options)
 
-    def _write(self, checkpoint: dict[str, Any], path: _PATH, storage_options: Any | None) -> None:
+    def _write(
+        self, checkpoint: dict[str, Any], path: CheckpointPath, storage_options: Any | None
+    ) -> None:
         self.strategy.checkpoint_io.save_checkpoint(
             checkpoint, path, storage_options=storage_options
         )
@@ -128,10 +134,12 @@ class RankCheckpoints:
 
     # Loading.
 
-    def load(self, checkpoint_path: _PATH, weights_only: bool | None = None) -> dict[str, Any]:
+    def load(
+        self, checkpoint_path: CheckpointPath, weights_only: bool | None = None
+    ) -> dict[str, Any]:
         """Read this rank's part to resume on the same number of ranks, else the common model."""
         module = self.strategy.lightning_module
-        trainer = None if module is None else module._trainer
+        trainer = attached_trainer(module)
         if trainer is not None and self.is_awaited and trainer.ckpt_path == checkpoint_path:
             self.is_awaited = False
             checkpoint = load_on_all_ranks(trainer, checkpoint_path, weights_only)
@@ -163,6 +171,7 @@ class RankCheckpoints:
         self.strategy.load_own_state(state["own"])
         assert self.strategy.lightning_module is not None
         trainer = self.strategy.lightning_module.trainer
+        self.release_random_states()
         self._random_states = PendingRandomStates(trainer, state["random"], checkpoint)
 
     def release_random_states(self) -> None:

@@ -20,6 +20,7 @@ from lightning_sgd.strategies._comm.agreed_rows import AgreedRows, bytes_of
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.fingerprints import layout, short_hash
+from lightning_sgd.strategies._comm.replica_groups import ReplicaGroup
 
 
 class Replica:
@@ -125,9 +126,9 @@ class GradientReplica(Replica):
         num_shards: Number of shards of a row.
         names: Names of the parameters by ``id``, in the order of the module.
         count_buckets: As of ``FlatGradients``.
+        inside: The ranks of this replica, if it has several. Each exchanges one slice of consecutive shards.
 
     Attributes:
-        num_absent: Number of this rank's rows in this step that are no gradients.
         layout: Hash of names, shapes and types of the parameters.
     """
 
@@ -138,10 +139,12 @@ class GradientReplica(Replica):
         num_shards: int,
         names: Mapping[int, str],
         count_buckets: Callable[[int], int] | None = None,
+        inside: ReplicaGroup | None = None,
     ) -> None:
         super().__init__(index, optimizer)
         self.num_shards, self.names, self.count_buckets = num_shards, names, count_buckets
-        self.num_absent = 0
+        self.inside = inside
+        self._is_absent: list[bool] = []  # by row
         self._gradients: FlatGradients | None = None
         self._resolved: list[Tensor] = []
         self.layout = 0
@@ -180,13 +183,44 @@ class GradientReplica(Replica):
 
     def pack(self, factor: float, *, absent: bool) -> None:
         """Copy the gradients, times ``factor``, into the next row; NaN if there is no gradient at all."""
-        self.num_absent += absent
+        self._is_absent.append(absent)
         self.current().pack(factor, absent=absent)
 
     def clear(self) -> None:
         """Start the next step without rows."""
-        self.num_absent = 0
+        self._is_absent = []
         self.gradients.clear()
+
+    @property
+    def num_absent(self) -> int:
+        """Number of this rank's rows in this step that are no gradients."""
+        return sum(self._is_absent)
+
+    def average_inside(self) -> None:
+        """Average the packed rows over the ranks of the replica; a row that one of them lacks is absent."""
+        if self.inside is None:
+            return
+        gradients, num_rows = self.gradients, len(self._is_absent)
+        same = short_hash(f"{self.layout} {num_rows}".encode())
+        flags = self.inside.any_of([*self._is_absent, *gradients.used], self.num_steps, same)
+        self._is_absent, gradients.used = flags[:num_rows], flags[num_rows:]
+        self.inside.mean_([gradients.rows[:num_rows]], Purpose.GRADIENTS, self.num_steps)
+
+    def own_slice(self, values: Tensor, dim: int = -1) -> Tensor:
+        """View the part of the shards that this rank exchanges: all of them if it is a replica by itself."""
+        return (
+            values
+            if self.inside is None
+            else values.tensor_split(self.inside.num_ranks, dim)[self.inside.rank]
+        )
+
+    def join(self, part: Tensor) -> Tensor:
+        """Return the row whose slices the ranks of the replica pass."""
+        return (
+            part
+            if self.inside is None
+            else self.inside.join(part, Purpose.GRADIENTS, self.num_steps)
+        )
 
     def release(self) -> None:
         """Free the rows until they are needed again."""
@@ -204,7 +238,7 @@ class GradientReplica(Replica):
             This rank's shard of the rows of all workers, of shape (nk, s), rank by rank; and for each rank a hash
             of which parameters have a gradient, and the number of its rows that are no gradients.
         """
-        parts = self.gradients.pieces(rows).movedim(2, 0)
+        parts = self.own_slice(self.gradients.pieces(rows).movedim(2, 0), 0)
         if len(rows) == 1 and not parts.is_contiguous():
             # The memory of the result is free until `gather`.
             self._result = _like(rows[0], self._result)
@@ -269,8 +303,8 @@ class GradientReplica(Replica):
         return rows.to(row.device), flags[:, :-1], flags[:, -1].int().tolist()
 
     def gather(self, exchange: AllToAll, shard: Tensor) -> Tensor:
-        """Put the shards of all ranks, each of shape (s,), together to a row."""
-        whole = self._result = _like(self.gradients.rows[0], self._result)
+        """Put the shards of all ranks, each of shape (s,), together to this rank's slice of a row."""
+        whole = self._result = _like(self.own_slice(self.gradients.rows[0]), self._result)
         if self.gradients.num_buckets == 1:
             return exchange.all_gather(shard, Purpose.GRADIENTS, self.num_steps, whole).flatten()
         # One message per rank and a copy cost less than one message per piece. The columns have been combined by now.

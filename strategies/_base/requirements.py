@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from inspect import unwrap
 
 import torch
 import torch.distributed as dist
@@ -11,10 +12,26 @@ from torch.nn import SyncBatchNorm
 from torch.nn.parameter import is_lazy
 
 from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd._lightning.plugins import syncs_batchnorm
 
 # By name: importing them takes longer than importing this package.
 WRAPPERS = ("FullyShardedDataParallel", "DistributedDataParallel", "DeepSpeedEngine")
 OPTIMIZERS = ("PostLocalSGDOptimizer", "ZeroRedundancyOptimizer", "DistributedOptimizer")
+
+ELEMENTWISE = (
+    torch.optim.SGD,
+    torch.optim.Adam,
+    torch.optim.AdamW,
+    torch.optim.NAdam,
+    torch.optim.RAdam,
+    torch.optim.Adamax,
+    torch.optim.Adagrad,
+    torch.optim.Adadelta,
+    torch.optim.RMSprop,
+    torch.optim.Rprop,
+    torch.optim.ASGD,
+)
+"""Optimizers of torch that treat every element alone."""
 
 ONE_GRADIENT = (
     "Ranks that evaluate it a different number of times would hang. Use an optimizer such as SGD or Adam, or "
@@ -24,7 +41,9 @@ ONE_GRADIENT = (
 RUN_ONE_BATCH = "Run one batch through the module in its constructor, under `torch.no_grad()`."
 
 
-def refuse_unsupported(strategy: DDPStrategy, against_sync_batchnorm: str) -> None:
+def refuse_unsupported(
+    strategy: DDPStrategy, against_sync_batchnorm: str, *, takes_shards: bool
+) -> None:
     """Raise if module, optimizers or trainer communicate by themselves, or steps take several gradients."""
     name = type(strategy).__name__
     module = strategy.lightning_module
@@ -32,7 +51,7 @@ def refuse_unsupported(strategy: DDPStrategy, against_sync_batchnorm: str) -> No
     parts = list(module.modules())
     norms = [part for part in parts if isinstance(part, SyncBatchNorm)]
     expect(
-        strategy._layer_sync is None and not norms,
+        not syncs_batchnorm(strategy) and not norms,
         "sync_batchnorm",
         f"False with {name}",
         True,
@@ -45,7 +64,19 @@ def refuse_unsupported(strategy: DDPStrategy, against_sync_batchnorm: str) -> No
     expected = "without lazy parameters when training on several ranks"
     expect(not lazy or strategy.world_size == 1, "model", expected, lazy[:3], RUN_ONE_BATCH)
     sharded = _named(module.parameters(), ("DTensor",))
-    expect(not sharded, "model", "made of plain tensors", sharded[:3], remedy)
+    remedy = (
+        f"{remedy} LocalSGDStrategy, OverlapLocalSGDStrategy and GossipPGAStrategy support FSDP2."
+    )
+    expect(takes_shards or not sharded, "model", "made of plain tensors", sharded[:3], remedy)
+    is_scaled = getattr(strategy.precision_plugin, "scaler", None) is not None
+    remedy = "Use 'bf16-mixed': each rank would check only its own shards for overflows."
+    expect(
+        not (sharded and is_scaled),
+        "precision",
+        "without a GradScaler under FSDP2",
+        "16-mixed",
+        remedy,
+    )
     distributed = _named(strategy.optimizers, OPTIMIZERS)
     remedy = "Return the wrapped optimizer; the strategy handles communication."
     expect(
@@ -65,6 +96,12 @@ def refuse_gloo_on_devices(strategy: DDPStrategy) -> None:
         expected = f"a backend that sends {strategy.root_device.type} tensors with {type(strategy).__name__}"
         remedy = "Omit it to use NCCL, or use LocalSGDStrategy, which works with gloo."
         expect(backend != "gloo", "process_group_backend", expected, backend, remedy)
+
+
+def is_elementwise(optimizer: torch.optim.Optimizer) -> bool:
+    """Tell whether an optimizer takes the step of one of ``ELEMENTWISE``."""
+    # By the method: a subclass of Adam that has one of its own may take norms of layers. torch wraps it in others.
+    return unwrap(type(optimizer).step) in {unwrap(each.step) for each in ELEMENTWISE}
 
 
 def _named_tensors(module: torch.nn.Module) -> Iterable[tuple[str, torch.Tensor]]:

@@ -21,19 +21,19 @@ The other hooks describe a family of methods, and are implemented by ``Parameter
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from datetime import timedelta
 from functools import cached_property
 from itertools import count
-from typing import Any, ClassVar, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias
 
 import torch
 import torch.distributed as dist
-from lightning.fabric.utilities.types import _PATH
 from lightning.pytorch import LightningModule, Trainer
-from lightning.pytorch.strategies import DDPStrategy
+from lightning.pytorch.strategies import DDPStrategy, Strategy
 from lightning.pytorch.trainer.states import TrainerFn
+from lightning.pytorch.utilities.model_helpers import is_overridden
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
@@ -45,9 +45,15 @@ from lightning_sgd._inputs.validation import (
     expect_whole,
     warn_no_effect,
 )
+from lightning_sgd._lightning.checkpoints import CheckpointPath
+from lightning_sgd._lightning.launchers import ProgressLauncher
+from lightning_sgd._lightning.loops import num_stepped_batches
+from lightning_sgd._lightning.model_parallel import materialize, set_device_mesh
+from lightning_sgd._lightning.modules import attached_trainer
 from lightning_sgd._run.checks import check_data_loader, check_folders
 from lightning_sgd._run.log import announce, log_metrics, logger_names
 from lightning_sgd._run.preflight import preflight
+from lightning_sgd._tensors.distributed import free_gathered_weights
 from lightning_sgd.functional.distributed.traffic import Traffic, all_reduce_traffic
 from lightning_sgd.optimizers._frozen import drop_stale_gradients, note_applied_gradients
 from lightning_sgd.strategies._base.agreement import (
@@ -58,10 +64,19 @@ from lightning_sgd.strategies._base.agreement import (
 from lightning_sgd.strategies._base.checkpoint_files import agree_on_loading
 from lightning_sgd.strategies._base.common_model import CommonModel
 from lightning_sgd.strategies._base.gradient_hooks import LocalGradientCheck
-from lightning_sgd.strategies._base.launcher import ProgressLauncher
 from lightning_sgd.strategies._base.preemption import SharedStop
 from lightning_sgd.strategies._base.rank_checkpoints import RankCheckpoints
 from lightning_sgd.strategies._base.replica import Replica
+from lightning_sgd.strategies._base.replica_layout import (
+    BETWEEN,
+    INSIDE,
+    RanksPerReplica,
+    expect_ranks_per_replica,
+    has_shards,
+    make_mesh,
+    refuse_other_shards,
+    replica_size,
+)
 from lightning_sgd.strategies._base.requirements import (
     ONE_GRADIENT,
     refuse_gloo_on_devices,
@@ -71,6 +86,10 @@ from lightning_sgd.strategies._base.saved_weights import SavedWeights
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.failures import ExchangeError, is_failed_exchange
 from lightning_sgd.strategies._comm.objects import broadcast
+from lightning_sgd.strategies._comm.replica_groups import ReplicaGroup
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
 
 StartMethod: TypeAlias = Literal["popen", "spawn", "fork", "forkserver"]
 InitialWeights: TypeAlias = Literal["broadcast", "verify"]
@@ -89,6 +108,7 @@ class UnwrappedStrategy(DDPStrategy, ABC):
         process_group_backend: As of ``DDPStrategy``.
         timeout: How long a rank waits for the others before it gives up.
         start_method: How processes are started on one machine.
+        ranks_per_replica: How many consecutive ranks form a replica.
     """
 
     in_background = False
@@ -96,6 +116,9 @@ class UnwrappedStrategy(DDPStrategy, ABC):
 
     sends_messages: ClassVar[bool] = False
     """Whether a subclass uses point-to-point or all-to-all communication, which gloo offers on the CPU only."""
+
+    _takes_shards: ClassVar[bool] = False
+    """Whether a replica may be sharded by FSDP2."""
 
     against_sync_batchnorm: ClassVar[str]
     """Why batch statistics must not be exchanged in the forward pass, and what to do instead."""
@@ -124,7 +147,9 @@ class UnwrappedStrategy(DDPStrategy, ABC):
         process_group_backend: str | None,
         timeout: timedelta,
         start_method: StartMethod,
+        ranks_per_replica: RanksPerReplica = 1,
     ) -> None:
+        expect_ranks_per_replica(ranks_per_replica)
         expect_one_of(initial_weights, InitialWeights, "initial_weights")
         expect_one_of(start_method, StartMethod, "start_method")
         remedy = "For example, pass datetime.timedelta(minutes=30)."
@@ -135,7 +160,9 @@ class UnwrappedStrategy(DDPStrategy, ABC):
         )
         remedy = "Use 1 to check after every batch, or 0 to disable the check."
         expect_whole(sigterm_every_n_batches, 0, "sigterm_every_n_batches", remedy)
-        self.initial_weights = initial_weights
+        self.initial_weights, self.ranks_per_replica = initial_weights, ranks_per_replica
+        self._mesh: DeviceMesh | None = None
+        self._mesh_world: dist.ProcessGroup | None = None
         self._local_gradients: LocalGradientCheck | None = None
         self.sigterm_every_n_batches = sigterm_every_n_batches
         self.exchange: Collectives | None = None
@@ -194,7 +221,19 @@ class UnwrappedStrategy(DDPStrategy, ABC):
 
     def make_exchange(self) -> Collectives:
         """Create the collectives, and with them process groups."""
-        return Collectives(self._timeout, in_background=self.in_background, device=self.root_device)
+        return Collectives(
+            self._timeout,
+            in_background=self.in_background and not self._needs_peers,
+            device=self.root_device,
+        )
+
+    def _make_peers(self, group: dist.ProcessGroup, inside: ReplicaGroup | None) -> Collectives:
+        """Create the collectives between replicas, if they are not those of all ranks."""
+        raise NotImplementedError
+
+    @property
+    def _needs_peers(self) -> bool:
+        return self._replica_size > 1
 
     def make_shared_stop(self, exchange: Collectives) -> SharedStop:
         """Create the agreement of all ranks on when to react to signals."""
@@ -244,7 +283,25 @@ class UnwrappedStrategy(DDPStrategy, ABC):
         """Bytes, messages and seconds of this rank since the start of the training; ``None`` on one rank."""
         return None if self.exchange is None else self.exchange.traffic
 
+    @property
+    def num_replicas(self) -> int:
+        """Number of replicas, between which the method runs."""
+        return self.world_size // self._replica_size
+
     # Set-up.
+
+    @contextmanager
+    def tensor_init_context(self, empty_init: bool | None = None) -> Iterator[None]:
+        """Create tensors on this rank's device; in larger replicas, where they may not fit, on the CPU or on meta."""
+        if self.ranks_per_replica == 1:
+            with super().tensor_init_context(empty_init):
+                yield
+            return
+        with (
+            torch.device("meta") if empty_init else nullcontext(),
+            self.precision_plugin.tensor_init_context(),
+        ):
+            yield
 
     def _configure_launcher(self) -> None:
         super()._configure_launcher()
@@ -273,7 +330,19 @@ class UnwrappedStrategy(DDPStrategy, ABC):
         """Connect the ranks, and check the output folders before the loggers write to them."""
         if self.sends_messages and self._trainer.state.fn == TrainerFn.FITTING:
             refuse_gloo_on_devices(self)
+        size = self._replica_size
         super().setup_environment()
+        # Not for every module: the mesh costs process groups.
+        may_shard = is_overridden("configure_model", self._module) and dist.is_initialized()
+        if (
+            size > 1 or (may_shard and self._takes_shards)
+        ) and self._mesh_world is not dist.group.WORLD:
+            self._mesh, self._mesh_world = (
+                make_mesh(size, self.root_device, self._timeout),
+                dist.group.WORLD,
+            )
+        if may_shard and self._mesh is not None:
+            set_device_mesh(self._module, self._mesh)
         check_folders(self._trainer)
         self._checkpoints.is_awaited = True
 
@@ -283,19 +352,53 @@ class UnwrappedStrategy(DDPStrategy, ABC):
             self._checkpoints.is_awaited = False
             agree_on_loading(trainer)
         check_data_loader(trainer)
+        materialize(self._module, self.root_device)
+        self._reshard()
+        if self._takes_shards and has_shards(self._module):
+            refuse_other_shards(self._module, self._mesh, type(self).__name__)
         if trainer.state.fn != TrainerFn.FITTING:
-            super().setup(trainer)
+            self._setup_evaluation(trainer)
             return
-        refuse_unsupported(self, self.against_sync_batchnorm)
-        if self.world_size > 1 and (self.exchange is None or not self.exchange.is_valid):
-            self.exchange = self.make_exchange()
+        refuse_unsupported(self, self.against_sync_batchnorm, takes_shards=self._takes_shards)
+        self._connect()
         super().setup(trainer)
-        refuse_unsupported(
-            self, self.against_sync_batchnorm
-        )  # again: only now the optimizers are known
+        # Again: only now the optimizers are known.
+        refuse_unsupported(self, self.against_sync_batchnorm, takes_shards=self._takes_shards)
         self.begin()
         self._verify_trainable([tensor for replica in self.replicas for tensor in replica.tensors])
         self._checkpoints.is_resumed = False
+
+    def _setup_evaluation(self, trainer: Trainer) -> None:
+        if not has_shards(self._module):
+            super().setup(trainer)
+            return
+        # DDPStrategy would copy the shards of rank 0 to all ranks.
+        self._connect()
+        Strategy.setup(self, trainer)
+        if self.exchange is not None:
+            broadcast_weights(self.exchange, self._module)
+
+    def _setup_model(self, model: torch.nn.Module) -> torch.nn.Module:  # type: ignore[override]  # never wrapped
+        return model
+
+    def _connect(self) -> None:
+        """Create the collectives, unless those of an earlier run still work."""
+        if self.world_size == 1 or (self.exchange is not None and self.exchange.is_valid):
+            return
+        self.exchange = exchange = self.make_exchange()
+        if self._replica_size > 1:
+            assert self._mesh is not None
+            inside = ReplicaGroup(
+                self._timeout, group=self._mesh.get_group(INSIDE), device=self.root_device
+            )
+            exchange.split(inside, self._make_peers(self._mesh.get_group(BETWEEN), inside))
+        elif self._needs_peers:
+            exchange.split(None, self._make_peers(exchange.world, None))
+
+    def _reshard(self) -> None:
+        """Drop the full weights that FSDP2 keeps after a forward pass, which would hide changes to the shards."""
+        if self._mesh is not None:
+            free_gathered_weights(self._module)
 
     def _verify_trainable(self, tensors: list[Tensor]) -> None:
         """Raise unless all ranks pass the same parameters."""
@@ -326,6 +429,11 @@ class UnwrappedStrategy(DDPStrategy, ABC):
         ranks = (
             "1 rank, nothing to exchange" if self.exchange is None else f"{self.num_ranks} ranks"
         )
+        if self._inside is not None:
+            replicas = "1 replica" if self.num_replicas == 1 else f"{self.num_replicas} replicas"
+            ranks += (
+                f" in {replicas} of {self._replica_size}{', sharded' * has_shards(self._module)}"
+            )
         if any(is_lazy(tensor) for replica in self.replicas for tensor in replica.tensors):
             size = "a number of bytes, known after the first batch,"
         else:
@@ -334,7 +442,12 @@ class UnwrappedStrategy(DDPStrategy, ABC):
             alone = self.describe_alone()
             return f"{ranks}, {size} of {self.exchanged}{alone and f', {alone}'}"
         logs = f"logs {self.logs} ({logger_names(self._trainer)})"
-        return f"{ranks}, {size} of {self.exchanged} each, {self.describe()}; {logs}"
+        method = (
+            self.describe()
+            if self.num_replicas > 1
+            else self.describe_alone() or "no other replica to exchange with"
+        )
+        return f"{ranks}, {size} of {self.exchanged} each, {method}; {logs}"
 
     # Training.
 
@@ -347,6 +460,22 @@ class UnwrappedStrategy(DDPStrategy, ABC):
     def _moves_gradients(self) -> bool:
         """Whether gradients are taken out of the module after each backward pass."""
         return False
+
+    def training_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Return the loss, or a constant if there is none, so that this rank steps together with the others."""
+        output = super().training_step(*args, **kwargs)
+        if output is not None or self.is_alone or not self._module.automatic_optimization:
+            return output
+        return self.make_missing_loss()
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether no other worker waits for the gradient of this rank."""
+        return self._inside is None
+
+    def make_missing_loss(self) -> Tensor:
+        """Return a loss without gradients in place of one that a batch does not have."""
+        return torch.zeros((), device=self.root_device, requires_grad=True)
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
         """Restore the random generators before the first batch, and expect ranks to differ from now on."""
@@ -409,7 +538,7 @@ class UnwrappedStrategy(DDPStrategy, ABC):
 
     def _log(self, traffic: Traffic) -> None:
         trainer = self._trainer
-        batch = trainer.fit_loop.epoch_loop._batches_that_stepped
+        batch = num_stepped_batches(trainer)
         # In manual optimization several optimizers may step in one batch, which counts once.
         if batch == self._last_batch:
             return
@@ -425,11 +554,13 @@ class UnwrappedStrategy(DDPStrategy, ABC):
 
     def on_validation_start(self) -> None:
         """Validate the common model."""
+        self._reshard()
         if self.common_model is not None:
             self.common_model.swap_in()
 
     def on_validation_end(self) -> None:
         """Continue with this rank's own model."""
+        self._reshard()
         if self.common_model is not None:
             self.common_model.swap_out()
 
@@ -441,6 +572,7 @@ class UnwrappedStrategy(DDPStrategy, ABC):
                     f"{type(self).__name__} saw no step of optimizer {replica.index}. Call `step` of what "
                     "`self.optimizers()` returns, not of the torch optimizer itself."
                 )
+        self._reshard()
         self.finalize()
         if self.shared_stop is not None:
             self.shared_stop.finish()
@@ -451,18 +583,29 @@ class UnwrappedStrategy(DDPStrategy, ABC):
         """Free the buffers."""
         for replica in self.replicas:
             replica.release()
-        super().teardown()
+        if self.lightning_module is None or not has_shards(self._module):
+            super().teardown()
+            return
+        # Shards stay on their device, as under ModelParallelStrategy. Their gradients would obstruct the next `setup`.
+        self._reshard()
+        self._module.zero_grad()
+        for part in (self.cluster_environment, self.precision_plugin, self.accelerator):
+            if part is not None:
+                part.teardown()
 
     # Checkpoints.
 
     def save_checkpoint(
-        self, checkpoint: dict[str, Any], filepath: _PATH, storage_options: Any | None = None
+        self,
+        checkpoint: dict[str, Any],
+        filepath: CheckpointPath,
+        storage_options: Any | None = None,
     ) -> None:
         """Write the common model, and what each rank needs to resume."""
         self._checkpoints.save(checkpoint, filepath, storage_options)
 
     def load_checkpoint(
-        self, checkpoint_path: _PATH, weights_only: bool | None = None
+        self, checkpoint_path: CheckpointPath, weights_only: bool | None = None
     ) -> dict[str, Any]:
         """Read this rank's part to resume on the same number of ranks, else the common model."""
         return self._checkpoints.load(checkpoint_path, weights_only)
@@ -474,6 +617,7 @@ class UnwrappedStrategy(DDPStrategy, ABC):
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Return the state dictionary of the common model; all ranks must call this together."""
+        self._reshard()
         if self.common_model is None or self._has_failed:
             state = super().lightning_module_state_dict()
         else:
@@ -538,8 +682,7 @@ class UnwrappedStrategy(DDPStrategy, ABC):
 
     @property
     def _has_failed(self) -> bool:
-        module = self.lightning_module
-        trainer = None if module is None else module._trainer
+        trainer = attached_trainer(self.lightning_module)
         return trainer is not None and trainer.interrupted and not self._stops_together
 
     @property
@@ -552,6 +695,14 @@ class UnwrappedStrategy(DDPStrategy, ABC):
     def num_ranks(self) -> int:
         """Number of ranks in the training."""
         return 1 if self.exchange is None else self.exchange.num_ranks
+
+    @property
+    def _replica_size(self) -> int:
+        return replica_size(self.ranks_per_replica, self.num_nodes, self.num_processes)
+
+    @property
+    def _inside(self) -> ReplicaGroup | None:
+        return None if self.exchange is None else self.exchange.inside
 
     @property
     def _num_steps(self) -> int:
@@ -576,9 +727,13 @@ class UnwrappedStrategy(DDPStrategy, ABC):
             steps += f" steps, {', '.join(map(str, new))} of them in this run"
         else:
             steps += " steps"
+        # Per rank, and between replicas: DDP's ring crosses the link of a replica once in each direction.
         gradients, _ = all_reduce_traffic(self._gradient_bytes, self.num_ranks)
+        where = "" if self._inside is None else " to other replicas"
+        if self._inside is not None and not has_shards(self._module):
+            gradients /= self._replica_size
         return (
-            f"{steps}, {traffic.num_bytes / 1e6:.3g} MB sent by rank 0 in {traffic.num_messages} messages "
+            f"{steps}, {traffic.num_bytes / 1e6:.3g} MB sent by rank 0{where} in {traffic.num_messages} messages "
             f"({gradients / 1e6:.3g} MB with a gradient all-reduce in every step, as in DDP), waited "
             f"{traffic.seconds:.2f} s for the other ranks."
         )

@@ -11,13 +11,12 @@ from torch import Tensor
 
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
 from lightning_sgd.strategies._comm.collectives import (
-    OUT_OF_SYNC,
     Collectives,
     Purpose,
     new_group,
     place,
 )
-from lightning_sgd.strategies._comm.failures import ExchangeError, describe_mismatch
+from lightning_sgd.strategies._comm.failures import describe_mismatch
 from lightning_sgd.strategies._comm.fingerprints import short_hash
 from lightning_sgd.strategies._comm.in_flight import InFlight, start_messages
 
@@ -25,7 +24,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
 # The names of torch 2.13, which deprecates the older ones.
-_all_gather = getattr(dist, "all_gather_single", dist.all_gather_into_tensor)
+all_gather_single = getattr(dist, "all_gather_single", dist.all_gather_into_tensor)
 _reduce_scatter = getattr(dist, "reduce_scatter_single", dist.reduce_scatter_tensor)
 
 DIRECT_BYTES = 2**14
@@ -180,7 +179,7 @@ class AllToAll(Collectives):
                 gathered[self.rank] = tensor
             else:
                 flat = gathered.view(-1), tensor.view(-1)
-                self._finish(self._native(_all_gather, *flat, self.group, step))
+                self._finish(self._native(all_gather_single, *flat, self.group, step))
         return gathered
 
     def gather_rows(self, mine: Tensor, purpose: Purpose, step: int, layout: int) -> Tensor:
@@ -209,10 +208,9 @@ class AllToAll(Collectives):
             self._count(*all_reduce_traffic(values.nbytes, self.num_ranks))
         return values
 
-    def abort(self, report: str = OUT_OF_SYNC) -> None:
-        """Close all connections."""
+    def _release(self) -> list[object]:
         self._control = None
-        super().abort(report)
+        return super()._release()
 
     def _start_small_gather(self, mine: Tensor, gathered: Tensor, step: int) -> InFlight:
         # An all-to-all of copies, which with gloo takes one turn instead of n − 1.
@@ -249,7 +247,7 @@ class AllToAll(Collectives):
         pending = InFlight(step=step, on_device=bool(outgoing or incoming) and not self._is_gloo)
         self._in_flight.append(pending)
         self._count(sum(tensor.nbytes for (tensor,) in outgoing.values()), len(outgoing))
-        pending.works = start_messages(outgoing, incoming, self.group, tag)
+        pending.works += start_messages(outgoing, incoming, self.group, tag)
         return pending
 
     def _finish(self, pending: InFlight, *, block: bool = True) -> None:
@@ -263,14 +261,16 @@ class AllToAll(Collectives):
         # Every rank has the metadata of all, so if one raises, all do; only the first three must agree.
         if bool((metadata[:, :3] == metadata[self.rank, :3]).all()):
             return
-        places = {rank: place(p, at) for rank, (p, at, *_) in enumerate(metadata.tolist())}
-        self.abort()
+        rows, me = dict(zip(self.ranks, metadata.tolist(), strict=True)), self.ranks[self.rank]
+        places = {rank: place(p, at) for rank, (p, at, *_) in rows.items()}
+        if self._parent is None:
+            self.abort()
         if len(set(places.values())) > 1:
-            raise ExchangeError(describe_mismatch(places))
-        others = [r for r, row in enumerate(metadata) if row[2] != metadata[self.rank, 2]]
-        raise ExchangeError(
-            f"Rank {self.rank} differs in its parameters (number, shape or order) or number of micro-batches from "
-            f"ranks {others}, in {places[self.rank]}. Build the same model, unfreeze the same layers and use the "
+            self._raise_together(describe_mismatch(places))
+        others = [rank for rank, row in rows.items() if row[2] != rows[me][2]]
+        self._raise_together(
+            f"Rank {me} differs in its parameters (number, shape or order) or number of micro-batches from "
+            f"ranks {others}, in {places[me]}. Build the same model, unfreeze the same layers and use the "
             "same number of batches on all ranks."
         )
 

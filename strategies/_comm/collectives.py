@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from enum import IntEnum
 from threading import Thread
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -22,7 +22,7 @@ from torch.distributed.distributed_c10d import (
     _world,
 )
 
-from lightning_sgd._tensors.distributed import MAX_BYTES, gather, gather_bytes
+from lightning_sgd._tensors.distributed import MAX_BYTES, gather, gather_bytes, is_sharded
 from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers
 from lightning_sgd.functional.distributed.traffic import (
     Traffic,
@@ -37,7 +37,7 @@ from lightning_sgd.strategies._comm.failures import (
     describe_mismatch,
     is_failed_exchange,
 )
-from lightning_sgd.strategies._comm.fingerprints import checksums
+from lightning_sgd.strategies._comm.fingerprints import checksums, short_hash
 from lightning_sgd.strategies._comm.in_flight import (
     InFlight,
     PendingAny,
@@ -55,6 +55,8 @@ from lightning_sgd.strategies._comm.roll_call import RollCall
 
 if TYPE_CHECKING:
     from datetime import timedelta
+
+    from lightning_sgd.strategies._comm.replica_groups import ReplicaGroup
 
 _log = logging.getLogger(__name__)
 
@@ -105,6 +107,7 @@ class Collectives:
     Attributes:
         rank: This rank within the group, as all ranks that methods take and return.
         ranks: The global ranks of the group.
+        inside: The ranks of this rank's replica; ``None`` if it has one.
     """
 
     def __init__(
@@ -121,6 +124,9 @@ class Collectives:
         self.store = _get_process_group_store(self.world)
         self.traffic = Traffic()
         self._in_flight: list[InFlight] = []
+        self.inside: ReplicaGroup | None = None
+        self._between: Collectives | None = None
+        self._parent: Collectives | None = None
         # Creating a group is collective: all ranks do it in this order.
         self.group = new_group(self.ranks, timeout)
         on_device = device is not None and device.type != "cpu"
@@ -137,6 +143,25 @@ class Collectives:
         if device is not None and on_device:
             self._queue = DeviceQueue(device, self.failure_reports, timeout or default_pg_timeout)
 
+    def split(self, inside: ReplicaGroup | None, between: Collectives) -> None:
+        """Add the two levels of communication, whose traffic and failures count as those of this object."""
+        self.inside, self._between = inside, between
+        for level in self._levels:
+            level._parent, level.failure_reports, level._queue = (
+                self,
+                self.failure_reports,
+                self._queue,
+            )
+
+    @property
+    def peers(self) -> Collectives:
+        """One rank of each replica: those between which a method runs."""
+        return self._between or self
+
+    @property
+    def _levels(self) -> list[Collectives]:
+        return [level for level in (self.inside, self._between) if level is not None]
+
     @property
     def is_valid(self) -> bool:
         """Whether the given process group still exists."""
@@ -151,28 +176,37 @@ class Collectives:
 
     def all_reduce_mean(self, flat: FlatBuffers, purpose: Purpose, step: int) -> None:
         """Replace packed buffers by their mean over the ranks; all ranks get the same bits."""
-        tag = _tag(purpose, step)
-        with self._timed(purpose, step):
-            for buffer in flat.buffers:
-                _stamp(buffer, tag)
+        self._enter(purpose, step)
+        for buffer in flat.buffers:
+            wire = self._to_wire(buffer, step)
+            with self._timed(purpose, step):
+                _stamp(wire, _tag(purpose, step))
                 pending = InFlight(step=step)
-                dist.all_reduce(buffer, group=self._group_for(buffer))
-                self._count(*all_reduce_traffic(buffer.nbytes, self.num_ranks))
-                (header,) = self._wait(pending, [buffer[:HEADER]])
+                dist.all_reduce(wire, group=self._group_for(wire))
+                self._count(*all_reduce_traffic(wire.nbytes, self.num_ranks))
+                (header,) = self._wait(pending, [wire[:HEADER]])
                 if not _is_stamped_alike(header, self.num_ranks):
                     self._raise_mismatch(purpose, step)
-                buffer.div_(self.num_ranks)
+                wire.div_(self.num_ranks)
+            self._from_wire(wire, buffer, purpose, step)
+
+    def expect_same_place(self, flat: FlatBuffers, purpose: Purpose, step: int) -> None:
+        """Raise if a rank is in another exchange, by an all-reduce of these buffers, which are overwritten."""
+        flat.pack()
+        self.all_reduce_mean(flat, purpose, step)
 
     def all_reduce_mean_async(self, flat: FlatBuffers, step: int) -> PendingMean:
         """Start :meth:`all_reduce_mean`; the buffers must not be touched before :meth:`wait_mean`."""
-        pending = PendingMean(flat=flat, step=step, on_device=self._is_nccl)
+        wires = [self._to_wire(buffer, step, is_async=True) for buffer in flat.buffers]
+        pending = PendingMean(
+            flat=flat, wires=wires, step=step, on_device=self._is_on_device(wires)
+        )
         with self._timed(Purpose.ANCHOR, step):
-            for buffer in flat.buffers:
-                _stamp(buffer, _tag(Purpose.ANCHOR, step))
+            for wire in wires:
+                _stamp(wire, _tag(Purpose.ANCHOR, step))
                 # In a group of its own, so that no blocking exchange queues behind it.
-                work = dist.all_reduce(buffer, group=self.background, async_op=True)
-                pending.works.append(work)
-                self._count(*all_reduce_traffic(buffer.nbytes, self.num_ranks))
+                pending.works.append(dist.all_reduce(wire, group=self.background, async_op=True))
+                self._count(*all_reduce_traffic(wire.nbytes, self.num_ranks))
         self._in_flight.append(pending)
         return pending
 
@@ -181,11 +215,11 @@ class Collectives:
         # Removed before waiting: `abort`, which a failure here calls, must not keep the failed operation alive.
         self._in_flight.remove(pending)
         with self._timed(Purpose.ANCHOR, pending.step):
-            headers = self._wait(pending, [buffer[:HEADER] for buffer in pending.flat.buffers])
-        for buffer, header in zip(pending.flat.buffers, headers, strict=True):
+            headers = self._wait(pending, [wire[:HEADER] for wire in pending.wires])
+        for buffer, wire, header in zip(pending.flat.buffers, pending.wires, headers, strict=True):
             if not _is_stamped_alike(header, self.num_ranks):
                 self._raise_mismatch(Purpose.ANCHOR, pending.step)
-            buffer.div_(self.num_ranks)
+            self._from_wire(wire.div_(self.num_ranks), buffer, Purpose.ANCHOR, pending.step)
 
     def send_recv_async(
         self,
@@ -202,34 +236,46 @@ class Collectives:
             receive: Buffers by source rank.
             step: Optimizer steps so far.
         """
-        pending = PendingSendRecv(receive=receive, step=step, on_device=self._is_nccl)
+        sent = [self._to_wire(buffer, step, is_async=True) for buffer in outgoing]
+        wires = {peer: list(map(self._empty_wire, each, sent)) for peer, each in receive.items()}
+        pending = PendingSendRecv(
+            receive=receive, wires=wires, step=step, on_device=self._is_on_device(sent)
+        )
         with self._timed(Purpose.GOSSIP, step):
-            for buffer in outgoing:
-                _stamp(buffer, _tag(Purpose.GOSSIP, step))
-                self._count(*send_traffic(buffer.nbytes, len(send)))
-            pending.works = start_messages(dict.fromkeys(send, outgoing), receive, self.background)
+            for wire in sent:
+                _stamp(wire, _tag(Purpose.GOSSIP, step))
+                self._count(*send_traffic(wire.nbytes, len(send)))
+            pending.works += start_messages(dict.fromkeys(send, sent), wires, self.background)
         self._in_flight.append(pending)
         return pending
 
     def wait_send_recv(self, pending: PendingSendRecv) -> None:
         """Wait until all messages have been sent and received."""
         self._in_flight.remove(pending)
-        messages = [(peer, x) for peer, buffers in pending.receive.items() for x in buffers]
+        messages = [
+            (peer, wire, buffer)
+            for peer, buffers in pending.receive.items()
+            for wire, buffer in zip(pending.wires[peer], buffers, strict=True)
+        ]
         with self._timed(Purpose.GOSSIP, pending.step):
-            tags = self._wait(pending, [buffer[0] for _, buffer in messages])
-        for (peer, _), tag in zip(messages, tags, strict=True):
+            tags = self._wait(pending, [wire[0] for _, wire, _ in messages])
+        for (peer, wire, buffer), tag in zip(messages, tags, strict=True):
             # Compared with the own tag, not by a sum: a message comes from one rank.
             if int(tag) != _tag(Purpose.GOSSIP, pending.step):
                 self._raise_stray(peer, pending.step)
+            self._from_wire(wire, buffer, Purpose.GOSSIP, pending.step)
 
     def broadcast(self, flat: FlatBuffers, purpose: Purpose, step: int) -> None:
         """Replace packed buffers by those of rank 0."""
-        with self._timed(purpose, step):
-            for buffer in flat.buffers:
+        self._enter(purpose, step)
+        for buffer in flat.buffers:
+            wire = self._to_wire(buffer, step)
+            with self._timed(purpose, step):
                 pending = InFlight(step=step)
-                dist.broadcast(buffer, group_src=0, group=self._group_for(buffer))
-                self._count(*broadcast_traffic(buffer.nbytes, self.num_ranks))
+                dist.broadcast(wire, group_src=0, group=self._group_for(wire))
+                self._count(*broadcast_traffic(wire.nbytes, self.num_ranks))
                 self._wait(pending)
+            self._from_wire(wire, buffer, purpose, step)
 
     def all_equal(self, value: int, step: int) -> bool:
         """Tell whether all ranks pass the same number."""
@@ -245,32 +291,47 @@ class Collectives:
         largest, smallest = extremes[0], -extremes[1]
         return (largest == smallest).tolist()
 
+    def checksums(self, tensors: Sequence[Tensor]) -> list[int]:
+        """Return a checksum of each tensor; that of a ``DTensor`` covers the shards of the whole replica."""
+        mine = checksums(tensors)
+        if self.inside is None or not any(map(is_sharded, tensors)):
+            return mine
+        shards = zip(*self.inside.gather_numbers(mine), strict=True)
+        return [
+            short_hash(str(of_shards).encode()) if is_sharded(tensor) else own
+            for tensor, own, of_shards in zip(tensors, mine, shards, strict=True)
+        ]
+
     def differing(self, tensors: Sequence[Tensor], step: int) -> list[Tensor]:
         """Return the tensors whose contents differ between ranks; only checksums are sent."""
         # By content: a write through `tensor.data` leaves no other trace.
-        equal = self.equal(checksums(tensors), step) if tensors else []
+        equal = self.equal(self.checksums(tensors), step) if tensors else []
         return [tensor for tensor, same in zip(tensors, equal, strict=True) if not same]
 
     def average_(self, tensors: Sequence[Tensor], purpose: Purpose, step: int) -> None:
         """Replace tensors by their mean over the ranks, in float64, so that equal elements keep their value."""
-        flat = FlatBuffers(tensors, exact=True)
-        flat.pack()
-        self.all_reduce_mean(flat, purpose, step)
-        flat.unpack()
+        for ranks, sharded in ((self, False), (self.peers, True)):
+            if chosen := [tensor for tensor in tensors if is_sharded(tensor) == sharded]:
+                flat = FlatBuffers(chosen, exact=True)
+                flat.pack()
+                ranks.all_reduce_mean(flat, purpose, step)
+                flat.unpack()
 
     def make_roll_call(self, timeout: timedelta) -> RollCall:
         """Create a roll call of these ranks."""
         return RollCall(self.rank, self.num_ranks, self.store, timeout)
 
-    def meet(self, purpose: Purpose, step: int) -> None:
-        """Wait until all ranks are at the same place; a few bytes, which are not counted."""
-        mine = torch.tensor([purpose, step])
+    def meet(self, purpose: Purpose, step: int, first: int = 0, second: int = 0) -> list[bool]:
+        """Wait until all ranks are at the same place, and tell whether two numbers are equal on all; not counted."""
+        mine = torch.tensor([purpose, step, first, second])
         # The largest of −x is minus the smallest, as in `equal`.
         extremes = torch.stack([mine, -mine])
         with self._timed(purpose, step):
             dist.all_reduce(extremes, op=dist.ReduceOp.MAX, group=self.control_group)
-        if not torch.equal(extremes[0], -extremes[1]):
+        is_equal = (extremes[0] == -extremes[1]).tolist()
+        if not all(is_equal[:2]):
             self._raise_mismatch(purpose, step)
+        return is_equal[2:]
 
     def start_any(self, flags: Sequence[bool], step: int) -> PendingAny:
         """Start to find out for each of some flags whether any rank passes true; a few bytes, which are not counted."""
@@ -333,6 +394,25 @@ class Collectives:
         except UnreadableError as error:
             return error
 
+    # What `Counterparts` overrides to send slices.
+
+    def _enter(self, purpose: Purpose, step: int) -> None:
+        """Prepare a blocking exchange."""
+
+    def _to_wire(self, buffer: Tensor, step: int, *, is_async: bool = False) -> Tensor:
+        """Return what this rank sends of a buffer, with a header."""
+        return buffer
+
+    def _empty_wire(self, buffer: Tensor, outgoing: Tensor) -> Tensor:
+        """Return where a message for a buffer arrives."""
+        return buffer
+
+    def _from_wire(self, wire: Tensor, buffer: Tensor, purpose: Purpose, step: int) -> None:
+        """Complete a buffer from what has arrived."""
+
+    def _is_on_device(self, wires: Sequence[Tensor]) -> bool:
+        return self._is_nccl and not all(wire.is_cpu for wire in wires)
+
     def _group_for(self, buffer: Tensor) -> dist.ProcessGroup:
         """Return the group for a blocking exchange, which with NCCL must not overlap those in the background."""
         if buffer.is_cpu:
@@ -350,8 +430,9 @@ class Collectives:
         return read if self._queue is None else self._queue.read(read, pending.since)
 
     def _count(self, num_bytes: float, num_messages: int) -> None:
-        self.traffic.num_bytes += num_bytes
-        self.traffic.num_messages += num_messages
+        traffic = (self._parent or self).traffic
+        traffic.num_bytes += num_bytes
+        traffic.num_messages += num_messages
 
     @contextmanager
     def _timed(self, purpose: Purpose, step: int) -> Iterator[None]:
@@ -366,17 +447,18 @@ class Collectives:
                 raise
             raise ExchangeError(self._explain(error, place(purpose, step))) from error
         finally:
+            traffic = (self._parent or self).traffic
             if watch is None:
-                self.traffic.seconds += time.perf_counter() - begin
+                traffic.seconds += time.perf_counter() - begin
             else:
                 watch.stop()
-                self.traffic.seconds += watch.take()
+                traffic.seconds += watch.take()
 
     def _explain(self, error: Exception, where: str) -> str:
         traceback.clear_frames(error.__traceback__)  # their local variables keep the group alive
         self.abort(f"could not finish the exchange of {where}")
         diagnosis = self.failure_reports.collect(where)
-        return f"Rank {self.rank} could not finish the exchange of {where}. {diagnosis}"
+        return f"Rank {self.ranks[self.rank]} could not finish the exchange of {where}. {diagnosis}"
 
     def abort(self, report: str = OUT_OF_SYNC) -> None:
         """Close all connections, so that ranks that wait for this one notice its failure at once.
@@ -384,14 +466,11 @@ class Collectives:
         Args:
             report: What happened, in words that continue "rank 3 …".
         """
-        # Handles hold their group, and the group holds its connections.
-        for pending in self._in_flight:
-            pending.works.clear()
-        names = ("background", "objects") if self._in_flight else ()
-        kept = [self.__dict__.pop(name, None) for name in names]
+        if self._parent is not None:
+            self._parent.abort(report)
+            return
         # References first: `destroy_process_group` closes only groups that nobody else holds.
-        for name in ("group", "background", "objects", "world"):
-            self.__dict__.pop(name, None)
+        kept = [level._release() for level in (self, *self._levels)]
         if self._is_nccl:
             # Logged now: the traceback follows Lightning's teardown, which blocks if the abort fails.
             _log.error("Rank %d %s. Aborting its process groups.", self.rank, report)
@@ -410,21 +489,43 @@ class Collectives:
         closing.start()
         closing.join(ABORT_SECONDS)
 
+    def _release(self) -> list[object]:
+        """Drop the references to the groups, and return those that still have pending operations."""
+        # Handles hold their group, and the group holds its connections.
+        for pending in self._in_flight:
+            pending.works.clear()
+        names = ("background", "objects") if self._in_flight else ()
+        kept = [self.__dict__.pop(name, None) for name in names]
+        for name in ("group", "background", "objects", "world"):
+            self.__dict__.pop(name, None)
+        return kept
+
     def _raise_stray(self, peer: int, step: int) -> None:
         where = place(Purpose.GOSSIP, step)
         self.abort()
         diagnosis = self.failure_reports.collect(where)
         raise ExchangeError(
-            f"Rank {self.rank} is in the exchange of {where}, but rank {peer} sent it a message of another one. "
-            f"{diagnosis}"
+            f"Rank {self.ranks[self.rank]} is in the exchange of {where}, but rank {self.ranks[peer]} sent it a "
+            f"message of another one. {diagnosis}"
         )
 
     def _raise_mismatch(self, purpose: Purpose, step: int) -> None:
         # Every rank sees the same sum of tags, so that all come here.
         # They are so in the group of the payload; in that of objects one may have begun to exchange notes on signals.
         numbers = gather(torch.tensor([purpose, step]), self.num_ranks, self.control_group)
+        self._raise_out_of_sync(numbers)
+
+    def _raise_out_of_sync(self, numbers: Tensor) -> NoReturn:
         places = [place(*row) for row in numbers.tolist()]
-        raise ExchangeError(describe_mismatch(dict(enumerate(places))))
+        self._raise_together(describe_mismatch(dict(zip(self.ranks, places, strict=True))))
+
+    def _raise_together(self, message: str) -> NoReturn:
+        """Raise what all ranks of this group have found; ranks outside of it learn it as a failure."""
+        if self._parent is not None:
+            self.failure_reports.publish(f"raised ExchangeError: {message.rstrip('.')}")
+            self.abort()
+            self.failure_reports.linger()
+        raise ExchangeError(message)
 
 
 def new_group(

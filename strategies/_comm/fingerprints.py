@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._tensors.devices import to_host
+from lightning_sgd._tensors.distributed import local_part
 
 ROW_WORDS = 1021
 """Row length of a checksum, in 32-bit words. Odd, so that flipping every sign bit changes the sum."""
@@ -56,7 +57,7 @@ def checksums(tensors: Sequence[Tensor]) -> list[int]:
 
 
 def _word_sums(tensor: Tensor) -> list[Tensor]:
-    content = tensor.detach().contiguous().reshape(-1).view(torch.uint8)
+    content = local_part(tensor.detach()).contiguous().reshape(-1).view(torch.uint8)
     size = len(content) - len(content) % (4 * ROW_WORDS)
     if not size:
         return [content]

@@ -3,13 +3,47 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from threading import Thread
+from typing import TYPE_CHECKING
 
 import torch.distributed as dist
 from torch import Tensor
 
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
+
+if TYPE_CHECKING:
+    from lightning_sgd.strategies._comm.collectives import Purpose
+
+
+class ThreadedWork:
+    """Runs blocking collectives in a thread, behind the interface of ``dist.Work``.
+
+    Args:
+        run: Calls the collectives.
+        after: What must finish first.
+    """
+
+    def __init__(self, run: Callable[[], None], after: Sequence[dist.Work | ThreadedWork]) -> None:
+        self._error: Exception | None = None
+        # A daemon, so that a failing process does not wait for its peers.
+        self._thread = Thread(target=self._run, args=(run, after), daemon=True)
+        self._thread.start()
+
+    def _run(self, run: Callable[[], None], after: Sequence[dist.Work | ThreadedWork]) -> None:
+        try:
+            for work in after:
+                work.wait()
+            run()
+        except Exception as error:  # raised by `wait`
+            self._error = error
+
+    def wait(self) -> None:
+        """Wait for the thread, and raise its error."""
+        self._thread.join()
+        if self._error is not None:
+            raise self._error
 
 
 @dataclass(eq=False, kw_only=True)
@@ -25,7 +59,7 @@ class InFlight:
 
     step: int
     on_device: bool = False
-    works: list[dist.Work] = field(default_factory=list)
+    works: list[dist.Work | ThreadedWork] = field(default_factory=list)
     since: float = field(default_factory=time.monotonic)
 
     def wait(self) -> None:
@@ -41,6 +75,9 @@ class PendingSendRecv(InFlight):
     """Messages to and from neighbours; ``receive`` holds the buffers by source rank."""
 
     receive: Mapping[int, Sequence[Tensor]]
+    wires: Mapping[
+        int, Sequence[Tensor]
+    ]  # what arrives: the buffers, or this rank's slices of them
 
 
 @dataclass(eq=False, kw_only=True)
@@ -48,6 +85,16 @@ class PendingMean(InFlight):
     """A mean over all ranks in ``flat``, which must not be touched meanwhile."""
 
     flat: FlatBuffers
+    wires: list[Tensor]  # what is sent: the buffers, or this rank's slices of them
+
+
+@dataclass(eq=False, kw_only=True)
+class PendingPacked(InFlight):
+    """An all-reduce of bytes; without a ``result`` if ``places``, the purposes and steps of all ranks, differ."""
+
+    purpose: Purpose
+    places: Tensor | None = None
+    result: Tensor | None = None
 
 
 @dataclass(eq=False, kw_only=True)

@@ -28,6 +28,7 @@ from lightning_sgd.functional.distributed.flat_buffers import carry_over
 from lightning_sgd.strategies._base.common_model import BufferRule
 from lightning_sgd.strategies._base.gradient_aggregation import GradientAggregationStrategy, Workers
 from lightning_sgd.strategies._base.replica import GradientReplica, Replica
+from lightning_sgd.strategies._base.replica_layout import RanksPerReplica
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod
 from lightning_sgd.strategies._comm.agreed_rows import AgreedRows, check_agreement
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
@@ -114,7 +115,10 @@ class ByzantineStrategy(GradientAggregationStrategy):
             protocol; ``gathered`` also tolerates arbitrary messages, and opens its own connections.
         overlap: Send the shards of large models in buckets during the backward pass. This costs one more copy of
             the gradient and does not change results. Null enables it on multiple hosts only. Requires ``sharded``, CPUs
-            with gloo, ranks as workers and automatic optimization.
+            with gloo, single ranks as workers and automatic optimization.
+        ranks_per_replica: Number of consecutive ranks that average their gradients and count as one worker, or
+            ``node`` for all of a machine. ``num_byzantine`` and ``byzantine_ranks`` then count replicas. Requires
+            ``sharded``.
 
     Raises:
         ValueError: If an argument is out of range, or arguments contradict each other.
@@ -131,6 +135,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
     """
 
     own_keys = ("momenta",)
+    robust_metrics = False
 
     metric_keys: ClassVar[tuple[str, ...]] = (
         "comm/bytes_per_step",
@@ -157,6 +162,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
         start_method: StartMethod = "popen",
         exchange: Exchange = "sharded",
         overlap: bool | None = None,
+        ranks_per_replica: RanksPerReplica = 1,
     ) -> None:
         super().__init__(
             workers=workers,
@@ -166,6 +172,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
             process_group_backend=process_group_backend,
             timeout=timeout,
             start_method=start_method,
+            ranks_per_replica=ranks_per_replica,
         )
         if num_byzantine is None:
             num_byzantine = aggregator.num_byzantine if isinstance(aggregator, Aggregator) else 0
@@ -178,6 +185,11 @@ class ByzantineStrategy(GradientAggregationStrategy):
         is_whole = exchange == "sharded" or workers == "rank"
         remedy = "The agreement protocol handles one gradient per rank."
         expect(is_whole, "workers", "'rank' with exchange='gathered'", workers, remedy)
+        remedy = "Agreement is reached between single ranks. Use exchange='sharded'."
+        is_single = exchange == "sharded" or ranks_per_replica == 1
+        expect(
+            is_single, "ranks_per_replica", "1 with exchange='gathered'", ranks_per_replica, remedy
+        )
         if exchange == "gathered" and audit_every:
             warn_no_effect(
                 "With exchange='gathered' every rank computes the full aggregate, so nothing is audited."
@@ -230,7 +242,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
     def num_workers(self) -> int:
         """Number of gradients aggregated per step."""
         per_rank = 1 if self.workers == "rank" else self._accumulation
-        return self.num_ranks * per_rank
+        return self.num_replicas * per_rank
 
     @property
     def num_shards(self) -> int:
@@ -256,7 +268,11 @@ class ByzantineStrategy(GradientAggregationStrategy):
         """Check that the rule supports this number of workers, and create one per optimizer."""
         self._overlapped = self._make_overlap()
         super().begin()
-        unit = "ranks" if self.workers == "rank" else "micro-batches"
+        unit = (
+            ("ranks" if self._inside is None else "replicas")
+            if self.workers == "rank"
+            else "micro-batches"
+        )
         refuse_too_few(self.rule, self.num_workers, unit)
         if self.rule.num_byzantine > self.num_workers / 4 and self.is_global_zero:
             warn_outside_intended_use(
@@ -272,10 +288,11 @@ class ByzantineStrategy(GradientAggregationStrategy):
         self.momenta, self._has_warned = WorkerMomentum(self.momenta.beta), False
         self._num_idle = 0
         self.simulated_attack = self._make_attack()
-        self.audit = None if self._sums is None else ShardAudit(self._sums)
+        peers = None if self.is_gathered or self.num_replicas == 1 else self._peers
+        self.audit = None if peers is None else ShardAudit(peers)
 
     def _make_overlap(self) -> OverlappedAggregation | None:
-        if self.exchange is None or self.num_shards == 1:
+        if self.exchange is None or self.num_shards == 1 or self._inside is not None:
             return None
         # NCCL has no tags, and may deadlock if ranks start messages and other collectives in different orders.
         is_gloo = dist.get_backend(self.exchange.group) == "gloo" and self.root_device.type == "cpu"
@@ -294,11 +311,19 @@ class ByzantineStrategy(GradientAggregationStrategy):
         if self.attack is None:
             return None
         # On one device micro-batches attack, otherwise ranks with all of theirs.
-        count = self.num_workers if self.workers == "micro_batch" else self.num_ranks
+        count = self.num_workers if self.workers == "micro_batch" else self.num_replicas
+        is_lone = self._inside is not None and self.num_replicas == 1
+        expect(
+            not is_lone,
+            "attack",
+            "unset with a single replica",
+            self.attack,
+            "Lower `ranks_per_replica`.",
+        )
         known = all(0 <= rank < count for rank in self.byzantine_ranks)
         remedy = "Indices start at 0."
         expect(known, "byzantine_ranks", f"below {count}", self.byzantine_ranks, remedy)
-        return SimulatedAttack(self.attack, self.byzantine_ranks, self.num_ranks)
+        return SimulatedAttack(self.attack, self.byzantine_ranks, self.num_replicas)
 
     def on_train_start(self) -> None:
         """Write the start message, after a check that the rule has a guarantee for an incomplete group too."""
@@ -306,6 +331,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
         if self.overlap and self.is_global_zero and not is_split:
             warn_no_effect(
                 "`overlap` has no effect: it needs several ranks on CPUs with gloo, exchange='sharded', "
+                "ranks_per_replica=1, "
                 f"workers='rank', automatic optimization, and {3 * PIECE // 2} parameters per rank or more."
             )
         super().on_train_start()
@@ -314,7 +340,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
         batches, k = self._trainer.num_training_batches, self._accumulation
         # The last group of an epoch is smaller unless k divides the number of batches.
         rest = 0 if batches == float("inf") else int(batches) % k
-        enough = rest == 0 or self._is_enough(rest * self.num_ranks)
+        enough = rest == 0 or self._is_enough(rest * self.num_replicas)
         remedy = f"Set limit_train_batches to a multiple of {k}."
         expect(enough, "accumulate_grad_batches", "a divisor of the batches per epoch", k, remedy)
 
@@ -354,7 +380,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
     @property
     def min_users(self) -> int:
         """Number of workers that must have a gradient for a parameter, one more than may be faulty."""
-        return min(self.rule.num_byzantine + 1, self.num_ranks)
+        return min(self.rule.num_byzantine + 1, self.num_replicas)
 
     @property
     def is_identity_on_one_rank(self) -> bool:
@@ -377,7 +403,9 @@ class ByzantineStrategy(GradientAggregationStrategy):
         rows = self.momenta.update(replica, rows) if self.momenta.beta else rows
         if self.simulated_attack is None:
             return rows
-        return self.simulated_attack.on_sender(rows, self.global_rank, replica.num_steps)
+        return self.simulated_attack.on_sender(
+            rows, self.global_rank // self._replica_size, replica.num_steps
+        )
 
     def prepare_early(self, replica: GradientReplica) -> Prepare | None:
         """Return a function that unscales a bucket and applies momentum; an attacker needs its full gradient."""
@@ -397,7 +425,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
     ) -> Tensor | None:
         """Decide with all ranks how the rows are combined, and combine this rank's shard."""
         sharded = self._sharded[replica.index]
-        index = 0 if self._sums is None else self._sums.rank
+        index = 0 if self._sums is None else self._shard_of(self.global_rank // self._replica_size)
         if self.simulated_attack is not None:
             columns = self.simulated_attack.on_columns(columns, index, replica.num_steps)
         previous = sharded.part_of_previous(replica.gradients, index)
@@ -415,6 +443,10 @@ class ByzantineStrategy(GradientAggregationStrategy):
         if self._sums is None:
             sharded.remember(shard)
         return shard
+
+    def _shard_of(self, peer: int) -> int:
+        """Return the index of the shard that this rank's counterpart in a replica combines."""
+        return self.global_rank % self._replica_size * self.num_replicas + peer
 
     def _raise_or_warn(self, why: NoResult, step: int) -> None:
         if why.faulty and not self.has_scaler:
@@ -465,14 +497,17 @@ class ByzantineStrategy(GradientAggregationStrategy):
             # By the step and not by a counter: a resumed run audits the same pairs.
             number = (step + 1) // self.audit_every - 1
             again = partial(self._recompute, replica)
-            result = self.audit(number, rows, result, again, step, replica.gradients.num_buckets)
+            slices = replica.own_slice(rows), replica.own_slice(result)
+            result = replica.join(
+                self.audit(number, *slices, again, step, replica.gradients.num_buckets)
+            )
             self.agree()
         sharded.remember(result)
         return result
 
-    def _recompute(self, replica: GradientReplica, index: int, columns: Tensor) -> Tensor:
+    def _recompute(self, replica: GradientReplica, owner: int, columns: Tensor) -> Tensor:
         assert self._plan is not None
-        sharded = self._sharded[replica.index]
+        sharded, index = self._sharded[replica.index], self._shard_of(owner)
         previous = sharded.part_of_previous(replica.gradients, index)
         if self.simulated_attack is not None:
             columns = self.simulated_attack.on_columns(columns, index, replica.num_steps)

@@ -100,7 +100,7 @@ class ShardAudit:
         again: Callable[[Tensor], Tensor],
         step: int,
     ) -> None:
-        owner, auditor = pair_of_ranks
+        owner, auditor = (self.exchange.ranks[each] for each in pair_of_ranks)
         computed_here = again(self.exchange.all_gather(mine, Purpose.AUDIT, step).flatten(0, 1))
         ours = [_hash(computed_here), _hash(shard)]
         metadata = self.exchange.all_to_all({}, {}, ours, Purpose.AUDIT, step)
@@ -113,7 +113,7 @@ class ShardAudit:
             return
         # The owner is right if what the ranks received from it is what most of them have computed.
         wrong = auditor if majority([received for _, received in metadata]) == truth else owner
-        self.num_wrong[wrong] += 1
+        self.num_wrong[self.exchange.ranks.index(wrong)] += 1
         did = (
             "returned a wrong gradient shard" if wrong == owner else "returned a wrong audit result"
         )

@@ -17,14 +17,15 @@ from lightning_sgd.functional.distributed.overlap_local_sgd import (
 )
 from lightning_sgd.strategies._base.replica import Replica, copy_matching_
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
-from lightning_sgd.strategies._comm.in_flight import PendingMean
+from lightning_sgd.strategies._comm.round_means import ExactMean
 
 
 class Anchor:
     """The anchor of a fragment of one replica: the mean of the models one round ago, and the one being computed.
 
     Args:
-        exchange: Connects the ranks.
+        mean: Averages the fragment over the replicas.
+        holders: The ranks that hold the same anchor; the first one saves it.
         replica: Parameters of one optimizer.
         fragment: Which fragment, of how many.
         pullback: Fraction of the way back to the anchor [α].
@@ -40,7 +41,8 @@ class Anchor:
 
     def __init__(
         self,
-        exchange: Collectives,
+        mean: ExactMean,
+        holders: Collectives,
         replica: Replica,
         fragment: tuple[int, int],
         pullback: float,
@@ -48,13 +50,13 @@ class Anchor:
         *,
         scales_with_lr: bool,
     ) -> None:
-        self.exchange, self.replica, self.fragment = exchange, replica, fragment
+        self.mean, self.holders, self.replica, self.fragment = mean, holders, replica, fragment
         self.pullback, self.momentum, self.scales_with_lr = pullback, momentum, scales_with_lr
         self.anchor: FlatBuffers | None = None
         self.velocity = self.in_flight = FlatBuffers([])
         self.moved: Tensor | None = None
         self._lr, self._scale = 0.0, 1.0
-        self._pending: PendingMean | None = None
+        self._is_pending = False
         self._owners: list[Tensor] = []  # the parameters of which the buffers hold a part
 
     def initialize(self) -> None:
@@ -63,6 +65,7 @@ class Anchor:
         if self.anchor is not None and same_tensors(owners, self._owners):
             return
         self.finish_round()
+        self.mean.reset()
         old = (self.anchor, self.velocity) if self.anchor is not None else ()
         parts = self._parts()
         self.anchor, self.velocity, self.in_flight = (FlatBuffers(parts) for _ in range(3))
@@ -88,14 +91,15 @@ class Anchor:
             pull_back_(model, anchor, self.pullback)
         self.in_flight.unpack(parts)
         self._update_scale()
-        self._pending = self.exchange.all_reduce_mean_async(self.in_flight, self.replica.num_steps)
+        self.mean.start(self.in_flight, self.anchor.views, self.replica.num_steps)
+        self._is_pending = True
 
     def finish_round(self) -> None:
         """Wait for the pending mean, if there is one, and move the anchor; the parameters stay as they are."""
-        if self._pending is None or self.anchor is None:
+        if not self._is_pending or self.anchor is None:
             return
-        pending, self._pending = self._pending, None
-        self.exchange.wait_mean(pending)
+        self._is_pending = False
+        self.mean.finish()
         parts = (self.anchor.buffers, self.velocity.buffers, self.in_flight.buffers)
         for anchor, velocity, mean in zip(*parts, strict=True):
             move_anchor_(anchor, velocity, mean, self.momentum * self._scale)
@@ -110,7 +114,7 @@ class Anchor:
         """Return the learning rate, and on rank 0 anchor and velocity, which are the same on all ranks."""
         has_anchor = self.anchor is not None
         state: dict[str, Any] = {"lr": self._lr, "has_anchor": has_anchor}
-        if self.anchor is not None and self.exchange.rank == 0:
+        if self.anchor is not None and self.holders.rank == 0:
             state |= {"anchor": self.anchor.buffers, "velocity": self.velocity.buffers}
         return state
 
@@ -124,7 +128,7 @@ class Anchor:
         for key, flat in (("anchor", self.anchor), ("velocity", self.velocity)):
             if key in state:
                 fill_(flat, state[key])
-            self.exchange.broadcast(flat, Purpose.STATE, self.replica.num_steps)
+            self.holders.broadcast(flat, Purpose.STATE, self.replica.num_steps)
 
 
 @torch.no_grad()

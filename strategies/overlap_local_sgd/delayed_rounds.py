@@ -8,16 +8,18 @@ from typing import Any
 
 from torch import Tensor
 
+from lightning_sgd._tensors.distributed import is_sharded
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, distance, real
 from lightning_sgd.functional.distributed.outer_optimizer import (
     MakeOptimizer,
     OuterOptimizer,
     fragment_of,
+    fragment_to_save,
+    saved_fragment,
 )
 from lightning_sgd.functional.distributed.overlap_local_sgd import continue_from_
-from lightning_sgd.strategies._base.replica import Replica, copy_matching_, positions
-from lightning_sgd.strategies._comm.collectives import Collectives
-from lightning_sgd.strategies._comm.in_flight import PendingMean
+from lightning_sgd.strategies._base.replica import Replica, copy_all_, copy_matching_, positions
+from lightning_sgd.strategies._comm.round_means import ExactMean
 from lightning_sgd.strategies.overlap_local_sgd.anchor import fill_
 
 
@@ -30,21 +32,21 @@ class Travelling:
         tensors: The parameters of which it is a part.
         begun: This rank's values when it began to travel.
         mean: In flight, then the mean over the ranks.
-        pending: The exchange; ``None`` when the mean has arrived.
+        is_pending: Whether the mean has yet to arrive.
     """
 
     fragment: int
     tensors: list[Tensor]
     begun: FlatBuffers
     mean: FlatBuffers
-    pending: PendingMean | None = None
+    is_pending: bool = False
 
 
 class DelayedRounds:
     """The rounds of one replica; one fragment travels at a time, and arrives when the next one is due.
 
     Args:
-        exchange: Connects the ranks; ``None`` on one rank, where the mean is the model itself.
+        means: What averages each fragment; empty for a single replica, whose model is the mean.
         replica: Parameters of one optimizer.
         make: Builds the outer optimizer.
         num_fragments: Number of fragments that are exchanged one by one.
@@ -55,12 +57,12 @@ class DelayedRounds:
 
     def __init__(
         self,
-        exchange: Collectives | None,
+        means: Sequence[ExactMean],
         replica: Replica,
         make: MakeOptimizer,
         num_fragments: int,
     ) -> None:
-        self.exchange, self.replica, self.num_fragments = exchange, replica, num_fragments
+        self.means, self.replica, self.num_fragments = means, replica, num_fragments
         self.outer = OuterOptimizer(make, num_fragments)
         self.moved: dict[int, Tensor] = {}
         self.travelling: Travelling | None = None
@@ -69,6 +71,8 @@ class DelayedRounds:
     def _carry_over(self, replica: Replica, before: list[Tensor]) -> None:
         """Restrict the pending round to the parameters that are still trainable."""
         self.finish_round()
+        for each in self.means:
+            each.reset()
         if (old := self.travelling) is None:
             return
         kept = [replica.tensors[index] for index in positions(old.tensors, replica.tensors)]
@@ -89,19 +93,18 @@ class DelayedRounds:
         begun, mean = self._buffers(tensors, fragment), self._buffers(tensors, fragment)
         begun.pack()
         mean.pack()
-        weights = [self.outer.weights[tensor][fragment].detach() for tensor in tensors]
+        weights = self.outer.fragment(tensors, fragment)
         self.moved[fragment] = distance(begun.views, weights)
         self.travelling = Travelling(fragment=fragment, tensors=tensors, begun=begun, mean=mean)
-        if self.exchange is not None:
-            step = self.replica.num_steps
-            self.travelling.pending = self.exchange.all_reduce_mean_async(mean, step)
+        if self.means:
+            self.means[fragment].start(mean, weights, self.replica.num_steps)
+            self.travelling.is_pending = True
 
     def finish_round(self) -> None:
         """Wait for the pending mean, if there is one; weights stay as they are until the next boundary."""
-        if self.travelling is None or self.travelling.pending is None or self.exchange is None:
-            return
-        pending, self.travelling.pending = self.travelling.pending, None
-        self.exchange.wait_mean(pending)
+        if self.travelling is not None and self.travelling.is_pending:
+            self.travelling.is_pending = False
+            self.means[self.travelling.fragment].finish()
 
     def _take_outer_step(self) -> None:
         self.finish_round()
@@ -123,10 +126,14 @@ class DelayedRounds:
         """Return what is the same on all ranks: the state of the outer optimizer, and a mean that has arrived."""
         state: dict[str, Any] = {"outer": self.outer.state_dict()}
         # Only a failure leaves one on its way. Without it the displacement counts in the next round of the fragment.
-        if self.travelling is not None and self.travelling.pending is None:
-            state["fragment"] = self.travelling.fragment
-            state["positions"] = positions(self.travelling.tensors, self.replica.tensors)
-            state["mean"] = self.travelling.mean.buffers
+        if (arrived := self.travelling) is not None and not arrived.is_pending:
+            state["fragment"] = arrived.fragment
+            state["positions"] = positions(arrived.tensors, self.replica.tensors)
+            # By parameter, so that the state can be sharded anew.
+            state["means"] = [
+                fragment_to_save(view, tensor, arrived.fragment, self.num_fragments)
+                for view, tensor in zip(arrived.mean.views, arrived.tensors, strict=True)
+            ]
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> bool:
@@ -134,13 +141,22 @@ class DelayedRounds:
         tensors = self.replica.tensors
         if not self.outer.load_state_dict(tensors, state["outer"]):
             return False
-        if "mean" in state:
+        if "fragment" in state:
             indices = state["positions"] if "positions" in state else range(state["num_tensors"])
             tensors, fragment = [tensors[index] for index in indices], state["fragment"]
             begun, mean = self._buffers(tensors, fragment), self._buffers(tensors, fragment)
-            fill_(mean, state["mean"])
+            if "means" in state:
+                pairs = zip(state["means"], tensors, strict=True)
+                copy_all_(
+                    mean.views,
+                    [saved_fragment(*pair, fragment, self.num_fragments) for pair in pairs],
+                )
+            elif any(map(is_sharded, tensors)):
+                return True  # flat buffers do not fit shards; the displacement counts in the next round
+            else:
+                fill_(mean, state["mean"])
             # On another number of ranks all go on from the mean of the models, and so began at their mean.
-            fill_(begun, state["mean"])
+            fill_(begun, mean.buffers)
             self.travelling = Travelling(fragment=fragment, tensors=tensors, begun=begun, mean=mean)
         return True
 

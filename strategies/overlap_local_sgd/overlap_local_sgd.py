@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from datetime import timedelta
 from typing import Any, ClassVar, Literal, TypeAlias
 
@@ -16,7 +15,7 @@ from lightning_sgd._inputs.validation import (
     expect_whole,
     warn_no_effect,
 )
-from lightning_sgd.functional.distributed.flat_buffers import real
+from lightning_sgd.functional.distributed.flat_buffers import elements
 from lightning_sgd.functional.distributed.outer_optimizer import (
     MakeOptimizer,
     OuterOptimizerName,
@@ -25,20 +24,23 @@ from lightning_sgd.functional.distributed.outer_optimizer import (
     join_fragments,
 )
 from lightning_sgd.functional.distributed.overlap_local_sgd import effective_step
+from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.strategies._base.common_model import BufferPolicy
 from lightning_sgd.strategies._base.outer_rounds import (
     PeakBytes,
     load_outer_states,
     read_outer_settings,
+    refuse_on_shards,
 )
 from lightning_sgd.strategies._base.parameter_averaging import (
     InitialWeights,
     ParameterAveragingStrategy,
     StartMethod,
-    average_gradients,
     describe_warm_up,
+    expect_compression,
 )
 from lightning_sgd.strategies._base.replica import Replica
+from lightning_sgd.strategies._base.replica_layout import RanksPerReplica
 from lightning_sgd.strategies.overlap_local_sgd.anchor import Anchor
 from lightning_sgd.strategies.overlap_local_sgd.delayed_rounds import DelayedRounds
 
@@ -117,6 +119,10 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         outer_lr: Learning rate of ``nesterov`` or ``adam``; null for 0.7 and 0.01.
         fragments: Number of fragments to split the weights into. Each is exchanged every ``period`` steps,
             staggered so that a step sends at most one.
+        ranks_per_replica: Number of consecutive ranks that form a replica, or ``node`` for all of a machine. They
+            average gradients in every step, or shard the model with FSDP2, and the method runs between replicas.
+        compression: Send each round's displacement as ``bf16``, or as ``int8`` or ``int4`` in blocks of 256, with
+            error feedback. Null sends 32 bits per weight.
 
     Raises:
         ValueError: If an argument is out of range, or arguments contradict each other.
@@ -160,6 +166,8 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         outer_optimizer: OuterOptimizerName | MakeOptimizer = "average",
         outer_lr: float | None = None,
         fragments: int = 1,
+        ranks_per_replica: RanksPerReplica = 1,
+        compression: Compression | None = None,
     ) -> None:
         super().__init__(
             buffers=buffers,
@@ -169,6 +177,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
             process_group_backend=process_group_backend,
             timeout=timeout,
             start_method=start_method,
+            ranks_per_replica=ranks_per_replica,
         )
         expect_one_of(eval_model, EvaluatedModel, "eval_model")
         expect_whole(period, 1, "period", "The default is 2.")
@@ -184,6 +193,8 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         self.eval_model = eval_model
         self.make_outer = read_outer_settings(outer_optimizer, outer_lr, fragments, period)
         self.outer_optimizer, self.outer_lr, self.fragments = outer_optimizer, outer_lr, fragments
+        expect_compression(compression)
+        self.compression = compression
         if self.make_outer is not None:
             self._expect_no_anchor()
         # Anchors of other fragments are those of another strategy, from whose mean all ranks start.
@@ -211,14 +222,11 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         self._peak_bytes = PeakBytes()
         self._scheduled_lrs: dict[int, list[Any]] = {}
 
-    @property
-    def _replaces_all_reduce(self) -> bool:
-        return self.num_ranks > 1 and any(r.num_steps < self.warmup_steps for r in self.replicas)
-
     def describe(self) -> str:
         """Describe when models are pulled back, and how that changes the learning rate."""
         waits = "" if self.in_background else ", without overlap"
         parts = f" in {self.fragments} fragments" if self.fragments > 1 else ""
+        parts += "" if self.compression is None else f" as {self.compression}"
         begin = describe_warm_up(self.warmup_steps)
         if self.make_outer is not None:
             step = describe_outer_step(self.make_outer)
@@ -234,22 +242,26 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
 
     def first_effect(self, trainer: Trainer) -> tuple[float, str]:
         """Return the step at which the first round ends, and the argument that controls it."""
-        is_idle = self.exchange is None and self.make_outer is None
+        is_idle = self._peers is None and self.make_outer is None
         return 0 if is_idle else self.warmup_steps + self.period // self.fragments, "period"
 
     def setup(self, trainer: Trainer) -> None:
         """Prepare the training, with anchors or an outer optimizer for each optimizer."""
         super().setup(trainer)
         self._reset()
+        self._make_means(self.fragments)
+        if self._is_sharded:
+            refuse_on_shards(self.make_outer)
         if self.make_outer is not None:
             self._delayed = [
-                DelayedRounds(self.exchange, replica, self.make_outer, self.fragments)
+                DelayedRounds(self._means[replica.index], replica, self.make_outer, self.fragments)
                 for replica in self.replicas
             ]
-        elif self.exchange is not None:
+        elif self.exchange is not None and self._peers is not None:
             self._anchors = [
                 Anchor(
-                    self.exchange,
+                    self._means[replica.index][fragment],
+                    self._peers if self._is_sharded else self.exchange,
                     replica,
                     (fragment, self.fragments),
                     self.pullback,
@@ -267,13 +279,12 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
     def before_step(self, replica: Replica) -> None:
         """Average gradients during the warm-up; after it initialize anchors of new parameters, and enlarge the step."""
         self._peak_bytes.begin_step(self.exchange)
+        super().before_step(replica)
         if replica.num_steps < self.warmup_steps:
-            if self.exchange is not None:
-                average_gradients(self.exchange, replica)
             return
         if self._delayed:
             self._delayed[replica.index].initialize()
-        if self.exchange is None:
+        if self._peers is None:
             return
         for anchor in self._anchors_of(replica):
             anchor.initialize()
@@ -320,7 +331,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
                 return None
             parts.append(anchor.anchor.views)
         return [
-            join_fragments(views, real(x).shape)
+            join_fragments(views, elements(x).shape)
             for x, *views in zip(replica.tensors, *parts, strict=True)
         ]
 
@@ -338,9 +349,9 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
 
     def own_metrics(self) -> dict[str, float]:
         """Return the peak of the traffic, and how far this rank's model was from the anchor at the last boundary."""
-        moved = [float(anchor.moved) for anchor in self._anchors if anchor.moved is not None]
-        moved += [float(each) for rounds in self._delayed for each in rounds.moved.values()]
-        distance = {"overlap/anchor_distance": math.hypot(*moved)} if moved else {}
+        moved = [anchor.moved for anchor in self._anchors if anchor.moved is not None]
+        moved += [each for rounds in self._delayed for each in rounds.moved.values()]
+        distance = {"overlap/anchor_distance": self._norm(moved)} if moved else {}
         return self._peak_bytes.take() | distance
 
     def own_state(self) -> dict[str, Any]:
@@ -349,8 +360,8 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
             self._finish_rounds()
         (key,) = self.own_keys
         if self.make_outer is not None:
-            return {key: [rounds.own_state() for rounds in self._delayed]}
-        return {key: [anchor.state_dict() for anchor in self._anchors]}
+            return {key: [rounds.own_state() for rounds in self._delayed], **self._residuals()}
+        return {key: [anchor.state_dict() for anchor in self._anchors], **self._residuals()}
 
     def load_own_state(self, state: dict[str, Any]) -> None:
         """Restore anchors and velocities, or this rank's weights at the start of the pending exchange."""
@@ -359,6 +370,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
             rounds.load_own_state(begun)
         for anchor, saved in zip(self._anchors, state[key], strict=False):
             anchor.load_state_dict(saved)
+        self._load_residuals(state)
 
     def shared_state(self) -> dict[str, Any]:
         """Return the states of the outer optimizers."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from datetime import timedelta
-from inspect import unwrap
 from typing import Any, ClassVar
 
 import torch
@@ -22,24 +21,10 @@ from lightning_sgd.strategies._base.common_model import BufferRule
 from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
 from lightning_sgd.strategies._base.gradient_hooks import STEP_HOOKS, GradientReads, user_hooks
 from lightning_sgd.strategies._base.replica import Replica
+from lightning_sgd.strategies._base.requirements import is_elementwise
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies.sharded_step.sliced_replica import SlicedReplica
-
-ELEMENTWISE = (
-    torch.optim.SGD,
-    torch.optim.Adam,
-    torch.optim.AdamW,
-    torch.optim.NAdam,
-    torch.optim.RAdam,
-    torch.optim.Adamax,
-    torch.optim.Adagrad,
-    torch.optim.Adadelta,
-    torch.optim.RMSprop,
-    torch.optim.Rprop,
-    torch.optim.ASGD,
-)
-"""Optimizers of torch that treat every element alone."""
 
 
 @check_arguments
@@ -321,13 +306,10 @@ class ShardedStepStrategy(EqualReplicasStrategy):
 
 def refuse_unsuited(optimizers: Sequence[Optimizer]) -> None:
     """Raise if an optimizer needs more of a parameter than sums over its elements, or its parameters are complex."""
-    # By the method: a subclass of Adam that has one of its own may take norms of layers. torch wraps it in others.
-    known = {unwrap(each.step) for each in ELEMENTWISE}
     names = [
         type(optimizer).__name__
         for optimizer in optimizers
-        if unwrap(type(optimizer).step) not in known
-        and not getattr(optimizer, "works_on_slices", False)
+        if not is_elementwise(optimizer) and not getattr(optimizer, "works_on_slices", False)
     ]
     expected = "limited to optimizers that are elementwise or only need sums over elements"
     remedy = "Use `ddp`, or set `works_on_slices = True` on the class if its update is elementwise."

@@ -14,14 +14,6 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 
-# Files that have yet to use the accessors.
-PENDING = {
-    "strategies/_base/checkpoint_files.py",
-    "strategies/_base/rank_checkpoints.py",
-    "strategies/_base/requirements.py",
-    "strategies/_base/unwrapped.py",
-}
-
 INHERITED = {"_configure_launcher", "_launcher", "_setup_model", "_start_method", "_timeout"}
 """Protected members of DDPStrategy that our strategies use on `self`; each has a contract test."""
 
@@ -135,11 +127,7 @@ def sources():
         for path in (ROOT / top).rglob("*.py")
     )
     texts = {path.relative_to(ROOT).as_posix(): path.read_text("utf-8") for path in paths}
-    return {
-        path: text
-        for path, text in texts.items()
-        if "/_lightning/" not in path and path not in PENDING
-    }
+    return {path: text for path, text in texts.items() if "/_lightning/" not in path}
 
 
 @pytest.mark.slow

@@ -9,6 +9,7 @@ from itertools import accumulate
 import torch
 from torch import Tensor
 
+from lightning_sgd._tensors.distributed import is_sharded, local_part
 from lightning_sgd.functional.precision import accumulation_dtype
 
 HEADER = 2
@@ -19,7 +20,7 @@ class FlatBuffers:
     """One contiguous buffer per device and type, in which each tensor has a place.
 
     Tensors of 16 bits have their places in a buffer of 32 bits. Duplicates (tied weights) share one place. The tensors
-    keep their own storage: :meth:`pack` and :meth:`unpack` copy.
+    keep their own storage: :meth:`pack` and :meth:`unpack` copy. Of a ``DTensor``, only the local shard is packed.
 
     Args:
         tensors: Real or complex floating-point tensors, of any shapes and strides.
@@ -39,11 +40,11 @@ class FlatBuffers:
     def __init__(self, tensors: Sequence[Tensor], *, exact: bool = False) -> None:
         self.tensors = unique(tensors)
         self._exact = exact
-        self._keys = [self._key(tensor) for tensor in map(real, self.tensors)]
+        self._keys = [self._key(tensor) for tensor in map(elements, self.tensors)]
         # In order of first occurrence, which is that of the parameters and so the same on all ranks: buffers need no
         # names.
         sizes = dict.fromkeys(self._keys, HEADER)
-        for key, tensor in zip(self._keys, map(real, self.tensors), strict=True):
+        for key, tensor in zip(self._keys, map(elements, self.tensors), strict=True):
             sizes[key] += tensor.numel()
         flat = {
             (device, dtype): torch.zeros(size, device=device, dtype=dtype)
@@ -75,7 +76,7 @@ class FlatBuffers:
 
     def _carve(self, flat: dict[tuple[torch.device, torch.dtype], Tensor]) -> list[Tensor]:
         offsets, views = dict.fromkeys(flat, HEADER), []
-        for key, tensor in zip(self._keys, map(real, self.tensors), strict=True):
+        for key, tensor in zip(self._keys, map(elements, self.tensors), strict=True):
             begin = offsets[key]
             offsets[key] = begin + tensor.numel()
             views.append(flat[key][begin : offsets[key]].view(tensor.shape))
@@ -96,7 +97,7 @@ def distance(tensors: Sequence[Tensor], others: Sequence[Tensor]) -> Tensor:
     """
     pairs = zip(tensors, others, strict=False)
     # A norm of norms: the difference of two whole models is never in memory at once.
-    norms = [torch.linalg.vector_norm(real(x) - real(y)) for x, y in pairs]
+    norms = [torch.linalg.vector_norm(elements(x) - elements(y)) for x, y in pairs]
     total: Tensor = torch.linalg.vector_norm(torch.stack(norms) if norms else torch.zeros(1))
     return total
 
@@ -139,10 +140,18 @@ def real(tensor: Tensor) -> Tensor:
     return torch.view_as_real(tensor) if tensor.is_complex() else tensor
 
 
+def elements(tensor: Tensor) -> Tensor:
+    """View the real numbers that this rank holds of a tensor: the local shard of a ``DTensor``, else :func:`real`."""
+    if not is_sharded(tensor):
+        return real(tensor)
+    with torch.no_grad():
+        return local_part(tensor).detach()
+
+
 @torch.no_grad()
 def _copy(into: Sequence[Tensor], source: Sequence[Tensor]) -> None:
     if into:
-        torch._foreach_copy_([real(x) for x in into], [real(x) for x in source])
+        torch._foreach_copy_([elements(x) for x in into], [elements(x) for x in source])
 
 
 def consensus_distance(squared: Sequence[float]) -> float:

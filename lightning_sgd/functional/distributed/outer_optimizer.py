@@ -23,7 +23,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_sgd._inputs.validation import Words, expect, expect_one_of, is_finite_at_least
-from lightning_sgd.functional.distributed.flat_buffers import real, same_tensors
+from lightning_sgd._tensors.distributed import LocalRows, first_row, is_sharded, rows_of
+from lightning_sgd.functional.distributed.flat_buffers import elements, real, same_tensors
 from lightning_sgd.functional.precision import accumulation_dtype
 
 OuterOptimizerName: TypeAlias = Literal["average", "nesterov", "adam"]
@@ -103,17 +104,52 @@ def fragment_of(tensor: Tensor, fragment: int, num_fragments: int) -> Tensor:
     """Return a view of the rows of a tensor that belong to a fragment.
 
     Every tensor is cut, so that fragments are of equal size whatever the sizes of the layers, and stay the same when
-    layers are added.
+    layers are added. Of a ``DTensor``, the view holds those rows of the fragment that this rank has, possibly none.
 
     Example:
         >>> fragment_of(torch.arange(5), 1, 2)
         tensor([3, 4])
     """
+    if is_sharded(tensor):
+        rows, local, first = (
+            _fragment_rows(len(tensor), fragment, num_fragments),
+            elements(tensor),
+            first_row(tensor),
+        )
+        return local[max(rows.start - first, 0) : max(rows.stop - first, 0)]
     whole = tensor.detach()
     if num_fragments == 1:
         return whole
     rows = whole if whole.dim() else whole.reshape(1)
     return rows.tensor_split(num_fragments)[fragment]
+
+
+def _fragment_rows(num_rows: int, fragment: int, num_fragments: int) -> range:
+    size, rest = divmod(num_rows, num_fragments)  # as `tensor_split` cuts
+    return range(*(k * size + min(k, rest) for k in (fragment, fragment + 1)))
+
+
+def fragment_to_save(
+    values: Tensor, tensor: Tensor, fragment: int, num_fragments: int
+) -> Tensor | LocalRows:
+    """Return values in the shape of :func:`fragment_of`, with their place in the full fragment if it is sharded."""
+    if not is_sharded(tensor):
+        return values
+    rows = _fragment_rows(len(tensor), fragment, num_fragments)
+    return LocalRows(values, min(max(first_row(tensor) - rows.start, 0), len(rows)), len(rows))
+
+
+def saved_fragment(
+    saved: Tensor | LocalRows, tensor: Tensor, fragment: int, num_fragments: int
+) -> Tensor:
+    """Return this rank's part of what :func:`fragment_to_save` returned, however it was sharded then."""
+    place = fragment_to_save(
+        fragment_of(tensor, fragment, num_fragments), tensor, fragment, num_fragments
+    )
+    if isinstance(place, LocalRows):
+        return rows_of(saved, place.begin, len(place.local)).clone()
+    assert isinstance(saved, Tensor)
+    return saved
 
 
 def join_fragments(parts: Sequence[Tensor], shape: torch.Size) -> Tensor:
@@ -189,17 +225,21 @@ class OuterOptimizer:
         weights = [self.weights[tensor][fragment] for tensor in tensors]
         for tensor, weight, mean in zip(tensors, weights, means, strict=True):
             # Parameters of 16 bits began at rounded weights; what rounding did to them is no displacement.
-            begin = weight.to(real(tensor).dtype).to(weight.dtype)
+            begin = weight.to(elements(tensor).dtype).to(weight.dtype)
             weight.grad = begin - mean
         # Optimizers skip weights without a gradient, which are those of the other fragments.
         self.optimizer.step()
         self.optimizer.zero_grad()
         return [weight.detach() for weight in weights]
 
+    def fragment(self, tensors: Sequence[Tensor], fragment: int) -> list[Tensor]:
+        """Return views of the weights of a fragment, one per included parameter."""
+        return [self.weights[tensor][fragment].detach() for tensor in tensors]
+
     def whole(self, tensors: Sequence[Tensor]) -> list[Tensor]:
         """Return the weights of parameters, each in one piece; of those not included yet the present values."""
         return [
-            join_fragments(self.weights.get(tensor, [real(tensor)]), real(tensor).shape)
+            join_fragments(self.weights.get(tensor, [elements(tensor)]), elements(tensor).shape)
             for tensor in tensors
         ]
 
@@ -208,10 +248,24 @@ class OuterOptimizer:
         if self.optimizer is None:
             return {}
         flat = [
-            torch.cat([part.detach().flatten() for part in parts])
-            for parts in self.weights.values()
+            _flat_to_save(torch.cat([part.detach().flatten() for part in parts]), tensor)
+            for tensor, parts in self.weights.items()
         ]
-        return {"weights": flat, "kind": self._kind, "state": self.optimizer.state_dict()["state"]}
+        state = self._map_state(fragment_to_save, self.optimizer.state_dict()["state"])
+        return {"weights": flat, "kind": self._kind, "state": state}
+
+    def _map_state(
+        self, convert: Callable[..., Any], state: Mapping[int, Any]
+    ) -> Mapping[int, Any]:
+        """Convert the per-element optimizer state of sharded parameters; scalars are equal on all ranks."""
+        tensors = list(self.weights)
+
+        def converted(index: int, value: Any) -> Any:
+            tensor, fragment = tensors[index // self.num_fragments], index % self.num_fragments
+            has_rows = isinstance(value, LocalRows) or (isinstance(value, Tensor) and value.dim())
+            return convert(value, tensor, fragment, self.num_fragments) if has_rows else value
+
+        return {i: {key: converted(i, x) for key, x in each.items()} for i, each in state.items()}
 
     def load_state_dict(self, tensors: Sequence[Tensor], state: Mapping[str, Any]) -> bool:
         """Restore :meth:`state_dict`, and tell whether the state of the optimizer could be used.
@@ -226,16 +280,31 @@ class OuterOptimizer:
         self.include(known)
         assert self.optimizer is not None
         for tensor, saved in zip(known, state["weights"], strict=True):
-            _fill(self.weights[tensor], saved)
+            _fill(
+                self.weights[tensor],
+                rows_of(saved, _first_element(tensor), elements(tensor).numel()),
+            )
         if state["kind"] != self._kind:
             return False
         groups = self.optimizer.state_dict()["param_groups"]
-        self.optimizer.load_state_dict({"state": state["state"], "param_groups": groups})
+        self.optimizer.load_state_dict(
+            {"state": self._map_state(saved_fragment, state["state"]), "param_groups": groups}
+        )
         return True
 
     @property
     def _kind(self) -> str:
         return f"{type(self.optimizer).__name__} of {self.num_fragments}"
+
+
+def _first_element(tensor: Tensor) -> int:
+    return first_row(tensor) * tensor.shape[1:].numel() if is_sharded(tensor) else 0
+
+
+def _flat_to_save(values: Tensor, tensor: Tensor) -> Tensor | LocalRows:
+    return (
+        LocalRows(values, _first_element(tensor), tensor.numel()) if is_sharded(tensor) else values
+    )
 
 
 def _wide_copy(part: Tensor) -> Tensor:

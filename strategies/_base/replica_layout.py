@@ -1,0 +1,109 @@
+"""How ranks form replicas, and which sharded models fit that layout."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Literal, TypeAlias
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from lightning_sgd._inputs.validation import Words, expect, is_whole
+from lightning_sgd._tensors.distributed import is_sharded
+from lightning_sgd.strategies._comm.collectives import new_group
+
+if TYPE_CHECKING:
+    from datetime import timedelta
+
+    from torch.distributed.device_mesh import DeviceMesh
+
+RanksPerReplica: TypeAlias = int | Literal["node"]
+
+BETWEEN, INSIDE = "replica", "data_parallel"
+"""Dimensions of the device mesh. A third, ``tensor_parallel``, has size 1."""
+
+USE_THE_MESH = (
+    'Call `fully_shard(..., mesh=self.device_mesh["data_parallel"])` in `configure_model`'
+)
+
+
+def expect_ranks_per_replica(value: object) -> None:
+    """Raise unless the value is a positive integer or ``"node"``."""
+    is_valid = value == "node" or is_whole(value, 1)
+    remedy = "Use 'node' for one replica per machine; the default is 1."
+    expect(is_valid, "ranks_per_replica", "a positive integer or 'node'", value, remedy)
+
+
+def replica_size(ranks_per_replica: RanksPerReplica, num_nodes: int, ranks_per_node: int) -> int:
+    """Return the number of ranks in a replica.
+
+    Raises:
+        ValueError: If it does not divide the world size.
+    """
+    size = ranks_per_node if ranks_per_replica == "node" else ranks_per_replica
+    world_size = num_nodes * ranks_per_node
+    if world_size % size:
+        divisors = [each for each in range(1, world_size + 1) if world_size % each == 0]
+        remedy = f"Use 'node', or one of {divisors}."
+        expect(
+            False, "ranks_per_replica", f"a divisor of the world size, {world_size}", size, remedy
+        )
+    return size
+
+
+def make_mesh(size: int, device: torch.device, timeout: timedelta | None) -> DeviceMesh:
+    """Arrange all ranks in replicas of ``size`` consecutive ones. This is a collective."""
+    from torch.distributed.device_mesh import DeviceMesh
+
+    ranks = torch.arange(dist.get_world_size(), device="cpu").view(-1, size, 1)
+    replica, position = divmod(dist.get_rank(), size)
+    # Not `init_device_mesh`, in which every rank creates the groups of all others, and without our timeout.
+    members = ranks[:, position], ranks[replica], ranks[replica, position]
+    groups = [new_group(each.flatten().tolist(), timeout) for each in members]
+    return DeviceMesh.from_group(
+        groups, device.type, ranks, mesh_dim_names=(BETWEEN, INSIDE, "tensor_parallel")
+    )
+
+
+def has_shards(module: nn.Module) -> bool:
+    """Tell whether FSDP2 has sharded any parameter."""
+    return any(map(is_sharded, module.parameters()))
+
+
+def refuse_other_shards(module: nn.Module, mesh: DeviceMesh | None, name: str) -> None:
+    """Raise unless the rows of every trainable parameter are sharded over the ranks of one replica."""
+    ranks = [] if mesh is None else mesh[INSIDE].mesh.tolist()
+    for key, param in module.named_parameters():
+        if not is_sharded(param):
+            # Neither FSDP2 nor the strategy would average its gradient.
+            got = Words(f"`{key}` outside of every sharded module")
+            remedy = f"{USE_THE_MESH} on its parent too."
+            expect(
+                not param.requires_grad,
+                "model",
+                f"sharded completely or not at all with {name}",
+                got,
+                remedy,
+            )
+        elif not _is_row_sharded(param, ranks):
+            got = Words(
+                f"`{key}` with {param.placements} on ranks {param.device_mesh.mesh.tolist()}"
+            )  # type: ignore[attr-defined]  # a DTensor
+            remedy = f"{USE_THE_MESH}, and set `ranks_per_replica` to the number of shards."
+            expect(
+                False,
+                "model",
+                f"sharded along dimension 0 over the ranks of one replica, {ranks}",
+                got,
+                remedy,
+            )
+
+
+def _is_row_sharded(param: Tensor, ranks: list[int]) -> bool:
+    mesh, placements = param.device_mesh, param.placements  # type: ignore[attr-defined]  # a DTensor
+    dims = [
+        getattr(each, "dim", None)
+        for each, size in zip(placements, mesh.shape, strict=True)
+        if size > 1
+    ]
+    return dims in ([], [0]) and mesh.mesh.flatten().tolist() == ranks

@@ -1,0 +1,255 @@
+"""Communication on two levels: inside a replica of consecutive ranks, and between the replicas."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from lightning_sgd._tensors.devices import block_size
+from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers
+from lightning_sgd.functional.distributed.quantization import BLOCK
+from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
+from lightning_sgd.strategies._comm.all_to_all import all_gather_single
+from lightning_sgd.strategies._comm.collectives import Collectives, Purpose, new_group
+from lightning_sgd.strategies._comm.fingerprints import short_hash
+from lightning_sgd.strategies._comm.in_flight import (
+    InFlight,
+    PendingMean,
+    PendingPacked,
+    ThreadedWork,
+)
+
+if TYPE_CHECKING:
+    from datetime import timedelta
+
+BUCKET = 2**20
+"""Elements per all-reduce inside a replica, on a CPU."""
+
+
+class ReplicaGroup(Collectives):
+    """The ranks of one replica. Their links are fast, so the time they wait is counted, but not their bytes.
+
+    Every sequence of exchanges must begin with :meth:`meet` or :meth:`any_of`, which detect a rank in another one.
+    """
+
+    def any_of(self, flags: Sequence[bool], step: int, layout: int = 0) -> list[bool]:
+        """Meet for the gradients of a step, and tell for each flag whether any rank has it set.
+
+        Args:
+            flags: Equally many on all ranks with the same ``layout``.
+            step: Optimizer steps so far.
+            layout: Hash of the parameters, which must be the same on all ranks.
+        """
+        same_layout, same_flags = self.meet(
+            Purpose.GRADIENTS, step, layout, short_hash(bytes(flags))
+        )
+        if not same_layout:
+            self._raise_together(
+                f"Ranks {self.ranks} form a replica, but differ in their trainable parameters or number of "
+                f"micro-batches after step {step}. Unfreeze the same layers in the same step on all ranks."
+            )
+        return list(flags) if same_flags else self.wait_any(self.start_any(flags, step))
+
+    def mean_(self, tensors: Sequence[Tensor], purpose: Purpose, step: int) -> None:
+        """Average tensors in place, in float32 or better, one bucket at a time."""
+        pending = InFlight(step=step)
+        with self._timed(purpose, step):
+            for bucket in _buckets(tensors):
+                flat = FlatBuffers(bucket)
+                flat.pack()
+                for buffer in flat.buffers:
+                    dist.all_reduce(buffer, group=self._group_for(buffer))
+                    buffer.div_(self.num_ranks)
+                flat.unpack()
+            self._wait(pending)  # so that a failed exchange cannot reach the weights
+
+    def join(self, part: Tensor, purpose: Purpose, step: int) -> Tensor:
+        """Concatenate an equally long vector from every rank."""
+        whole, pending = part.new_empty(self.num_ranks * len(part)), InFlight(step=step)
+        with self._timed(purpose, step):
+            all_gather_single(whole, part, group=self._group_for(part))
+            self._wait(pending)
+        return whole
+
+    def add_up(self, value: float, step: int) -> float:
+        """Sum a number over the ranks."""
+        self.meet(Purpose.STATE, step)
+        return float(
+            self.join(torch.tensor([value], dtype=torch.float64), Purpose.STATE, step).sum()
+        )
+
+    def _count(self, num_bytes: float, num_messages: int) -> None:
+        pass
+
+
+class Counterparts(Collectives):
+    """The ranks that have the same position in each replica; together, they exchange one model per replica.
+
+    The buffers that the ranks of a replica pass must be equal. Each rank sends its slice only, and the replica joins
+    the results. Shards of FSDP2 are such slices already.
+
+    Exchanges in the background run over gloo, from host memory: the replica keeps its NCCL group busy meanwhile, and
+    two NCCL groups in flight can deadlock.
+
+    Args:
+        timeout: How long a rank waits for the others.
+        group: These ranks.
+        inside: The ranks of this replica; ``None`` if it has one.
+        is_sharded: Whether each rank of a replica passes its own shard instead.
+        in_background: Whether asynchronous exchanges overlap with training.
+        device: The device of this rank.
+    """
+
+    def __init__(
+        self,
+        timeout: timedelta | None,
+        *,
+        group: dist.ProcessGroup,
+        inside: ReplicaGroup | None,
+        is_sharded: bool,
+        in_background: bool,
+        device: torch.device,
+    ) -> None:
+        super().__init__(timeout, group=group, device=device)
+        self._replica, self._slicer = inside, None if is_sharded else inside
+        self._uses_host = in_background and self._is_nccl
+        if in_background:
+            self.background = new_group(self.ranks, timeout, "gloo")
+        self._in_background = in_background
+
+    def take(self, buffer: Tensor) -> Tensor:
+        """Return this rank's slice of a flat buffer, without the header and without padding."""
+        if self._slicer is None:
+            return buffer[HEADER:]
+        length = self.slice_length(buffer)
+        return buffer[HEADER + self._slicer.rank * length :][:length]
+
+    def slice_length(self, buffer: Tensor) -> int:
+        """Return the length of a padded slice: whole blocks, so that quantization does not depend on the slices."""
+        num_slices = 1 if self._slicer is None else self._slicer.num_ranks
+        return -(-(len(buffer) - HEADER) // (num_slices * BLOCK)) * BLOCK
+
+    def put(self, part: Tensor, buffer: Tensor, purpose: Purpose, step: int) -> None:
+        """Fill a flat buffer from the padded slices of all ranks of the replica."""
+        part = part.to(buffer.device)
+        if self._slicer is not None:
+            self._slicer.meet(purpose, step)
+            part = self._slicer.join(part, purpose, step)
+        buffer[HEADER:] = part[: len(buffer) - HEADER]
+
+    def start_packed(
+        self, packed: Tensor, combine: Callable[[Tensor], Tensor], purpose: Purpose, step: int
+    ) -> PendingPacked:
+        """Start an all-reduce of bytes: rank i combines the i-th rows of all ranks, and sends the result to all.
+
+        Args:
+            packed: Tensor of shape (n, …).
+            combine: Maps such a tensor to one of its rows. In the background, it runs in a thread and on the CPU.
+            purpose: The same on all ranks.
+            step: Optimizer steps so far.
+        """
+        pending = PendingPacked(step=step, purpose=purpose)
+        if self._in_background:
+            with self._timed(purpose, step):
+                (packed,) = self._wait(pending, [packed])
+            run = partial(self._all_reduce_in_thread, self.background, packed, combine, pending)
+            # One after the other, because collectives are matched by their order.
+            pending.works = [
+                ThreadedWork(run, after=[w for each in self._in_flight for w in each.works])
+            ]
+        else:
+            self._enter(purpose, step)
+            with self._timed(purpose, step):
+                pending.result = _all_reduce_packed(self._group_for(packed), packed, combine)
+        self._count(*all_reduce_traffic(packed.nbytes, self.num_ranks))
+        self._in_flight.append(pending)
+        return pending
+
+    def wait_packed(self, pending: PendingPacked) -> Tensor:
+        """Wait for the rows that all ranks have combined."""
+        self._in_flight.remove(pending)
+        with self._timed(pending.purpose, pending.step):
+            self._wait(pending)
+        if pending.result is None:
+            assert pending.places is not None
+            self._raise_out_of_sync(pending.places)
+        return pending.result
+
+    def _all_reduce_in_thread(
+        self,
+        group: dist.ProcessGroup,
+        packed: Tensor,
+        combine: Callable[[Tensor], Tensor],
+        pending: PendingPacked,
+    ) -> None:
+        mine = torch.tensor([pending.purpose, pending.step])
+        places = mine.new_empty(self.num_ranks, 2)
+        all_gather_single(places.view(-1), mine, group=group)
+        pending.places = places
+        if bool((places == mine).all()):
+            pending.result = _all_reduce_packed(group, packed, combine)
+
+    def all_reduce_mean_async(self, flat: FlatBuffers, step: int) -> PendingMean:
+        """Start an average; outside of the background it shares its group with the blocking exchanges."""
+        if not self._in_background:
+            self._enter(Purpose.ANCHOR, step)
+        return super().all_reduce_mean_async(flat, step)
+
+    def expect_same_place(self, flat: FlatBuffers, purpose: Purpose, step: int) -> None:
+        """Raise if a rank is in another exchange."""
+        self._enter(purpose, step)
+
+    def _enter(self, purpose: Purpose, step: int) -> None:
+        # Payloads differ in size and kind, so their tags cannot be compared.
+        if self._replica is not None:
+            self._replica.meet(purpose, step)
+        self.meet(purpose, step)
+
+    def _to_wire(self, buffer: Tensor, step: int, *, is_async: bool = False) -> Tensor:
+        wire = buffer
+        if self._slicer is not None:
+            wire, part = buffer.new_zeros(HEADER + self.slice_length(buffer)), self.take(buffer)
+            wire[HEADER : HEADER + len(part)] = part
+        if is_async and self._uses_host:
+            with self._timed(Purpose.ROUND, step):
+                (wire,) = self._wait(InFlight(step=step), [wire])
+        return wire
+
+    def _empty_wire(self, buffer: Tensor, outgoing: Tensor) -> Tensor:
+        is_direct = self._slicer is None and not self._uses_host
+        return buffer if is_direct else torch.empty_like(outgoing)
+
+    def _from_wire(self, wire: Tensor, buffer: Tensor, purpose: Purpose, step: int) -> None:
+        if wire is not buffer:
+            self.put(wire[HEADER:], buffer, purpose, step)
+
+
+def _all_reduce_packed(
+    group: dist.ProcessGroup, packed: Tensor, combine: Callable[[Tensor], Tensor]
+) -> Tensor:
+    received = torch.empty_like(packed)
+    dist.all_to_all_single(received, packed, group=group)
+    all_gather_single(received.view(-1), combine(received).view(-1), group=group)
+    return received
+
+
+def _buckets(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
+    """Group consecutive tensors, so that the temporary buffer stays small; large contiguous ones are split."""
+    bucket: list[Tensor] = []
+    size = 0
+    for tensor in tensors:
+        limit = block_size(tensor, 1, BUCKET)
+        is_large = tensor.numel() > limit and tensor.is_contiguous()
+        for part in tensor.view(-1).split(limit) if is_large else [tensor]:
+            bucket.append(part)
+            size += part.numel()
+            if size >= limit:
+                yield bucket
+                bucket, size = [], 0
+    if bucket:
+        yield bucket

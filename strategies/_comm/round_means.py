@@ -1,0 +1,151 @@
+"""The mean of the replicas' weights in a round: exact, or from quantized displacements."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
+from lightning_sgd.functional.distributed.quantization import (
+    BLOCK,
+    Compression,
+    add_unpacked_,
+    pack_with_feedback_,
+)
+from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
+from lightning_sgd.strategies._comm.in_flight import PendingMean, PendingPacked
+from lightning_sgd.strategies._comm.replica_groups import Counterparts
+
+
+class ExactMean:
+    """Averages one fragment of the weights, round after round.
+
+    Args:
+        peers: Connects the replicas.
+    """
+
+    def __init__(self, peers: Collectives) -> None:
+        self.peers = peers
+        self._pending: PendingMean | None = None
+
+    def compute(self, flat: FlatBuffers, origin: Sequence[Tensor], step: int) -> None:
+        """Replace packed weights by their mean.
+
+        Args:
+            flat: This replica's weights.
+            origin: The same weights at the start of the round, identical in all replicas.
+            step: Optimizer steps so far.
+        """
+        self.peers.all_reduce_mean(flat, Purpose.ROUND, step)
+
+    def start(self, flat: FlatBuffers, origin: Sequence[Tensor], step: int) -> None:
+        """Start :meth:`compute`; neither argument may change before :meth:`finish`."""
+        self._pending = self.peers.all_reduce_mean_async(flat, step)
+
+    def finish(self) -> None:
+        """Wait for the mean."""
+        pending, self._pending = self._pending, None
+        assert pending is not None
+        self.peers.wait_mean(pending)
+
+    def reset(self) -> None:
+        """Forget earlier rounds, because the parameters have changed."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what this rank carries from round to round."""
+        return {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore :meth:`state_dict`."""
+
+
+class CompressedMean(ExactMean):
+    """Sends the displacement from the origin in quantized blocks, with error feedback in both directions.
+
+    Each rank quantizes its displacement. Rank i averages the i-th parts of all ranks in float32 or better, and
+    quantizes the result. Every rank decodes the same bytes, so replicas agree bitwise.
+
+    Args:
+        peers: Connects the replicas.
+        compression: Format of the blocks.
+    """
+
+    peers: Counterparts
+
+    def __init__(self, peers: Counterparts, compression: Compression) -> None:
+        super().__init__(peers)
+        self.compression = compression
+        # Rounding errors by direction and index of the buffer, such as "sent 0".
+        self._residuals: dict[str, Tensor] = {}
+        self._round: tuple[FlatBuffers, Sequence[Tensor], list[PendingPacked]] | None = None
+
+    def compute(self, flat: FlatBuffers, origin: Sequence[Tensor], step: int) -> None:
+        """Replace packed weights by the origin plus the mean displacement."""
+        self.start(flat, origin, step)
+        self.finish()
+
+    @torch.no_grad()
+    def start(self, flat: FlatBuffers, origin: Sequence[Tensor], step: int) -> None:
+        """Quantize the displacement, and start averaging it."""
+        if flat.views:
+            torch._foreach_sub_(flat.views, list(origin))
+        peers, pending = self.peers, []
+        for index, buffer in enumerate(flat.buffers):
+            per_rank = -(-peers.slice_length(buffer) // (peers.num_ranks * BLOCK))
+            residual = self._residual(
+                f"sent {index}", peers.num_ranks * per_rank, buffer, buffer.dtype
+            )
+            displacement = peers.take(buffer)
+            residual.view(-1)[: len(displacement)] += displacement
+            packed = pack_with_feedback_(residual, self.compression).unflatten(
+                0, (peers.num_ranks, per_rank)
+            )
+            combine = partial(self._combine, f"returned {index}", buffer.dtype)
+            pending.append(peers.start_packed(packed, combine, Purpose.ROUND, step))
+        self._round = flat, origin, pending
+
+    def _combine(self, key: str, dtype: torch.dtype, received: Tensor) -> Tensor:
+        residual = self._residual(key, received.shape[1], received, dtype)
+        for packed in received:
+            add_unpacked_(residual, packed, self.compression, 1 / len(received))
+        return pack_with_feedback_(residual, self.compression)
+
+    @torch.no_grad()
+    def finish(self) -> None:
+        """Wait for the mean displacement, and add the origin to it."""
+        assert self._round is not None
+        (flat, origin, pending), self._round = self._round, None
+        for buffer, each in zip(flat.buffers, pending, strict=True):
+            packed = self.peers.wait_packed(each).flatten(0, 1).to(buffer.device)
+            mean = buffer.new_zeros(len(packed), BLOCK)
+            add_unpacked_(mean, packed, self.compression)
+            self.peers.put(
+                mean.view(-1)[: self.peers.slice_length(buffer)], buffer, each.purpose, each.step
+            )
+        if flat.views:
+            torch._foreach_add_(flat.views, list(origin))
+
+    def _residual(self, key: str, num_blocks: int, like: Tensor, dtype: torch.dtype) -> Tensor:
+        residual = self._residuals.get(key)
+        if residual is None or len(residual) != num_blocks:
+            residual = like.new_zeros(num_blocks, BLOCK, dtype=dtype)
+        self._residuals[key] = residual.to(
+            like.device, dtype
+        )  # checkpoints are loaded onto the CPU
+        return self._residuals[key]
+
+    def reset(self) -> None:
+        """Drop the rounding errors of the last round, whose blocks no longer match the parameters."""
+        self._residuals = {}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the rounding errors."""
+        return dict(self._residuals)
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the rounding errors."""
+        self._residuals = {key: residual.clone() for key, residual in state.items()}
