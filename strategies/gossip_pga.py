@@ -106,6 +106,8 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         start_method: How processes are started on one machine; ``popen`` for scripts, ``fork`` for notebooks.
         ranks_per_replica: Number of consecutive ranks that form a replica, or ``node`` for all of a machine. They
             average gradients in every step, or shard the model with FSDP2, and the method runs between replicas.
+        save_distributed_checkpoint: Save a folder in which each rank writes its own part, instead of gathering one
+            file on rank 0. Requires a file system that all ranks share.
 
     Raises:
         ValueError: If an argument is out of range; at the start of training, if the graph does not exist for the number
@@ -151,6 +153,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         timeout: timedelta = timedelta(minutes=30),
         start_method: StartMethod = "popen",
         ranks_per_replica: RanksPerReplica = 1,
+        save_distributed_checkpoint: bool = False,
     ) -> None:
         super().__init__(
             buffers=buffers,
@@ -162,6 +165,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
             start_method=start_method,
             ranks_per_replica=ranks_per_replica,
         )
+        self._set_checkpoint_format(save_distributed_checkpoint)
         expect_one_of(order, MixingOrder, "order")
         expect_one_of(wire_dtype, WireType, "wire_dtype")
         known = isinstance(topology, Topology) or topology in NAMED

@@ -104,6 +104,8 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
             average gradients in every step, or shard the model with FSDP2, and the method runs between replicas.
         compression: Send each round's displacement as ``bf16``, or as ``int8`` or ``int4`` in blocks of 256, with
             error feedback. Null sends 32 bits per weight.
+        save_distributed_checkpoint: Save a folder in which each rank writes its own part, instead of gathering one
+            file on rank 0. Requires a file system that all ranks share.
 
     Raises:
         ValueError: If an argument is out of range, or arguments contradict each other.
@@ -145,6 +147,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         fragments: int = 1,
         ranks_per_replica: RanksPerReplica = 1,
         compression: Compression | None = None,
+        save_distributed_checkpoint: bool = False,
     ) -> None:
         super().__init__(
             buffers=buffers,
@@ -156,6 +159,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
             start_method=start_method,
             ranks_per_replica=ranks_per_replica,
         )
+        self._set_checkpoint_format(save_distributed_checkpoint)
         expect_one_of(average, WhatToAverage, "average", "The default is 'last'.")
         self.schedule = PeriodSchedule(period)
         self.period, self.average_of = period, average

@@ -42,6 +42,7 @@ from lightning_sgd._inputs.validation import (
     Words,
     expect,
     expect_one_of,
+    expect_switch,
     expect_whole,
     warn_no_effect,
 )
@@ -594,6 +595,13 @@ class UnwrappedStrategy(DDPStrategy, ABC):
                 part.teardown()
 
     # Checkpoints.
+
+    save_distributed_checkpoint = False
+    """Whether a checkpoint is a folder in which each rank writes its own part."""
+
+    def _set_checkpoint_format(self, is_distributed: bool) -> None:
+        expect_switch(is_distributed, "save_distributed_checkpoint")
+        self.save_distributed_checkpoint = is_distributed
 
     def save_checkpoint(
         self,

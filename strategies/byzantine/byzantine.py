@@ -119,6 +119,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
         ranks_per_replica: Number of consecutive ranks that average their gradients and count as one worker, or
             ``node`` for all of a machine. ``num_byzantine`` and ``byzantine_ranks`` then count replicas. Requires
             ``sharded``.
+        save_distributed_checkpoint: Save a folder in which each rank writes its own part, instead of gathering one
+            file on rank 0. Requires a file system that all ranks share.
 
     Raises:
         ValueError: If an argument is out of range, or arguments contradict each other.
@@ -163,6 +165,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
         exchange: Exchange = "sharded",
         overlap: bool | None = None,
         ranks_per_replica: RanksPerReplica = 1,
+        save_distributed_checkpoint: bool = False,
     ) -> None:
         super().__init__(
             workers=workers,
@@ -174,6 +177,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
             start_method=start_method,
             ranks_per_replica=ranks_per_replica,
         )
+        self._set_checkpoint_format(save_distributed_checkpoint)
         if num_byzantine is None:
             num_byzantine = aggregator.num_byzantine if isinstance(aggregator, Aggregator) else 0
         self.rule = get_aggregator(aggregator, num_byzantine)

@@ -123,6 +123,8 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
             average gradients in every step, or shard the model with FSDP2, and the method runs between replicas.
         compression: Send each round's displacement as ``bf16``, or as ``int8`` or ``int4`` in blocks of 256, with
             error feedback. Null sends 32 bits per weight.
+        save_distributed_checkpoint: Save a folder in which each rank writes its own part, instead of gathering one
+            file on rank 0. Requires a file system that all ranks share.
 
     Raises:
         ValueError: If an argument is out of range, or arguments contradict each other.
@@ -168,6 +170,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         fragments: int = 1,
         ranks_per_replica: RanksPerReplica = 1,
         compression: Compression | None = None,
+        save_distributed_checkpoint: bool = False,
     ) -> None:
         super().__init__(
             buffers=buffers,
@@ -179,6 +182,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
             start_method=start_method,
             ranks_per_replica=ranks_per_replica,
         )
+        self._set_checkpoint_format(save_distributed_checkpoint)
         expect_one_of(eval_model, EvaluatedModel, "eval_model")
         expect_whole(period, 1, "period", "The default is 2.")
         remedy = "With 1 training makes no progress, and with 0 the ranks drift apart. The default is 0.6."

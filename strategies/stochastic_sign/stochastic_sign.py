@@ -94,6 +94,8 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         process_group_backend: As in ``DDPStrategy``; defaults to NCCL on GPUs and gloo elsewhere.
         timeout: How long a rank waits for the others before raising an error.
         start_method: How processes are started on one machine; ``popen`` for scripts, ``fork`` for notebooks.
+        save_distributed_checkpoint: Save a folder in which each rank writes its own part, instead of gathering one
+            file on rank 0. Requires a file system that all ranks share.
 
     Raises:
         ValueError: If an argument is out of range, or arguments contradict each other.
@@ -132,6 +134,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         process_group_backend: str | None = None,
         timeout: timedelta = timedelta(minutes=30),
         start_method: StartMethod = "popen",
+        save_distributed_checkpoint: bool = False,
     ) -> None:
         super().__init__(
             workers=workers,
@@ -142,6 +145,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             timeout=timeout,
             start_method=start_method,
         )
+        self._set_checkpoint_format(save_distributed_checkpoint)
         self.compressor = get_compressor(compressor)
         expect_switch(error_feedback, "error_feedback")
         expect_one_of(ties, Ties, "ties", "The default is 'random'.")
