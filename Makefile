@@ -15,7 +15,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr $(CORES) + 1)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo finetune tables check test test-devices test-gpu matrix lint docs oldest bench netlab examples reproduce build installs clean
+.PHONY: help demo finetune tables check test test-devices test-gpu matrix lint docs oldest bench netlab netlab-transformer examples reproduce build installs clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -95,7 +95,7 @@ oldest: ## Run the quick tests with the oldest lightning and torch that pyprojec
 	.venv-oldest/bin/python -m pip install --quiet --disable-pip-version-check $(OLDEST) --editable '.[dev]'
 	.venv-oldest/bin/python -m pytest -m "not slow and not ranks"
 
-bench: $(VENV)/.dev ## Benchmark every method beside its peers
+bench: $(VENV)/.dev ## Benchmark every method beside its peers; needs Debian's dataset-fashion-mnist
 	for script in benchmarks/[!_]*.py; do $(BIN)/python $$script || exit 1; done
 	for method in ml_bfgs novograd signprox tail_averaging tra; do $(BIN)/python benchmarks/optimizers.py --method $$method || exit 1; done
 	$(BIN)/python -m benchmarks.pretrained
@@ -103,6 +103,9 @@ bench: $(VENV)/.dev ## Benchmark every method beside its peers
 netlab: $(VENV)/.dev ## Compare strategies on hosts with slow links, in network namespaces (Linux, root), half an hour
 	$(BIN)/python -m benchmarks.netlab
 	$(BIN)/python -m benchmarks.netlab.model
+
+netlab-transformer: $(VENV)/.dev ## Train a transformer on 2 hosts of 2 ranks at 100 Mbit/s (Linux, root), a quarter of an hour
+	$(BIN)/python -m benchmarks.netlab.transformer
 
 build: $(VENV)/.dev ## Build sdist and wheel into dist/
 	$(BIN)/python -m build

@@ -19,25 +19,34 @@ from .network import INTERFACE, Command, Network, inside, running, why_not
 from .training import loss_of
 
 PORT = 29500
+WORKER = "benchmarks.netlab.worker"
 Snapshots: TypeAlias = dict[int, tuple[float, torch.Tensor]]
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def node_command(network: Network, index: int, options: Sequence[str]) -> Command:
-    """Return the command that starts the rank of a host.
+def node_command(
+    network: Network,
+    index: int,
+    options: Sequence[str],
+    module: str = WORKER,
+    ranks_per_host: int = 1,
+) -> Command:
+    """Return the command that starts the ranks of a host.
 
     Args:
         network: Of the hosts.
         index: Number of the host.
         options: For the worker.
+        module: Name of the worker.
+        ranks_per_host: Number of workers.
     """
     settings = [f"GLOO_SOCKET_IFNAME={INTERFACE}", "OMP_NUM_THREADS=1"]
     launcher = [
-        *(sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=1"),
+        *(sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={ranks_per_host}"),
         *(f"--nnodes={network.num_hosts}", f"--node-rank={index}"),
         *(f"--master-addr={network.address(0)}", f"--master-port={PORT}"),
     ]
-    worker = ["-m", "benchmarks.netlab.worker", *options]
+    worker = ["-m", module, *options]
     return inside(network.hosts[index], ["env", *settings, *launcher, *worker])
 
 
@@ -55,27 +64,33 @@ def run(
     Raises:
         RuntimeError: If a node fails or takes too long; with the end of what it said.
     """
+    options = [*options, "--folder", str(folder)]
+    run_nodes(
+        [node_command(network, i, options) for i in range(network.num_hosts)], folder, seconds
+    )
+    ranks = range(network.num_hosts)
+    rows = means([json.loads((folder / f"{i}.json").read_text(encoding="utf-8")) for i in ranks])
+    for index, row in enumerate(rows):
+        row["curve"] = curve([torch.load(folder / f"{i}-{index}.pt") for i in ranks])
+    return rows
+
+
+def run_nodes(commands: Sequence[Command], folder: Path, seconds: float) -> None:
+    """Run one command per host with its log in ``folder``, and wait for them as :func:`run` does."""
     with ExitStack() as stack:
-        logs = [
-            stack.enter_context((folder / f"{i}.log").open("wb")) for i in range(network.num_hosts)
-        ]
+        logs = [stack.enter_context((folder / f"{i}.log").open("wb")) for i in range(len(commands))]
         nodes = [
             subprocess.Popen(
-                node_command(network, index, [*options, "--folder", str(folder)]),
+                command,
                 cwd=ROOT,
                 env={**os.environ, "PYTHONPATH": str(ROOT)},
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,  # Ctrl-C is for the lab, which ends them
             )
-            for index, log in enumerate(logs)
+            for command, log in zip(commands, logs, strict=True)
         ]
         _wait(nodes, folder, time.monotonic() + seconds)
-    ranks = range(network.num_hosts)
-    rows = means([json.loads((folder / f"{i}.json").read_text(encoding="utf-8")) for i in ranks])
-    for index, row in enumerate(rows):
-        row["curve"] = curve([torch.load(folder / f"{i}-{index}.pt") for i in ranks])
-    return rows
 
 
 def run_module(module: str, num_hosts: int, rate: str, folder: Path) -> None:

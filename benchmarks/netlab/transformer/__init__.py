@@ -1,0 +1,1 @@
+"""Two hosts of two ranks train a transformer with real computation."""
