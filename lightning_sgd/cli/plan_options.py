@@ -11,12 +11,16 @@ from functools import partial
 COUNT = {"": 1.0, "k": 1e3, "m": 1e6, "b": 1e9, "t": 1e12}
 SECONDS = {"": 1.0, "s": 1.0, "ms": 1e-3, "us": 1e-6}
 BITS = {"": 1.0, "kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
+BYTES = {"": 1.0, "mb": 1e6, "gb": 1e9, "gib": 2.0**30}
 OPTIONS = (
     ("samples", COUNT, 1, "50M", "total training samples over all epochs"),
     ("parameters", COUNT, 1, "25.6M", "trainable parameters"),
     ("frozen-parameters", COUNT, 1, "7B", "frozen parameters, which take memory but are not sent"),
-    ("ranks", COUNT, 2, "64", "number of ranks, each with its own link"),
-    ("bandwidth", BITS, 0, "10gbit", "bits per second that a rank can send"),
+    ("ranks", COUNT, 2, "64", "number of ranks (GPUs) on all nodes"),
+    ("gpus-per-node", COUNT, 1, "8", "ranks that share a node and its link; 1 by default"),
+    ("gpu-memory", BYTES, 0, "80GB", "memory of one GPU; without it, the model is assumed to fit"),
+    ("bandwidth", BITS, 0, "10gbit", "bits per second that a node can send"),
+    ("intra-node-bandwidth", BITS, 0, "200gbit", "the same per GPU in a node; 200gbit by default"),
     ("latency", SECONDS, 0, "50us", "time per message; 50us by default"),
     ("step-time", SECONDS, 0, "100ms", "compute time of one batch on one rank"),
     ("batch-size", COUNT, 1, "32", "batch size per rank"),
@@ -37,6 +41,9 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         parser.add_argument(f"--{name}", type=read, metavar=example, help=text)
     backend_help = "process group backend: gloo (default) or nccl"
     parser.add_argument("--backend", choices=["gloo", "nccl"], help=backend_help)
+    formats = ["auto", "none", "bf16", "int8", "int4"]
+    format_help = "format of Local SGD's rounds; auto (default) compresses only to shorten a period that is too long"
+    parser.add_argument("--compression", choices=formats, help=format_help)
 
 
 def read_quantity(text: str, units: Mapping[str, float], least: int) -> float:

@@ -4,18 +4,31 @@ from __future__ import annotations
 
 import json
 import re
+import runpy
 
 import pytest
+import torch
 import yaml
+from jsonargparse import ArgumentParser
+from lightning.pytorch.strategies import Strategy
+from support.strategy_training import FORK, Run, sgd
+from support.training import Regression
 
 import lightning_sgd
-from lightning_sgd.cli.plan import METHODS
+from lightning_sgd.cli.plan_model import METHODS
 
 # A megabyte on links of a megabyte per second: an average of 4 ranks takes 6 messages of 1 ms and 1.5 s, and every step
 # 0.1 s of computation for 10 samples on each rank.
 SLOW = (
     *("--parameters", "250k", "--ranks", "4", "--bandwidth", "8mbit", "--latency", "1ms"),
     *("--step-time", "100ms", "--batch-size", "10"),
+)
+# 4 GB on 4 nodes of 8 GPUs, 1 GB/s between nodes and 100 GB/s inside. A float32 round sends 6 GB per node in 6 s, an
+# all-gather inside a node takes 35 ms, and ranks may wait 0.1 s per step. 40,000 steps allow a period of 100.
+CLUSTER = (
+    *("--parameters", "1B", "--ranks", "32", "--gpus-per-node", "8", "--bandwidth", "8gbit"),
+    *("--intra-node-bandwidth", "800gbit", "--latency", "1e-15", "--step-time", "900ms"),
+    *("--batch-size", "1", "--samples", "1280k"),
 )
 
 
@@ -111,8 +124,110 @@ def test_a_run_tells_all_but_the_samples(planned, tmp_path):
     measured = {name: given.pop(name) for name in ("step_time", "bandwidth", "parameters")}
     assert measured == pytest.approx({"step_time": 0.1, "bandwidth": 8e6, "parameters": 250_000})
     known = {"ranks": 4, "accumulated": 2, "batch_size": 10, "noise_scale": 640, "backend": "gloo"}
+    known |= {"gpus_per_node": 1, "gpu_memory": None, "intra_node_bandwidth": 2e11}
+    known |= {"compression": "auto"}
     assert given == {"samples": 4_000_000, "latency": 0.001, "frozen_parameters": 7, **known}
     assert planned(run, "--samples", "4M", "--ranks", "64")["given"]["ranks"] == 64
+
+
+def test_a_node_is_a_replica(planned):
+    found = planned(*CLUSTER)
+    assert found["seconds"] == pytest.approx(40_000 * (0.9 + 0.07 + 6.035 / 61))
+    assert found["memory_bytes_per_rank"] == 24e9
+    assert found["traffic_bytes_per_node_and_step"] == pytest.approx(6e9 / 61)
+    trainer = yaml.safe_load(found["yaml"])["trainer"]
+    assert (trainer["num_nodes"], trainer["devices"]) == (4, 8)
+    settings = {"period": 61, "ranks_per_replica": "node", "save_distributed_checkpoint": True}
+    assert trainer["strategy"]["init_args"] == settings
+    assert not planned(*CLUSTER, "--parameters", "25M")["save_distributed_checkpoint"], "9.7 GB"
+
+
+@pytest.mark.parametrize(
+    ("longest", "strategy", "compression", "period", "copies"),
+    [
+        # A round takes 3.035 s with bf16, 1.558 s with int8 and 0.808 s with int4. Overlap hides 0.9 s per step.
+        (31, "local_sgd", "bf16", 31, 7),
+        (30, "local_sgd", "int8", 16, 7),
+        (15, "local_sgd", "int4", 9, 7),
+        (3, "overlap_local_sgd", "int8", 2, 8),
+    ],
+)
+def test_the_most_exact_format_within_the_limit_wins(
+    planned, longest, strategy, compression, period, copies
+):
+    found = planned(*CLUSTER, "--samples", 32 * 4 * longest**2)
+    choice = found["strategy"], found["compression"], found["period"]
+    assert choice == (strategy, compression, period)
+    assert found["memory_bytes_per_rank"] == 4e9 * (copies + 1 / 8 + 1 / 32)
+
+
+def test_compression_can_be_forced_or_forbidden(planned):
+    found = planned(*CLUSTER, "--compression", "int4")
+    assert found["traffic_bytes_per_node_and_step"] == pytest.approx(1.5 * 515_625_000 / 9)
+    found = planned(*CLUSTER, "--samples", "115200", "--compression", "none")
+    assert (found["strategy"], found["compression"]) == ("overlap_local_sgd", None)
+
+
+@pytest.mark.parametrize(
+    ("words", "strategy", "is_sharded", "memory"),
+    [
+        ("--gpu-memory 32GB", "local_sgd", False, 24e9),
+        ("--gpu-memory 31GB", "local_sgd", True, 3e9),
+        ("--gpu-memory 31GB --compression int4", "local_sgd", True, 3.5e9 + 0.5e9 + 0.125e9),
+        ("--gpu-memory 3GB", "fsdp2", True, 0.5e9),
+        ("--gpu-memory 31GB --ranks 8", "ddp", False, 20e9),
+        ("--gpu-memory 24GB --ranks 8", "fsdp2", True, 2e9),
+    ],
+)
+def test_what_does_not_fit_is_sharded(planned, words, strategy, is_sharded, memory):
+    found = planned(*CLUSTER, *words.split())
+    assert (found["strategy"], found["fsdp2"]) == (strategy, is_sharded)
+    assert (found["memory_bytes_per_rank"], found["fits_in_memory"]) == (memory, True)
+
+
+def test_a_model_that_fits_nowhere_warns(command, planned, capsys):
+    found = planned(*CLUSTER, "--gpu-memory", "600MB")
+    assert found["traffic_bytes_per_node_and_step"] == 3 * 31 / 32 * 4e9
+    assert found["seconds"] == pytest.approx(40_000 * 3 * 31 / 32 * 4)
+    command("plan", *CLUSTER, "--gpu-memory", "600MB")
+    assert "Warning: even sharded" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    "words", ["--compression int4", "--samples 1k", "--gpu-memory 3GB", "--parameters 1M"]
+)
+def test_the_yaml_builds_its_strategy(planned, words):
+    strategy = yaml.safe_load(planned(*CLUSTER, *words.split())["yaml"])["trainer"]["strategy"]
+    parser = ArgumentParser(exit_on_error=False)
+    parser.add_argument("--strategy", type=Strategy | str)
+    made = parser.instantiate(parser.parse_object({"strategy": strategy})).strategy
+    assert made == "ddp" or isinstance(made, Strategy)
+
+
+@pytest.mark.ranks
+def test_the_traffic_is_what_the_strategy_counts(planned, tmp_path):
+    module = Regression(sgd)
+    # 4,096 parameters fill whole blocks on every rank, so that nothing is padded.
+    module.net = torch.nn.Sequential(torch.nn.Linear(4, 819, bias=False), torch.nn.Linear(819, 1))
+    strategy = lightning_sgd.LocalSGDStrategy(2, ranks_per_replica=2, compression="int4", **FORK)
+    run = Run(tmp_path, strategy, module, ranks=4, max_steps=4, log_every_n_steps=2)
+    counted = sum(record["metrics"][-1]["comm/bytes_per_step"] for record in run.ranks[:2])
+    words = "--parameters 4096 --ranks 4 --gpus-per-node 2 --bandwidth 1mbit --compression int4"
+    found = planned(*CLUSTER, *words.split(), "--step-time", "100ms")
+    assert found["period"] == 2
+    assert found["traffic_bytes_per_node_and_step"] == pytest.approx(counted, rel=0.02)
+
+
+def test_the_counters_of_a_compressed_run_are_not_taken_for_the_model(complaint, tmp_path):
+    (tmp_path / "metrics.csv").write_text("step,comm/peak_bytes\n9,1000")
+    (tmp_path / "findings.json").write_text('{"run": {"ranks": 4}}')
+    (tmp_path / "config.yaml").write_text("trainer: {strategy: {init_args: {compression: int4}}}")
+    assert "missing options: --parameters," in complaint("plan", tmp_path, "--samples", "1M")
+
+
+def test_the_table_of_clusters_is_up_to_date(root):
+    page = runpy.run_path(str(root / "benchmarks/plan_clusters.py"))["page"]()
+    assert page == (root / "docs/results/plan_clusters.md").read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize("name", METHODS)
@@ -155,6 +270,7 @@ def test_the_table_fits_into_a_narrow_terminal(command, capsys, monkeypatch):
             "expected a positive number, alone or with kbit, mbit, gbit, got '10ms'",
         ),
         ("--step-time 0", "expected a positive number, alone or with s, ms, us, got '0'"),
+        (" ".join(CLUSTER) + " --ranks 12", "--gpus-per-node to divide the 12 ranks, got 8"),
         ("nowhere", "run folder 'nowhere' does not exist"),
     ],
 )

@@ -14,7 +14,7 @@ Overlap-Local-SGD      :math:`\max(0,\ R/H - c)`
 All four are :math:`e + \max(0,\ p/H - h)`, so that the shortest period for which ranks wait for at most w seconds is
 :math:`H = \lceil p / (w - e + h) \rceil`.
 
-Ranks are taken to be equally quick, each on a link of its own.
+Ranks are taken to be equally quick, each on a link of its own. :class:`Replicas` describes nodes whose ranks share one.
 """
 
 from __future__ import annotations
@@ -41,6 +41,13 @@ FEWEST_FOR_GOSSIP = 4
 """Of fewer ranks every graph is as good as complete, and an all-reduce sends as little."""
 ROUNDING = 1e-9
 """Relative error of a quotient that must not lengthen a period by one."""
+BYTES_PER_ELEMENT: Mapping[str | None, float] = {
+    None: 4.0,
+    "bf16": 2.0,
+    "int8": 1 + 4 / 256,
+    "int4": 1 / 2 + 4 / 256,
+}
+"""Size on the wire by ``compression``, most exact first. Integers carry a float32 scale per block of 256."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +125,78 @@ class Link:
             self.seconds(sent, num_messages),
             self.seconds(*send_traffic(num_bytes, num_receivers=1)),
         )
+
+
+@dataclass(frozen=True, slots=True)
+class Replicas:
+    """Nodes that each hold one float32 replica of a model. Every rank exchanges its slice with its counterparts.
+
+    Attributes:
+        num_replicas: Number of nodes.
+        ranks_per_replica: Ranks of a node [k].
+        between: The link of a node, which its ranks share.
+        inside: The link of a rank to the others of its node.
+        is_sharded: Whether FSDP2 shards the model inside a node.
+    """
+
+    num_replicas: int
+    ranks_per_replica: int
+    between: Link
+    inside: Link
+    is_sharded: bool = False
+
+    def round_bytes(self, num_parameters: float, compression: str | None = None) -> float:
+        """Return the bytes that a node sends for one average, without padding; each of its ranks sends a k-th.
+
+        Args:
+            num_parameters: Trainable parameters.
+            compression: A key of ``BYTES_PER_ELEMENT``.
+
+        Example:
+            >>> link = Link(latency=0.0, rate=1e9)
+            >>> Replicas(4, 8, link, link).round_bytes(1024, "int4")  # 1.5 × (512 + 4 scales)
+            792.0
+        """
+        size = round(BYTES_PER_ELEMENT[compression] * num_parameters)
+        return all_reduce_traffic(size, self.num_replicas)[0]
+
+    def costs(
+        self, num_parameters: float, compression: str | None = None, *, by_trees: bool = False
+    ) -> Costs:
+        """Return how long the exchanges between replicas take, with the all-gather that joins unsharded slices.
+
+        Args:
+            num_parameters: Trainable parameters.
+            compression: A key of ``BYTES_PER_ELEMENT``.
+            by_trees: As in :meth:`Link.costs`. Compressed rounds are no all-reduce, and never use trees.
+        """
+        size = round(BYTES_PER_ELEMENT[compression] * num_parameters)
+        by_trees = by_trees and compression is None
+        costs = self.between.costs(self.num_replicas, size, by_trees=by_trees)
+        gather = 0.0 if self.is_sharded else self._gather(num_parameters)
+        return Costs(costs.all_reduce + gather, costs.swap + gather)
+
+    def seconds_inside(
+        self, num_parameters: float, num_frozen: float = 0, num_batches: int = 1
+    ) -> float:
+        """Return how long the collectives inside a replica take in a step, without any overlap.
+
+        That is one all-reduce of the gradients or, with FSDP2, two all-gathers and a reduce-scatter per batch.
+
+        Args:
+            num_parameters: Trainable parameters.
+            num_frozen: Frozen parameters, which FSDP2 gathers too.
+            num_batches: Batches that are accumulated in a step.
+        """
+        trainable = self._gather(num_parameters)
+        if not self.is_sharded:
+            return 2 * trainable
+        return num_batches * (2 * self._gather(num_parameters + num_frozen) + trainable)
+
+    def _gather(self, num_parameters: float) -> float:
+        """Return the seconds of an all-gather or a reduce-scatter inside a node, each half a ring all-reduce."""
+        size = round(BYTES_PER_ELEMENT[None] * num_parameters)
+        return self.inside.costs(self.ranks_per_replica, size).all_reduce / 2
 
 
 @dataclass(frozen=True, slots=True)

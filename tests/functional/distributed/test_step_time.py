@@ -10,6 +10,7 @@ from lightning_sgd.functional.distributed.step_time import (
     BUCKET,
     Costs,
     Link,
+    Replicas,
     choose_strategy,
     list_choices,
     longest_period,
@@ -105,3 +106,17 @@ def test_ddp_stays_unless_a_tenth_is_saved():
     assert (
         choose_strategy({"ddp": 111.0, **others, "overlap_local_sgd": 89.0}) == "overlap_local_sgd"
     )
+
+
+def test_replicas_by_hand():
+    # 3 nodes of 4 ranks, 1 MB/s between and 100 MB/s inside, 1 ms per message; the model has 1.024 MB.
+    links, size = (Link(0.001, 8e6), Link(0.001, 8e8)), 256_000
+    plain, sharded = Replicas(3, 4, *links), Replicas(3, 4, *links, is_sharded=True)
+    sent = [plain.round_bytes(size, each) for each in (None, "bf16", "int8", "int4")]
+    assert sent == pytest.approx([4 / 3 * x for x in (1_024_000, 512_000, 260_000, 132_000)])
+    gather = 0.003 + 0.75 * 0.01024
+    assert sharded.costs(size, "int4").all_reduce == pytest.approx(0.004 + 0.176)
+    assert plain.costs(size, "int4").all_reduce == pytest.approx(0.004 + 0.176 + gather)
+    assert plain.seconds_inside(size, num_frozen=size, num_batches=5) == pytest.approx(2 * gather)
+    with_frozen = 0.003 + 0.75 * 0.02048
+    assert sharded.seconds_inside(size, size, 5) == pytest.approx(5 * (2 * with_frozen + gather))
