@@ -23,7 +23,7 @@ from .report import Results
 from .workload import NUM_HOSTS, RANKS_PER_HOST, Settings
 
 TARGET_LOSS = 2.6
-QUICK = Settings(width=64, depth=1, batch_size=2, period=4, snapshot_every_n_steps=4)
+QUICK = Settings(width=64, depth=1, batch_size=2, period=16, snapshot_every_n_steps=16)
 
 
 def main() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch.distributed as dist
@@ -13,6 +14,7 @@ from torch.distributed.algorithms.model_averaging.hierarchical_model_averager im
     HierarchicalModelAverager,
 )
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim import SGD
 
 from benchmarks.netlab.strategies import TIMEOUT, ddp, ours
 
@@ -92,7 +94,10 @@ CONTENDERS = {
     "local_int4": Contender("Local SGD, int4", _by_host("LocalSGDStrategy", compression="int4")),
     "overlap_int4": Contender(
         "Overlap-Local-SGD, int4",
-        _by_host("OverlapLocalSGDStrategy", compression="int4", lr_compensation=True),
+        # A delayed plain average. The default pullback to a stale anchor would undo much of a long round.
+        _by_host(
+            "OverlapLocalSGDStrategy", compression="int4", outer_optimizer=partial(SGD, lr=1.0)
+        ),
     ),
     "hierarchical": Contender("HierarchicalModelAverager", Hierarchical),
     "powersgd": Contender(f"DDP with PowerSGD, rank {POWER_SGD_RANK}", lambda _: PowerSGD()),
