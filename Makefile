@@ -95,10 +95,11 @@ oldest: ## Run the quick tests with the oldest lightning and torch that pyprojec
 	.venv-oldest/bin/python -m pip install --quiet --disable-pip-version-check $(OLDEST) --editable '.[dev]'
 	.venv-oldest/bin/python -m pytest -m "not slow and not ranks"
 
-bench: $(VENV)/.dev ## Benchmark every method beside its peers; needs Debian's dataset-fashion-mnist
-	for script in benchmarks/[!_]*.py; do $(BIN)/python $$script || exit 1; done
+bench: $(VENV)/.dev ## Benchmark every method beside its peers; compression.py only where its data is installed
+	for script in $(filter-out %/compression.py,$(wildcard benchmarks/[!_]*.py)); do $(BIN)/python $$script || exit 1; done
 	for method in ml_bfgs novograd signprox tail_averaging tra; do $(BIN)/python benchmarks/optimizers.py --method $$method || exit 1; done
 	$(BIN)/python -m benchmarks.pretrained
+	if [ -d /usr/share/datasets/fashion-mnist ]; then $(BIN)/python benchmarks/compression.py; fi
 
 netlab: $(VENV)/.dev ## Compare strategies on hosts with slow links, in network namespaces (Linux, root), half an hour
 	$(BIN)/python -m benchmarks.netlab
