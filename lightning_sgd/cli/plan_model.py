@@ -115,7 +115,7 @@ METHODS: Mapping[StrategyName, Method] = {
         copies=4,
     ),
 }
-FSDP2 = Method("FSDP2", "", "max(0, 1.5R per batch − c)", "Zhao et al. 2023", 0)
+FSDP2 = Method("FSDP2", "", "max(0, 1.5R per batch − c)", "", 0)
 """Takes the place of DDP if that does not fit: exact gradients, and the model sharded over all ranks."""
 
 
