@@ -18,10 +18,13 @@ from lightning_sgd._inputs.validation import expect
 from lightning_sgd._run.log import log_folder, reporting, save_file
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._system.terminal import printable
-from lightning_sgd._tensors.distributed import gather_numbers, gather_texts
+from lightning_sgd._tensors.distributed import free_gathered_weights, gather_numbers, gather_texts
 from lightning_sgd.callbacks._monitoring.gradient_collector import holds_whole_model
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
-from lightning_sgd.callbacks.communication_monitor.distance import distance_between_models
+from lightning_sgd.callbacks.communication_monitor.distance import (
+    distance_between_models,
+    ranks_with_same_shards,
+)
 from lightning_sgd.callbacks.communication_monitor.latecomers import Latecomers, describe_late
 from lightning_sgd.callbacks.communication_monitor.rank_table import (
     as_traffic,
@@ -246,7 +249,9 @@ class CommunicationMonitor(Monitor):
         """Gather the traffic and waiting time of all ranks, and the consensus distance when it is due."""
         values = self._traffic_of_all(trainer)
         every = self.distance_every_n_looks
-        if every and self.num_looks % every == 0 and holds_whole_model(trainer):
+        free_gathered_weights(pl_module)
+        is_comparable = holds_whole_model(trainer) or ranks_with_same_shards(pl_module) is not None
+        if every and self.num_looks % every == 0 and is_comparable:
             self.distance = distance_between_models(trainer, pl_module)
             known = [x for x in (self.distance, self.largest_distance) if not math.isnan(x)]
             self.largest_distance = max(known, default=math.nan)

@@ -147,26 +147,28 @@ def reduce_max(trainer: Trainer, numbers: list[float]) -> list[float]:
     return tensor.tolist()
 
 
-def reduce_sum(tensor: Tensor, num_ranks: int) -> Tensor:
+def reduce_sum(tensor: Tensor, num_ranks: int, group: dist.ProcessGroup | None = None) -> Tensor:
     """Sum a tensor across ranks, in place.
 
     Args:
         tensor: Must have the same shape on every rank.
         num_ranks: Number of ranks.
+        group: The process group. Defaults to all ranks.
     """
     if num_ranks > 1:
-        dist.all_reduce(tensor)
+        dist.all_reduce(tensor, group=group)
     return tensor
 
 
-def reduce_mean(tensor: Tensor, num_ranks: int) -> Tensor:
+def reduce_mean(tensor: Tensor, num_ranks: int, group: dist.ProcessGroup | None = None) -> Tensor:
     """Average a tensor over the ranks, in place.
 
     Args:
         tensor: Must have the same shape on every rank.
         num_ranks: Number of ranks.
+        group: The process group. Defaults to all ranks.
     """
-    return reduce_sum(tensor, num_ranks).div_(num_ranks)
+    return reduce_sum(tensor, num_ranks, group).div_(num_ranks)
 
 
 def is_sharded(tensor: Tensor) -> bool:

@@ -59,7 +59,7 @@ def test_a_robust_aggregate(name, device):
 
 def test_the_distance_between_models(device, monkeypatch):
     # The other rank has three times our weights, so that the mean is as far from ours as the origin.
-    monkeypatch.setattr(distance, "reduce_mean", lambda buffer, _: buffer.mul_(2))
+    monkeypatch.setattr(distance, "reduce_mean", lambda buffer, *_: buffer.mul_(2))
     monkeypatch.setattr(distance, "gather_numbers", lambda _, numbers: [numbers] * 2)
     module, found = torch.nn.ParameterList(model(device)), []
     trainer = SimpleNamespace(world_size=2)

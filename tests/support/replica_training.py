@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import copy
+
+import pytest
 import torch
 from lightning.pytorch import Callback, LightningModule
 from torch.distributed.fsdp import fully_shard
@@ -82,6 +85,7 @@ class Trace(Callback):
 def fit(folder, rank, num_ranks, strategy, module=Whole, *, resume=None, callbacks=(), **settings):
     """Train on this rank for two epochs, with validation after every third batch, and return what it saw."""
     trace, module = Trace(), module()
+    callbacks = copy.deepcopy(callbacks)
     settings = {"val_check_interval": 3, "limit_val_batches": 1, "log_every_n_steps": 1, **settings}
     run = trainer(
         folder,
@@ -114,3 +118,30 @@ def on_ranks(folder, num_ranks, function):
 def train(folder, num_ranks, *args, **kwargs):
     """Return the results of :func:`fit` by rank."""
     return on_ranks(folder, num_ranks, lambda rank: fit(folder, rank, num_ranks, *args, **kwargs))
+
+
+def train_each(folder, num_ranks, runs, **settings):
+    """Train some pairs of strategy and module in the same processes; return the results by run and rank."""
+
+    def work(rank):
+        return [fit(folder, rank, num_ranks, *run, **settings) for run in runs]
+
+    return list(zip(*on_ranks(folder, num_ranks, work), strict=True))
+
+
+def assert_same_run(actual, expected):
+    """Compare every rank, at every step, with the single rank that stands for its replica."""
+    size = len(actual) // len(expected)
+    for rank, ours in enumerate(actual):
+        theirs = expected[rank // size]
+        torch.testing.assert_close(ours["trace"], theirs["trace"], **EXACT)
+        torch.testing.assert_close(ours["final"], theirs["final"], **EXACT)
+        assert torch.equal(ours["trace"], actual[rank - rank % size]["trace"])
+        assert ours["losses"] == pytest.approx(theirs["losses"], rel=1e-6)
+        metrics = {
+            key: x
+            for key, x in theirs["metrics"].items()
+            if "distance" in key or not key.startswith("comm")
+        }
+        found = {key: ours["metrics"][key] for key in metrics}
+        assert found == pytest.approx(metrics, rel=1e-5, nan_ok=True), (found, metrics)

@@ -11,6 +11,7 @@ of the sum of all inputs.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Literal, TypeAlias
 
 import torch
@@ -81,7 +82,8 @@ def add_unpacked_(
         blocks.add_(unpack_blocks(part, compression), alpha=factor)
 
 
-def _chunks(blocks: Tensor, packed: Tensor) -> zip[tuple[Tensor, Tensor]]:
+def _chunks(blocks: Tensor, packed: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
     """Pair the rows of both, a few at a time, to bound temporary memory."""
     size = block_size(blocks, BLOCK, on_cpu=1024)
-    return zip(blocks.split(size), packed.split(size), strict=True)
+    for begin in range(0, len(blocks), size):
+        yield blocks[begin : begin + size], packed[begin : begin + size]
