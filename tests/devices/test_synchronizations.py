@@ -80,3 +80,13 @@ def test_every_step_keeps_to_the_limit(name, case, tmp_path):
     assert list(map(len, large)) == list(map(len, small))
     # Collectives are native; only gossip is point-to-point by nature.
     assert any(messages) == (name == "GossipPGAStrategy")
+
+
+@pytest.mark.ranks
+@pytest.mark.needs("cuda")
+def test_a_replica_waits_once_per_step_however_many_buckets_it_averages(tmp_path):
+    name, trainer = "LocalSGDStrategy", quiet_case("LocalSGDStrategy")["trainer"] | {"devices": 4}
+    settings = {"period": 3, "ranks_per_replica": 2, "compression": "int4", "buffers": "local"}
+    case = case_of(name, {**settings, "trainer": trainer})
+    (small, large), _ = result_of(partial(watch, case, tmp_path), case, tmp_path)
+    assert list(map(len, small)) == list(map(len, large)) == [1, 3, 1, 1], (small, large)

@@ -91,18 +91,19 @@ variants:
     - {period: 3, warmup_steps: 3, optimizer_state: average, trainer: *half, config: &adam {optimizer: {class_path: torch.optim.Adam}}}
     - {period: 3, outer_optimizer: nesterov, fragments: 2, buffers: rank0, config: *last}
     - {period: null, average: tail, initial_weights: verify}
-    - {period: 3, ranks_per_replica: 2, compression: int4, trainer: &four {devices: 4}}
+    - {period: 3, ranks_per_replica: 2, compression: int4, trainer: &replicas {devices: 4}}
     - {trainer: &averaging {callbacks: [{class_path: lightning.pytorch.callbacks.EMAWeightAveraging}]}}
     - {trainer: {callbacks: [{class_path: lightning.pytorch.callbacks.EMAWeightAveraging, init_args: {device: cpu}}]}}
   OverlapLocalSGDStrategy:
     - {period: 3, outer_optimizer: adam, fragments: 2, eval_model: anchor}
     - {period: 3, fragments: 2, eval_model: anchor, trainer: *half}
     - {period: 3, outer_optimizer: nesterov, compression: int8}
-    - {period: 3, ranks_per_replica: 2, trainer: *four}
+    - {period: 3, ranks_per_replica: 2, trainer: *replicas}
+    - {period: 3, outer_optimizer: nesterov, ranks_per_replica: 2, trainer: *replicas, config: {model: {class_path: support.devices.training.ShardedClassifier, init_args: {hidden_sizes: [8]}}}}
   GossipPGAStrategy:
     - {topology: ring, order: overlap, wire_dtype: bfloat16, trainer: {devices: 3}}
     - {adaptive: true}
-    - {order: overlap, ranks_per_replica: 2, trainer: *four}
+    - {order: overlap, ranks_per_replica: 2, trainer: *replicas}
     - {order: overlap, period: null, trainer: {callbacks: [{class_path: CommunicationMonitor, init_args: {every_n_steps: 2, max_overhead: null}}]}}
   ShardedStepStrategy:
     - {trainer: {precision: 16-mixed, gradient_clip_val: 0.5}, config: *adam}
@@ -116,5 +117,5 @@ variants:
   ByzantineStrategy:
     - {aggregator: cclip, num_byzantine: 1, audit_every: 2, trainer: {devices: 3, precision: 16-mixed}}
     - {aggregator: nnm+trmean, num_byzantine: 1, exchange: gathered, trainer: {devices: 4}}
-    - {aggregator: cclip, num_byzantine: 0, audit_every: 2, ranks_per_replica: 2, trainer: *four}
+    - {aggregator: cclip, num_byzantine: 0, audit_every: 2, ranks_per_replica: 2, trainer: *replicas}
     - {num_byzantine: 1, workers: micro_batch, attack: {class_path: Mimic, init_args: {num_warmup_steps: 20}}, byzantine_ranks: [1], trainer: {devices: 1, accumulate_grad_batches: 4}}

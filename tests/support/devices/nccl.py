@@ -98,6 +98,12 @@ class Group(dist.ProcessGroup):
     def getBackendName(self):  # noqa: N802  # the name that torch calls
         return BACKEND
 
+    def setGroupName(self, name):  # noqa: N802  # likewise
+        self._name = name
+
+    def getGroupName(self):  # noqa: N802  # likewise
+        return self._name
+
     def _get_backend(self, device):
         return self.gloo
 

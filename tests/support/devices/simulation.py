@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
+from contextlib import nullcontext
 from importlib.machinery import SourceFileLoader
 from types import SimpleNamespace
 from unittest import mock
@@ -13,7 +14,7 @@ from torch.utils.backend_registration import _setup_privateuseone_for_python_bac
 
 from support.devices import kernels, nccl
 from support.devices.kernels import NAME, default_generator, device_storage
-from support.devices.stream import PACKAGE, Event, stream
+from support.devices.stream import PACKAGE, Event, Stream, stream
 
 _Generator = torch.Generator
 
@@ -53,6 +54,9 @@ def _device_module() -> SimpleNamespace:
     return SimpleNamespace(
         **{key: lambda *_, answer=answer: answer for key, answer in answers.items()},
         Event=Event,
+        Stream=Stream,
+        current_stream=Stream,
+        stream=nullcontext,
         synchronize=lambda *_: stream.synchronize(),
         manual_seed=default_generator.manual_seed,
         manual_seed_all=default_generator.manual_seed,

@@ -93,6 +93,23 @@ def count_synchronization() -> None:
         synchronizations.append(line)
 
 
+class Stream:
+    """There is one queue, so whatever FSDP2 runs on its own streams is ordered already."""
+
+    def __init__(self, *_, **__):
+        pass
+
+    def record_event(self):
+        event = Event()
+        event.record()
+        return event
+
+    def wait_event(self, event):
+        pass
+
+    wait_stream = wait_event
+
+
 class Event:
     """A mark in the queue. Polling one counts as a synchronization, unless it only serves for timing."""
 

@@ -17,6 +17,7 @@ from lightning.pytorch.plugins import MixedPrecision
 from lightning.pytorch.strategies import DDPStrategy, SingleDeviceStrategy
 
 import lightning_sgd
+from lightning_sgd._tensors.distributed import full_tensor, is_sharded
 from support.devices import DEVICE, IS_SIMULATED, KIND, nccl, stream
 from support.rank_processes import run_as_torchrun
 from support.waiting import HANG_TIMEOUT
@@ -54,6 +55,14 @@ class DDP(DDPStrategy):
     def determine_ddp_device_ids(self):
         # Lightning would open a CUDA stream for any device that has an index.
         return None if IS_SIMULATED else super().determine_ddp_device_ids()
+
+
+class ShardedClassifier(lightning_sgd.DigitsClassifier):
+    def configure_model(self):
+        from torch.distributed.fsdp import fully_shard
+
+        if not any(map(is_sharded, self.parameters())):
+            fully_shard(self.net, mesh=self.device_mesh["data_parallel"])
 
 
 class Witness(Callback):
@@ -141,7 +150,9 @@ def train(case, folder, on_device, resume=False):
         (after,) = trainer.validate(module, datamodule=data, verbose=False)
         metrics |= {f"after/{key}": value for key, value in after.items()}
     return {
-        "weights": torch.cat([x.detach().cpu().double().flatten() for x in module.parameters()]),
+        "weights": torch.cat(
+            [full_tensor(x.detach()).cpu().double().flatten() for x in module.parameters()]
+        ),
         "metrics": {key: float(value) for key, value in metrics.items()},
         "numbers": witness.numbers,
     }
