@@ -10,6 +10,7 @@ from typing import Any
 
 from lightning.pytorch.strategies import Strategy, StrategyRegistry
 
+from lightning_sgd.strategies._base.checkpoints.export import export_checkpoint
 from lightning_sgd.strategies.byzantine.byzantine import ByzantineStrategy
 from lightning_sgd.strategies.gossip_pga import GossipPGAStrategy
 from lightning_sgd.strategies.hogwild.hogwild import HogwildStrategy
@@ -38,6 +39,7 @@ __all__ = [
     "SignCompressor",
     "StoSign",
     "StochasticSignStrategy",
+    "export_checkpoint",
 ]
 
 

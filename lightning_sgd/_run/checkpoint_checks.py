@@ -16,6 +16,7 @@ import torch
 from lightning.fabric.utilities.cloud_io import get_filesystem
 
 from lightning_sgd._inputs.validation import LIBRARIES, InputError, MissingInputError
+from lightning_sgd._run.manifest import MANIFEST, Manifest, is_distributed
 from lightning_sgd._system.files import Archive
 
 if TYPE_CHECKING:
@@ -28,7 +29,7 @@ USE_CHECKPOINT = "Pass a file written by `ModelCheckpoint` or `Trainer.save_chec
 
 
 def check_checkpoint(path: str | Path, resumed: LightningModule | None = None) -> None:
-    """Raise an ``InputError`` unless a file is a Lightning checkpoint. Reads only its index and metadata.
+    """Raise an ``InputError`` unless a path is a Lightning checkpoint. Reads only its index and metadata.
 
     Args:
         path: A local path or fsspec URL. HTTP URLs, which ``torch.hub`` downloads and caches, are not checked.
@@ -36,13 +37,28 @@ def check_checkpoint(path: str | Path, resumed: LightningModule | None = None) -
     """
     if is_download(path):
         return
+    needs_optimizer = resumed is not None and not _may_add_state(resumed)
+    if is_distributed(path):
+        if not read_manifest(path).has_optimizer_states and needs_optimizer:
+            reject_weights_only(path)
+        return
     # Keys appear verbatim in a pickle, so there is no need to unpickle it.
     pickled = _read_metadata(str(path))
     if VERSION_KEY not in pickled:
         remedy = "Load plain weights with `module.load_state_dict(torch.load(file))` instead."
         reject(path, "which is a plain state dict or another object", remedy)
-    if resumed is not None and b"optimizer_states" not in pickled and not _may_add_state(resumed):
+    if needs_optimizer and b"optimizer_states" not in pickled:
         reject_weights_only(path)
+
+
+def read_manifest(path: str | Path) -> Manifest:
+    """Read the manifest of a distributed checkpoint, or raise an ``InputError``."""
+    try:
+        return Manifest.read(Path(path).expanduser())
+    except OSError as error:
+        reject(path, f"which cannot be read ({error.strerror or error})", "Check its permissions.")
+    except ValueError as error:
+        reject(path, f"where {MANIFEST} {error}", _suggest_previous(str(path)))
 
 
 def reject_weights_only(path: str | Path) -> NoReturn:
@@ -111,6 +127,12 @@ def _read_metadata(path: str) -> bytes:
         reject(path, f"which cannot be opened ({error})", remedy)
     try:
         if files.isdir(path):
+            if files.exists(f"{path}/{MANIFEST}"):
+                reject(
+                    path, "which is a remote distributed checkpoint", "Copy it to a local folder."
+                )
+            if any(Path(path).glob("parts-*")):
+                reject(path, f"where {MANIFEST} is missing", _suggest_previous(path))
             newest = _newest(Path(path))
             reject(
                 path, "which is a folder", f"Did you mean {newest}?" if newest else USE_CHECKPOINT
@@ -180,7 +202,7 @@ def _suggest_previous(path: str) -> str:
 
 def _newest(folder: Path, before: Path | None = None) -> Path | None:
     with suppress(OSError):
-        others = (file for file in folder.glob("*.ckpt") if file != before and file.is_file())
+        others = (file for file in folder.glob("*.ckpt") if file != before and file.exists())
         times = {file: file.stat().st_mtime for file in others}
         files = [file for file in times if before is None or times[file] <= before.stat().st_mtime]
         return next(filter(_is_usable, sorted(files, key=times.__getitem__, reverse=True)), None)
@@ -189,7 +211,9 @@ def _newest(folder: Path, before: Path | None = None) -> Path | None:
 
 def _is_usable(file: Path) -> bool:
     """Return whether a file passes the checks that read no tensors."""
-    with suppress(OSError, InputError, _DamagedError):
+    with suppress(OSError, ValueError, _DamagedError):
+        if is_distributed(file):
+            return bool(Manifest.read(file))
         if file.is_file():  # opening a pipe would block
             with file.open("rb") as stream:
                 return VERSION_KEY in _read_pickle(str(file), stream)

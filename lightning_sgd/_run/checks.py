@@ -6,7 +6,7 @@ import os
 import secrets
 import tempfile
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,7 +18,7 @@ from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning.pytorch.trainer.states import TrainerFn
 
-from lightning_sgd._inputs.validation import InputError
+from lightning_sgd._inputs.validation import InputError, Words, expect
 from lightning_sgd._lightning.loops import data_source
 from lightning_sgd._run.log import is_remote
 from lightning_sgd._tensors.distributed import gather_texts
@@ -56,6 +56,43 @@ def check_folders(trainer: Trainer) -> None:
     problem = about_folders(trainer, is_fit=trainer.state.fn == TrainerFn.FITTING)
     if problem := gather_texts(trainer, problem)[0]:
         raise InputError(problem)
+    is_distributed = getattr(trainer.strategy, "save_distributed_checkpoint", False)
+    if is_distributed and trainer.state.fn == TrainerFn.FITTING:
+        _check_shared_folders(trainer)
+
+
+def expect_distributed_target(io: object, path: str | Path = "") -> None:
+    """Raise unless a distributed checkpoint can be written with this plug-in, and to this path."""
+    flag = "with `save_distributed_checkpoint=True`"
+    remedy = "Remove the plug-in, or save single files."
+    got = Words(type(io).__name__)
+    expect(type(io) is TorchCheckpointIO, "CheckpointIO", f"the default {flag}", got, remedy)
+    remedy = "Use a file system that all ranks have mounted, or save single files."
+    expect(not is_remote(str(path)), "dirpath", f"a local path {flag}", str(path), remedy)
+
+
+def _check_shared_folders(trainer: Trainer) -> None:
+    """Raise on every rank unless all see the checkpoint folders of rank 0."""
+    expect_distributed_target(trainer.strategy.checkpoint_io)
+    # Only rank 0 asks its loggers, which may create a run when asked for their folder.
+    mine = list(_checkpoint_folders(trainer)) if trainer.is_global_zero else []
+    for folder in gather_texts(trainer, "\0".join(mine))[0].split("\0"):
+        expect_distributed_target(trainer.strategy.checkpoint_io, folder)
+        if not folder or trainer.world_size == 1 or getattr(trainer, "fast_dev_run", False):
+            continue
+        with ExitStack() as stack:
+            probe = ""
+            if trainer.is_global_zero:
+                parent = _nearest_existing(folder)
+                probe = stack.enter_context(tempfile.TemporaryDirectory(prefix=".", dir=parent))
+            probe = gather_texts(trainer, probe)[0]
+            blind = gather_texts(trainer, "" if os.access(probe, os.W_OK) else "blind")
+        if any(blind):
+            raise InputError(
+                f"Expected `dirpath` to be shared by all ranks with `save_distributed_checkpoint=True`, got {folder}, "
+                f"where rank {blind.index('blind')} cannot write to a folder of rank 0. Use a shared file system, or "
+                "save single files."
+            )
 
 
 def about_folders(trainer: Trainer, *, is_fit: bool) -> str:
@@ -110,11 +147,14 @@ def _checkpoint_folders(trainer: Trainer) -> Iterator[str]:
             yield str(callback.dirpath or f"{root.rstrip('/')}/checkpoints")
 
 
-def _probe_local(folder: str) -> None:
+def _nearest_existing(folder: str) -> Path:
     # Create no folder: an empty `version_0` would make the next run `version_1`.
     path = Path(folder).expanduser().absolute()
-    existing = next(each for each in (path, *path.parents) if os.path.lexists(each))
-    with tempfile.TemporaryFile(dir=existing) as file:
+    return next(each for each in (path, *path.parents) if os.path.lexists(each))
+
+
+def _probe_local(folder: str) -> None:
+    with tempfile.TemporaryFile(dir=_nearest_existing(folder)) as file:
         file.write(b"0")
 
 

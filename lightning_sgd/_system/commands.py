@@ -22,6 +22,7 @@ TEXT_COMMANDS = {
 OWN_COMMANDS = {
     **TEXT_COMMANDS,
     "inspect": "show ranks and dead layers of the weights in a checkpoint",
+    "export": "write the mean model of a distributed checkpoint as an ordinary file",
     "scan": "screen a classifier for backdoors using input noise",
     "plan": "recommend a strategy, period, batch size and learning rate for your cluster",
     "reproduce": "rerun the experiments that test the papers' claims",

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import io
+import os
 import secrets
 import zipfile
 import zlib
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
+from typing import IO, TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -27,6 +29,49 @@ def atomic_path(path: Path) -> Iterator[Path]:
     finally:
         with suppress(OSError):
             part.unlink()
+
+
+def flush(path: Path) -> None:
+    """Ask the system to write a file, or the entries of a folder, to disk."""
+    with suppress(OSError):  # Windows and some network file systems cannot
+        descriptor = os.open(path, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+
+
+class Window(io.RawIOBase):
+    """A range of a stream, as a stream of its own.
+
+    Example:
+        >>> Window(io.BytesIO(b"abcdef"), 2, 3).read()
+        b'cde'
+    """
+
+    def __init__(self, stream: IO[bytes], offset: int, length: int) -> None:
+        self._stream, self._offset, self._length, self._position = stream, offset, length, 0
+
+    def readable(self) -> bool:
+        """Return true."""
+        return True
+
+    def seekable(self) -> bool:
+        """Return true."""
+        return True
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        """Move within the range."""
+        self._position = max(0, offset + (0, self._position, self._length)[whence])
+        return self._position
+
+    def readinto(self, buffer: Any) -> int:
+        """Read at most one MiB, and not beyond the range."""
+        self._stream.seek(self._offset + self._position)
+        content = self._stream.read(max(0, min(len(buffer), self._length - self._position, 2**20)))
+        buffer[: len(content)] = content
+        self._position += len(content)
+        return len(content)
 
 
 class Archive(zipfile.ZipFile):

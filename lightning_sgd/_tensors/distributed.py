@@ -231,6 +231,24 @@ def first_row(tensor: Tensor) -> int:
     return min(position * -(-len(tensor) // num_shards), len(tensor))
 
 
+def own_rows(like: Tensor, total: int) -> slice:
+    """Return this rank's rows of a tensor with ``total`` rows, if it is sharded as the ``DTensor`` ``like`` is."""
+    mesh = like.device_mesh  # type: ignore[attr-defined]  # a DTensor
+    position, size = sum(mesh.get_coordinate()), -(-total // mesh.size())
+    return slice(min(position * size, total), min((position + 1) * size, total))
+
+
+def with_rows(rows: Tensor, shape: torch.Size, like: Tensor) -> Tensor:
+    """Return a ``DTensor`` that is sharded as ``like`` is, from this rank's :func:`own_rows`; nothing is sent."""
+    from torch.distributed.tensor import DTensor
+
+    assert isinstance(like, DTensor)
+    stride = torch.empty(shape, device="meta").stride()
+    return DTensor.from_local(
+        rows.contiguous(), like.device_mesh, like.placements, shape=shape, stride=stride
+    )
+
+
 @dataclass(frozen=True)
 class LocalRows:
     """In the state of a strategy, this rank's rows of a tensor that its replica shards in any consecutive parts.

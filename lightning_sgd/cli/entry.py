@@ -127,6 +127,7 @@ def _own_parser() -> argparse.ArgumentParser:
     file_help = "a checkpoint, safetensors file or Hugging Face folder; no code in it is executed"
     made["inspect"].add_argument("file", metavar="FILE", help=file_help)
     made["inspect"].set_defaults(run=_inspect)
+    _add_export(made["export"])
     config_help = "config that defines the model and data, as for `fit`"
     made["scan"].add_argument("--config", metavar="FILE", required=True, help=config_help)
     file_help = "weights of the classifier; no code in the file is executed"
@@ -152,6 +153,16 @@ def _own_parser() -> argparse.ArgumentParser:
     own = {name: made[name] for name in OWN_COMMANDS}
     made["complete"].set_defaults(run=partial(_completion, own))
     return parser
+
+
+def _add_export(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    text = "a folder saved with save_distributed_checkpoint; no code in it is executed"
+    add("checkpoint", metavar="CHECKPOINT", help=text)
+    add("file", metavar="FILE", help="the Lightning checkpoint to write")
+    text = "omit the optimizer states, which only resuming needs"
+    add("--no-optimizer", action="store_false", dest="optimizer_states", help=text)
+    parser.set_defaults(run=_export)
 
 
 def _add_reproduce(parser: argparse.ArgumentParser) -> None:
@@ -203,6 +214,12 @@ def _inspect(file: str) -> None:
     from lightning_sgd.cli.weights import inspect
 
     inspect(file)
+
+
+def _export(checkpoint: str, file: str, optimizer_states: bool) -> None:
+    from lightning_sgd.cli.export import export
+
+    export(checkpoint, file, optimizer_states)
 
 
 def _scan(config: str, ckpt_path: str, reference: list[str]) -> None:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
+from lightning_sgd._run.manifest import is_distributed
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.settings import missing_file
 from lightning_sgd.report.files import ReportError, open_binary, read_text
@@ -64,7 +65,16 @@ def find_weight_files(path: Path) -> list[Path]:
     return _shards(file) if file.name.endswith(INDEX) else [file]
 
 
+def refuse_distributed(path: Path) -> None:
+    """Raise a ``UsageError`` that says how to export a distributed checkpoint, if the path is one."""
+    if is_distributed(path):
+        raise UsageError(
+            f"'{path}' is a distributed checkpoint: turn it into a file with `lightning-sgd export FOLDER FILE`"
+        )
+
+
 def _main_file(folder: Path) -> Path:
+    refuse_distributed(folder)
     for pattern in PATTERNS:
         found = sorted(file for file in folder.glob(pattern) if not file.name.startswith("."))
         if found and "-of-" in found[0].name:

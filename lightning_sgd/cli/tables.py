@@ -16,12 +16,14 @@ from lightning.pytorch.utilities import rank_zero_info
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import warn_at_user_line
+from lightning_sgd._run.manifest import is_distributed
 from lightning_sgd._system.files import atomic_path
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.settings import Setting
 from lightning_sgd.data import TableDataModule
 from lightning_sgd.data.tables.frames import as_text
 from lightning_sgd.data.tables.notation import is_number
+from lightning_sgd.strategies._base.checkpoints.export import read_entries
 
 if TYPE_CHECKING:
     from jsonargparse import Namespace
@@ -56,12 +58,15 @@ def link_model_to_table(parser: LightningArgumentParser, settings: Sequence[Sett
 
 def _find(name: str, checkpoint: object, data: TableDataModule) -> Any:
     """Ask the checkpoint, if there is one: a new table may have other columns."""
-    if checkpoint is not None and Path(str(checkpoint)).is_file():
+    saved, key = {}, type(data).__qualname__
+    if checkpoint is not None and is_distributed(str(checkpoint)):
+        saved = read_entries(str(checkpoint), "hyper_parameters", key)
+    elif checkpoint is not None and Path(str(checkpoint)).is_file():
         saved = torch.load(str(checkpoint), map_location="cpu", weights_only=True, mmap=True)
-        if name in (settings := saved.get("hyper_parameters", {})):
-            return settings[name]
-        if (state := saved.get(type(data).__qualname__)) is not None:
-            data.load_state_dict(state)
+    if name in (settings := saved.get("hyper_parameters", {})):
+        return settings[name]
+    if (state := saved.get(key)) is not None:
+        data.load_state_dict(state)
     return FOUND[name](data)
 
 

@@ -9,9 +9,12 @@ import sys
 import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, Literal, NoReturn
 
 import lightning.pytorch.demos.boring_classes  # noqa: F401 - lets users name Lightning's demo models
+import torch
 from jsonargparse import Namespace
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint, ProgressBar
@@ -31,6 +34,7 @@ from lightning_sgd._lightning.cli import HookedCLI, config_value, subcommand_par
 from lightning_sgd._lightning.launchers import launched_processes
 from lightning_sgd._run.checkpoint_checks import check_checkpoint, reject
 from lightning_sgd._run.checks import about_folder, about_folders
+from lightning_sgd._run.manifest import is_distributed
 from lightning_sgd.callbacks import RandomStates, average_of
 from lightning_sgd.cli.checks import (
     about_strategy,
@@ -54,6 +58,7 @@ from lightning_sgd.cli.param_groups import ParamGroupsMixin
 from lightning_sgd.cli.settings import check_configs, peek_settings, read_settings, too_deep
 from lightning_sgd.cli.tables import PredictionFile, about_missing_checkpoint, link_model_to_table
 from lightning_sgd.data import TableDataModule
+from lightning_sgd.strategies._base.checkpoints.export import read_entries, read_mean_model
 
 
 class Parser(LightningArgumentParser):
@@ -231,11 +236,15 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
         keys = [f"{prefix}.init_args.{name}" for name in typed]
         kept = {key: self.config[key] for key in keys if key in self.config}
         path = self.config[self.config.subcommand].get("ckpt_path")
-        if path and (is_missing_checkpoint(path) or os.path.isfile(path)):  # noqa: PTH113  # Path.is_file may raise
+        is_file = path and os.path.isfile(path)  # noqa: PTH113  # Path.is_file may raise
+        if is_file or is_missing_checkpoint(path) or (path and is_distributed(path)):
             check_checkpoint(path)
             chosen = self.config.clone().get(prefix)
             try:
-                self._parse_hyperparameters()
+                with self._as_file(path):
+                    self._parse_hyperparameters()
+            except InputError:
+                raise
             except UsageError as error:
                 cause = one_line(str(error), [], self.config.subcommand)
                 remedy = "Use the model that it was trained with."
@@ -246,6 +255,21 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
                 self.config[prefix] = _reconcile_models(path, chosen, self.config[prefix])
         for key, value in kept.items():
             self.config[key] = value
+
+    @contextmanager
+    def _as_file(self, path: str) -> Iterator[None]:
+        """Present the hyperparameters of a distributed checkpoint as a file, since Lightning ignores folders."""
+        if not is_distributed(path):
+            yield
+            return
+        key = f"{self.config.subcommand}.ckpt_path"
+        with TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+            self.config[key] = str(Path(folder) / "hyperparameters.ckpt")
+            torch.save(read_entries(path, "hyper_parameters"), self.config[key])
+            try:
+                yield
+            finally:
+                self.config[key] = path
 
     def _parse_hyperparameters(self) -> None:
         try:
@@ -354,7 +378,11 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
         if settings.ckpt_path is None:
             raise UsageError("'--use average' needs a checkpoint: add '--ckpt_path FILE'")
         check_checkpoint(settings.ckpt_path)
-        weights = average_of(settings.ckpt_path)
+        path = settings.ckpt_path
+        is_folder = is_distributed(path)
+        weights = average_of(
+            read_mean_model(path, without=["optimizer_states"]) if is_folder else path
+        )
         self.model.load_state_dict(weights, strict=self.model.strict_loading)
         settings.ckpt_path = None  # Lightning would load the other weights
 

@@ -18,7 +18,12 @@ from torch.serialization import get_unsafe_globals_in_checkpoint, safe_globals
 from lightning_sgd._system.files import Archive
 from lightning_sgd._system.terminal import Name, console, printable, spell
 from lightning_sgd.cli.errors import UsageError
-from lightning_sgd.cli.pretrained import SAFETENSORS, SafeTensors, find_weight_files
+from lightning_sgd.cli.pretrained import (
+    SAFETENSORS,
+    SafeTensors,
+    find_weight_files,
+    refuse_distributed,
+)
 from lightning_sgd.cli.settings import missing_file
 from lightning_sgd.functional.spectra.lora import pair_factors, product_core
 from lightning_sgd.functional.spectra.power_law import fit_power_law
@@ -145,6 +150,7 @@ def read_checkpoint(file: Path) -> object:
     Raises:
         UsageError: If that is not possible.
     """
+    refuse_distributed(file)
     if file.is_dir():
         raise UsageError(
             f"'{file}' is a folder: turn a sharded checkpoint into a file with "

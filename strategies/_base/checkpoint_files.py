@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import glob
-from collections.abc import Iterator
+import shutil
+import zipfile
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,7 +20,8 @@ from lightning_sgd._inputs.validation import InputError, MissingInputError
 from lightning_sgd._lightning.checkpoints import CheckpointPath
 from lightning_sgd._run.checkpoint_checks import LoadedChecksums, check_checkpoint, is_download
 from lightning_sgd._run.log import is_remote
-from lightning_sgd._system.files import atomic_path
+from lightning_sgd._run.manifest import is_distributed
+from lightning_sgd._system.files import Archive, atomic_path
 from lightning_sgd._tensors.distributed import gather_texts
 
 if TYPE_CHECKING:
@@ -38,6 +41,8 @@ def written_beside(path: CheckpointPath) -> Iterator[CheckpointPath]:
         leftover.unlink(missing_ok=True)
     with atomic_path(file) as part:
         yield part
+        if is_distributed(file) and not file.is_symlink():  # no rename replaces a folder
+            shutil.rmtree(file)
 
 
 def is_there(path: CheckpointPath) -> bool:
@@ -48,7 +53,7 @@ def is_there(path: CheckpointPath) -> bool:
 def load_verified(
     io: CheckpointIO, path: CheckpointPath, weights_only: bool | None
 ) -> dict[str, Any]:
-    """Load a file and verify its checksums, which ``torch.load`` ignores."""
+    """Load a file and verify its checksums, which ``torch.load`` ignores; a local one is mapped into memory."""
     torch.cuda.empty_cache()
     if is_download(path):
         # By default, Lightning would run the code in a downloaded checkpoint.
@@ -58,6 +63,13 @@ def load_verified(
         if Path(path).is_file():
             checksums.verify(path)
         return io.load_checkpoint(path, weights_only=weights_only)
+    if can_map(io, path):
+        checksums.verify(
+            path
+        )  # through a small buffer, so that only the pages in use are mapped in
+        file = Path(path).expanduser()
+        mapped: dict[str, Any] = torch.load(file, "cpu", weights_only=weights_only, mmap=True)
+        return mapped
     try:
         checkpoint = io.load_checkpoint(path, map_location=checksums, weights_only=weights_only)
     except (RuntimeError, OSError):
@@ -67,16 +79,27 @@ def load_verified(
     return checkpoint
 
 
+def can_map(io: CheckpointIO, path: CheckpointPath) -> bool:
+    """Tell whether :func:`load_verified` returns tensors that the file backs."""
+    if not _is_torch_format(io) or is_remote(str(path)):
+        return False
+    try:
+        with Archive(Path(path).expanduser()) as archive:
+            return not archive.is_compressed
+    except (OSError, zipfile.BadZipFile, NotImplementedError, ValueError):
+        return False
+
+
 def load_on_all_ranks(
-    trainer: Trainer, path: CheckpointPath, weights_only: bool | None
+    trainer: Trainer, path: CheckpointPath, load: Callable[[], dict[str, Any]]
 ) -> dict[str, Any]:
     """Load the Trainer's checkpoint, and raise on every rank if any cannot. This is a collective."""
     io = trainer.strategy.checkpoint_io
     try:
-        if _is_torch_format(io):
+        if _is_torch_format(io) or is_distributed(path):
             is_fit = trainer.state.fn == TrainerFn.FITTING
             check_checkpoint(path, trainer.lightning_module if is_fit else None)
-        checkpoint = load_verified(io, path, weights_only)
+        checkpoint = load()
     except Exception as error:
         agree_on_loading(trainer, f"{type(error).__name__}: {error}")
         raise

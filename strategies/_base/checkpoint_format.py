@@ -3,19 +3,21 @@
 The file is an ordinary checkpoint: ``state_dict`` is the mean of the models, the rest is that of rank 0. One more key,
 ``lightning_sgd``, holds for every rank what it would have written alone, without the frozen parameters and buffers that
 all ranks share. A run on as many ranks resumes exactly from these; everything else reads the mean.
+
+Every part holds full tensors. The ranks of a replica refer to the same objects, which ``torch.save`` stores once.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
-import torch
-from lightning.fabric.utilities.apply_func import move_data_to_device
 from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor
 
-from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd._inputs.validation import InputError, Words, expect
+from lightning_sgd.strategies._base.checkpoints.deferred import Deferred, Mean
+from lightning_sgd.strategies._base.checkpoints.trees import Place
 from lightning_sgd.strategies._base.saved_weights import with_copies
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 
@@ -26,8 +28,23 @@ SAME_ON_ALL_RANKS = ("epoch", "global_step", "pytorch-lightning_version")
 Checkpoint: TypeAlias = dict[str, Any]
 
 
+class Layout(NamedTuple):
+    """How ranks form replicas. The state of a rank is valid only in the same layout, on as many ranks."""
+
+    ranks_per_replica: int = 1
+    is_sharded: bool = False
+
+    def __str__(self) -> str:
+        kind = "a sharded" if self.is_sharded else "an unsharded"
+        return f"ranks_per_replica={self.ranks_per_replica} and {kind} model"
+
+
+SINGLE_RANKS = Layout()
+"""The layout of a checkpoint that records none."""
+
+
 def rank_part(checkpoint: Mapping[str, Any], state: Mapping[str, Any]) -> Checkpoint:
-    """Return what is stored for one rank, on the CPU.
+    """Return what is stored for one rank.
 
     Args:
         checkpoint: As Lightning would write it for this rank, with this rank's weights.
@@ -38,8 +55,7 @@ def rank_part(checkpoint: Mapping[str, Any], state: Mapping[str, Any]) -> Checkp
         for key, value in checkpoint.items()
         if key not in SAME_ON_ALL_RANKS and not key.startswith(("hparams", "hyper", "datamodule_"))
     }
-    part: Checkpoint = move_data_to_device({**own, KEY: state}, torch.device("cpu"))
-    return part
+    return {**own, KEY: state}
 
 
 def with_ranks(
@@ -47,6 +63,8 @@ def with_ranks(
     parts: Sequence[Checkpoint],
     num_ranks: int,
     shared: Mapping[str, Any] | None = None,
+    layout: Layout = SINGLE_RANKS,
+    sharded: Sequence[Place] = (),
 ) -> Checkpoint:
     """Add the parts of the ranks to the checkpoint of rank 0.
 
@@ -55,10 +73,14 @@ def with_ranks(
         parts: Parts in order of rank; only that of the writing rank if others have failed.
         num_ranks: Number of ranks in the training.
         shared: State of the strategy that is the same on all ranks.
+        layout: How the ranks form replicas.
+        sharded: Places of the tensors that were sharded.
     """
     content = {"version": VERSION, "num_ranks": num_ranks, "ranks": list(parts)}
     if shared:
-        content["shared"] = move_data_to_device(dict(shared), torch.device("cpu"))
+        content["shared"] = dict(shared)
+    if layout != SINGLE_RANKS:
+        content |= {"layout": layout._asdict(), "sharded": list(sharded)}
     return {**checkpoint, KEY: content}
 
 
@@ -111,7 +133,10 @@ def _is_part(part: object) -> bool:
 
 
 def is_complete(
-    checkpoint: Mapping[str, Any], num_ranks: int, own_keys: Collection[str] = ()
+    checkpoint: Mapping[str, Any],
+    num_ranks: int,
+    own_keys: Collection[str] = (),
+    layout: Layout = SINGLE_RANKS,
 ) -> bool:
     """Tell whether the checkpoint has a part for each of the ranks of this training, written by the same strategy.
 
@@ -119,8 +144,9 @@ def is_complete(
         checkpoint: As it was read.
         num_ranks: Number of ranks in this training.
         own_keys: What the strategy keeps for each rank.
+        layout: That of this training.
     """
-    if KEY not in checkpoint:
+    if KEY not in checkpoint or _layout_of(checkpoint) != layout:
         return False
     content = checkpoint[KEY]
     # Parts of ranks that could not be reached, or were refused, are missing: their number alone says nothing.
@@ -128,37 +154,73 @@ def is_complete(
     return are_all and not _is_of_another_strategy(content["ranks"], own_keys)
 
 
+def _layout_of(checkpoint: Mapping[str, Any]) -> Layout:
+    return Layout(**checkpoint[KEY].get("layout", {}))
+
+
 def _is_of_another_strategy(parts: Sequence[Checkpoint], own_keys: Collection[str]) -> bool:
     return any(set(own_keys) - part.get(KEY, {}).get("own", {}).keys() for part in parts)
 
 
 def for_rank(
-    checkpoint: Checkpoint, rank: int, num_ranks: int, own_keys: Collection[str] = ()
+    checkpoint: Checkpoint,
+    rank: int,
+    num_ranks: int,
+    own_keys: Collection[str] = (),
+    layout: Layout = SINGLE_RANKS,
 ) -> Checkpoint:
     """Return the checkpoint from which a rank of this training resumes."""
     if KEY not in checkpoint:
         return checkpoint
     parts = checkpoint[KEY]["ranks"]
-    if is_complete(checkpoint, num_ranks, own_keys):
+    if is_complete(checkpoint, num_ranks, own_keys, layout):
         return _merged(checkpoint, parts[rank])
-    states = [part["optimizer_states"] for part in parts if "optimizer_states" in part]
     if _is_of_another_strategy(parts, own_keys):
         why, state = "The checkpoint was saved by another strategy", _shared(parts[0][KEY])
     else:
-        why = _describe_missing_parts(len(parts), checkpoint[KEY]["num_ranks"], num_ranks)
+        why = _describe_difference(checkpoint, num_ranks, layout)
         state = {**_shared(parts[0][KEY]), **_same_on_all(checkpoint)}
-    # For callbacks that can combine what each rank kept, as averages of its weights.
-    state["ranks"] = parts
-    if not states:  # all ranks had the same weights and optimizer states
-        rank_zero_warn(
-            f"{why}: every rank starts from the shared weights and optimizer states, without its own momentum and "
-            "random states."
+    if any("optimizer_states" in part for part in parts):
+        start = "the mean of their weights and of their optimizer states"
+    else:  # all ranks had the same weights and optimizer states
+        start = (
+            "the shared weights and optimizer states, without its own momentum and random states"
         )
-        return {**checkpoint, KEY: state}
-    rank_zero_warn(
-        f"{why}: every rank starts from the mean of their weights and of their optimizer states."
-    )
-    return {**checkpoint, "optimizer_states": mean_of_states(states), KEY: state}
+    rank_zero_warn(f"{why}: every rank starts from {start}.")
+    return {**mean_model(checkpoint), KEY: state}
+
+
+def for_evaluation(checkpoint: Checkpoint) -> Checkpoint:
+    """Return the mean model, also if the parts of the ranks are malformed; optimizer states are those of rank 0."""
+    try:
+        refuse_malformed(checkpoint)
+    except InputError:
+        return {key: value for key, value in checkpoint.items() if key != KEY}
+    first = {key: checkpoint[key] for key in checkpoint.keys() & {"optimizer_states"}}
+    return mean_model(checkpoint) | first
+
+
+def sharded_in(checkpoint: Checkpoint) -> Sequence[Place]:
+    """Return the places of the tensors that were sharded when the checkpoint was saved."""
+    content = checkpoint.get(KEY)
+    places: Sequence[Place] = content.get("sharded", ()) if isinstance(content, Mapping) else ()
+    return places
+
+
+def mean_model(checkpoint: Checkpoint) -> Checkpoint:
+    """Return an ordinary checkpoint, with the means of what the ranks kept for their own models.
+
+    These are the optimizer states, and the states of callbacks that set ``has_diverged``, as ``TailAveraging`` does.
+    """
+    parts = checkpoint[KEY]["ranks"] if KEY in checkpoint else []
+    mean = {key: value for key, value in checkpoint.items() if key != KEY}
+    if states := [part["optimizer_states"] for part in parts if "optimizer_states" in part]:
+        mean["optimizer_states"] = mean_of_states(states)
+    for key, state in checkpoint.get("callbacks", {}).items():
+        if parts and isinstance(state, Mapping) and state.get("has_diverged") is True:
+            states = [part.get("callbacks", {}).get(key, state) for part in parts]
+            mean["callbacks"] = {**mean["callbacks"], key: mean_of_states(states)}
+    return mean
 
 
 def _merged(checkpoint: Checkpoint, part: Checkpoint) -> Checkpoint:
@@ -175,9 +237,12 @@ def _same_on_all(checkpoint: Checkpoint) -> Checkpoint:
     return {"shared": checkpoint[KEY]["shared"]} if "shared" in checkpoint[KEY] else {}
 
 
-def _describe_missing_parts(num_parts: int, num_then: int, num_now: int) -> str:
+def _describe_difference(checkpoint: Checkpoint, num_now: int, layout: Layout) -> str:
+    num_parts, num_then = len(checkpoint[KEY]["ranks"]), checkpoint[KEY]["num_ranks"]
     if num_parts < num_then:
         return f"The checkpoint holds the states of {num_parts} of {num_then} ranks: the others failed or were rejected"
+    if num_then == num_now:
+        return f"The checkpoint was saved with {_layout_of(checkpoint)}, but this run has {layout}"
     return f"The checkpoint was saved on {num_then} ranks, but this run has {num_now}"
 
 
@@ -189,14 +254,17 @@ def _shared(state: Mapping[str, Any]) -> Checkpoint:
 def mean_of_states(states: Sequence[Any]) -> Any:
     """Average the floating-point tensors of nested containers of the same structure; the rest is that of the first.
 
+    The means are deferred, so that a rank computes only the rows that it holds.
+
     Example:
-        >>> mean_of_states([{"m": torch.tensor([1.0]), "n": 3}, {"m": torch.tensor([2.0]), "n": 3}])
-        {'m': tensor([1.5000]), 'n': 3}
+        >>> import torch
+        >>> mean = mean_of_states([{"m": torch.tensor([1.0]), "n": 3}, {"m": torch.tensor([2.0]), "n": 3}])
+        >>> mean["m"].read(), mean["n"]
+        (tensor([1.5000]), 3)
     """
     first = states[0]
-    if isinstance(first, Tensor):
-        wide = [state.double() for state in states] if first.is_floating_point() else []
-        return torch.stack(wide).mean(dim=0).to(first.dtype) if wide else first
+    if isinstance(first, (Tensor, Deferred)):
+        return Mean(states) if first.dtype.is_floating_point else first
     if isinstance(first, Mapping):
         return {
             key: mean_of_states([state[key] for state in states if key in state]) for key in first

@@ -151,6 +151,10 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
 
     # Checkpoints.
 
+    @property
+    def _saved_copies(self) -> tuple[int, int]:
+        return 0, 0
+
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Return weights and agreed buffers; all ranks must call this together."""
         self.agree()

@@ -63,6 +63,8 @@ from lightning_sgd.strategies._base.agreement import (
     verify_equal_weights,
 )
 from lightning_sgd.strategies._base.checkpoint_files import agree_on_loading
+from lightning_sgd.strategies._base.checkpoints.memory import warn_unless_it_fits
+from lightning_sgd.strategies._base.checkpoints.placement import sharded_for
 from lightning_sgd.strategies._base.common_model import CommonModel
 from lightning_sgd.strategies._base.gradient_hooks import LocalGradientCheck
 from lightning_sgd.strategies._base.preemption import SharedStop
@@ -599,9 +601,23 @@ class UnwrappedStrategy(DDPStrategy, ABC):
     save_distributed_checkpoint = False
     """Whether a checkpoint is a folder in which each rank writes its own part."""
 
+    _has_checkpoint_formats = False
+
     def _set_checkpoint_format(self, is_distributed: bool) -> None:
         expect_switch(is_distributed, "save_distributed_checkpoint")
-        self.save_distributed_checkpoint = is_distributed
+        self.save_distributed_checkpoint, self._has_checkpoint_formats = is_distributed, True
+
+    def setup_optimizers(self, trainer: Trainer) -> None:
+        """Create the optimizers, and warn if their states will not fit into a single checkpoint file."""
+        super().setup_optimizers(trainer)
+        is_gathered = self._has_checkpoint_formats and not self.save_distributed_checkpoint
+        if is_gathered and trainer.checkpoint_callbacks and self.world_size > 1:
+            warn_unless_it_fits(self._module, self.optimizers, *self._saved_copies)
+
+    @property
+    def _saved_copies(self) -> tuple[int, int]:
+        """How many models and optimizer states, and how many further vectors of that size, a checkpoint adds."""
+        return self.num_replicas, 0
 
     def save_checkpoint(
         self,
@@ -620,7 +636,8 @@ class UnwrappedStrategy(DDPStrategy, ABC):
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
         """Restore the optimizers, then the counts, random generators and state of the method."""
-        super().load_optimizer_state_dict(checkpoint)
+        states = list(map(sharded_for, self.optimizers, checkpoint["optimizer_states"]))
+        super().load_optimizer_state_dict({**checkpoint, "optimizer_states": states})
         self._checkpoints.restore(checkpoint)
 
     def lightning_module_state_dict(self) -> dict[str, Any]:

@@ -546,6 +546,10 @@ class ByzantineStrategy(GradientAggregationStrategy):
 
     # Checkpoints.
 
+    @property
+    def _saved_copies(self) -> tuple[int, int]:
+        return 0, self.num_replicas if self.momenta.beta else 0
+
     def own_state(self) -> dict[str, Any]:
         """Return the momentum of this rank's workers."""
         return {"momenta": self.momenta.state_dict(self.replicas)}

@@ -117,9 +117,9 @@ def test_checking_reads_no_tensor_from_the_file(monkeypatch, has_checksums, io):
         zipfile.ZipFile, "open", lambda *args: read.append(args[1].filename) or original(*args)
     )
     check_checkpoint("a.ckpt")
-    assert load_verified(io, "a.ckpt", True)["b"].equal(TWINS["b"])
     assert "a/data.pkl" in read
     assert not [name for name in read if "/data/" in name]
+    assert load_verified(io, "a.ckpt", True)["b"].equal(TWINS["b"])
 
 
 def test_an_identical_tensor_does_not_hide_a_damaged_one():

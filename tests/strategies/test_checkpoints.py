@@ -36,6 +36,7 @@ from lightning_sgd.strategies._base.checkpoint_format import (
     mean_of_states,
     refuse_malformed,
 )
+from lightning_sgd.strategies._base.checkpoints.placement import in_memory
 
 pytestmark = [
     pytest.mark.ranks,
@@ -395,7 +396,7 @@ def test_the_mean_of_nested_states():
         {"state": {0: {"m": torch.tensor([2.0, 5.0]), "step": torch.tensor(7.0)}}, "lr": [0.1]},
         {"state": {0: {"m": torch.tensor([6.0, 1.0]), "step": torch.tensor(7.0)}}, "lr": [0.1]},
     ]
-    mean = mean_of_states(states)
+    mean = in_memory(mean_of_states(states))
     assert mean["lr"] == [0.1]
     assert torch.equal(mean["state"][0]["m"], torch.tensor([3.0, 3.0]))
     assert torch.equal(mean["state"][0]["step"], torch.tensor(7.0))

@@ -1,0 +1,25 @@
+"""``lightning-sgd export``: write the mean model of a distributed checkpoint as an ordinary file."""
+
+from __future__ import annotations
+
+import sys
+from pickle import UnpicklingError  # noqa: TID251  # what torch's restricted reader raises
+
+from lightning_sgd._system.terminal import printable
+from lightning_sgd.cli.errors import UsageError
+from lightning_sgd.strategies import export_checkpoint
+
+
+def export(checkpoint: str, file: str, optimizer_states: bool) -> None:
+    """Call :func:`~lightning_sgd.export_checkpoint`, and report its errors in one line."""
+    try:
+        export_checkpoint(checkpoint, file, optimizer_states=optimizer_states)
+    except ValueError as error:
+        raise UsageError(str(error).replace("`ckpt_path`", "CHECKPOINT")) from error
+    except UnpicklingError as error:
+        raise UsageError(f"'{checkpoint}' would run code when loaded: nothing was run") from error
+    # torch reports a full disk as a RuntimeError.
+    except (OSError, RuntimeError) as error:
+        cause = getattr(error, "strerror", None) or error
+        raise UsageError(f"cannot write '{file}': {cause}") from error
+    sys.stdout.write(f"Wrote {printable(file)}\n")

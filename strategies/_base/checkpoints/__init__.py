@@ -1,0 +1,1 @@
+"""Checkpoints of replicas and sharded models, as one file or as a folder."""

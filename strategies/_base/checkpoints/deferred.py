@@ -1,0 +1,84 @@
+"""Tensors of a checkpoint that are read only when needed, and only in the rows that a rank holds."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from typing import TypeAlias
+
+import torch
+from torch import Tensor
+
+
+class Deferred(ABC):
+    """A tensor that is not in memory yet."""
+
+    shape: torch.Size
+    dtype: torch.dtype
+
+    @abstractmethod
+    def read(self, rows: slice | None = None) -> Tensor:
+        """Return a new tensor with all rows, or with those from ``rows.start`` to ``rows.stop``."""
+
+
+Saved: TypeAlias = Tensor | Deferred
+
+
+def read(saved: Saved, rows: slice | None = None) -> Tensor:
+    """Return the rows of a saved tensor in memory of their own."""
+    if isinstance(saved, Deferred):
+        return saved.read(rows)
+    return (saved if rows is None else saved[rows]).detach().clone()
+
+
+class Joined(Deferred):
+    """A tensor whose consecutive rows were saved by the ranks of a replica.
+
+    Args:
+        shards: The index of the first row and the rows, for each rank.
+        total: Number of rows of the full tensor.
+
+    Raises:
+        ValueError: If rows are missing.
+
+    Example:
+        >>> Joined([(0, torch.tensor([1, 2])), (2, torch.tensor([3]))], 3).read(slice(1, 3))
+        tensor([2, 3])
+    """
+
+    def __init__(self, shards: Sequence[tuple[int, Saved]], total: int) -> None:
+        first, end = shards[0][1], 0
+        self.shards, self.dtype = shards, first.dtype
+        self.shape = torch.Size([total, *first.shape[1:]])
+        for begin, shard in shards:
+            if begin == end and shard.shape[1:] == self.shape[1:]:
+                end += shard.shape[0]
+        if end != total or sum(shard.shape[0] for _, shard in shards) != total:
+            raise ValueError(f"a sharded tensor has {end} of its {total} rows")
+
+    def read(self, rows: slice | None = None) -> Tensor:
+        """Read the shards that overlap the rows."""
+        start, stop = (0, self.shape[0]) if rows is None else (rows.start, rows.stop)
+        found = []
+        for begin, shard in self.shards:
+            inner = slice(max(start - begin, 0), min(stop - begin, shard.shape[0]))
+            if inner.start < inner.stop:
+                found.append(shard[inner] if isinstance(shard, Tensor) else shard.read(inner))
+        empty = torch.empty(0, *self.shape[1:], dtype=self.dtype, device="cpu")
+        return torch.cat(found) if found else empty
+
+
+class Mean(Deferred):
+    """The mean of floating-point tensors, summed in float64 one at a time."""
+
+    def __init__(self, terms: Sequence[Saved]) -> None:
+        # The ranks of a replica refer to one object, which counts once.
+        self.terms = list({id(term): term for term in terms}.values())
+        self.shape, self.dtype = terms[0].shape, terms[0].dtype
+
+    def read(self, rows: slice | None = None) -> Tensor:
+        """Average the rows."""
+        total = read(self.terms[0], rows).double()
+        for term in self.terms[1:]:
+            total.add_(read(term, rows))
+        return total.div_(len(self.terms)).to(self.dtype)
