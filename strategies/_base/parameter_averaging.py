@@ -21,7 +21,7 @@ from lightning_sgd.strategies._base.common_model import (
     OptimizerStatePolicy,
 )
 from lightning_sgd.strategies._base.replica import Replica
-from lightning_sgd.strategies._base.replica_layout import RanksPerReplica, has_shards
+from lightning_sgd.strategies._base.replica_layout import RanksPerReplica, refuse_other_shards
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod, UnwrappedStrategy
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.replica_groups import Counterparts, ReplicaGroup
@@ -58,7 +58,6 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     warmup_steps = 0
     _roll_call: RollCall | None = None
     _takes_shards = True
-    _is_sharded = False
 
     against_sync_batchnorm = (
         "Forward passes are not synchronized; `buffers='average'` averages the statistics."
@@ -133,7 +132,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             self._timeout,
             group=group,
             inside=inside,
-            is_sharded=has_shards(self._module),
+            is_sharded=self._is_sharded,
             in_background=self.in_background,
             device=self.root_device,
         )
@@ -190,7 +189,6 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
 
     def begin(self) -> None:
         """Reset everything for a new run."""
-        self._is_sharded = has_shards(self._module)
         super().begin()
         if self.exchange is not None and self._timeout is not None:
             self._roll_call = self.exchange.make_roll_call(self._timeout)
@@ -204,6 +202,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         """Follow frozen and unfrozen layers, and check that all ranks do: rounds need equally long buffers."""
         before = replica.tensors
         replica.update()
+        if self._is_sharded and replica.tensors is not before:
+            refuse_other_shards(self._module, self._mesh, type(self).__name__)
         if self._roll_call is None or self.common_model is None:
             return
         if replica.tensors is before:

@@ -86,9 +86,8 @@ def refuse_other_shards(module: nn.Module, mesh: DeviceMesh | None, name: str) -
                 remedy,
             )
         elif not _is_row_sharded(param, ranks):
-            got = Words(
-                f"`{key}` with {param.placements} on ranks {param.device_mesh.mesh.tolist()}"
-            )  # type: ignore[attr-defined]  # a DTensor
+            mesh_ranks, placements = param.device_mesh.mesh.tolist(), param.placements  # type: ignore[attr-defined]  # a DTensor
+            got = Words(f"`{key}` with {placements} on ranks {mesh_ranks}")
             remedy = f"{USE_THE_MESH}, and set `ranks_per_replica` to the number of shards."
             expect(
                 False,

@@ -164,6 +164,7 @@ class UnwrappedStrategy(DDPStrategy, ABC):
         remedy = "Use 1 to check after every batch, or 0 to disable the check."
         expect_whole(sigterm_every_n_batches, 0, "sigterm_every_n_batches", remedy)
         self.initial_weights, self.ranks_per_replica = initial_weights, ranks_per_replica
+        self._is_sharded = False
         self._mesh: DeviceMesh | None = None
         self._mesh_world: dist.ProcessGroup | None = None
         self._local_gradients: LocalGradientCheck | None = None
@@ -386,7 +387,9 @@ class UnwrappedStrategy(DDPStrategy, ABC):
 
     def _connect(self) -> None:
         """Create the collectives, unless those of an earlier run still work."""
-        if self.world_size == 1 or (self.exchange is not None and self.exchange.is_valid):
+        was_sharded, self._is_sharded = self._is_sharded, has_shards(self._module)
+        is_valid = self.exchange is not None and self.exchange.is_valid
+        if self.world_size == 1 or (is_valid and was_sharded == self._is_sharded):
             return
         self.exchange = exchange = self.make_exchange()
         if self._replica_size > 1:
@@ -434,9 +437,7 @@ class UnwrappedStrategy(DDPStrategy, ABC):
         )
         if self._inside is not None:
             replicas = "1 replica" if self.num_replicas == 1 else f"{self.num_replicas} replicas"
-            ranks += (
-                f" in {replicas} of {self._replica_size}{', sharded' * has_shards(self._module)}"
-            )
+            ranks += f" in {replicas} of {self._replica_size}{', sharded' * self._is_sharded}"
         if any(is_lazy(tensor) for replica in self.replicas for tensor in replica.tensors):
             size = "a number of bytes, known after the first batch,"
         else:
@@ -755,7 +756,7 @@ class UnwrappedStrategy(DDPStrategy, ABC):
         # Per rank, and between replicas: DDP's ring crosses the link of a replica once in each direction.
         gradients, _ = all_reduce_traffic(self._gradient_bytes, self.num_ranks)
         where = "" if self._inside is None else " to other replicas"
-        if self._inside is not None and not has_shards(self._module):
+        if self._inside is not None and not self._is_sharded:
             gradients /= self._replica_size
         return (
             f"{steps}, {traffic.num_bytes / 1e6:.3g} MB sent by rank 0{where} in {traffic.num_messages} messages "

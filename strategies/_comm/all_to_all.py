@@ -226,8 +226,8 @@ class AllToAll(Collectives):
         step: int,
     ) -> InFlight:
         """Start a collective that sends an n-th of the larger of its two arguments to each other rank."""
-        works = [collective(output, source, group=group, async_op=True)]
-        pending = InFlight(step=step, works=works, on_device=group is not self.control_group)
+        pending = InFlight(step=step, on_device=group is not self.control_group)
+        pending.works.append(collective(output, source, group=group, async_op=True))
         self._in_flight.append(pending)
         sizes = (
             x.nbytes // self.num_ranks if isinstance(x, Tensor) else x[0].nbytes

@@ -111,12 +111,8 @@ def fragment_of(tensor: Tensor, fragment: int, num_fragments: int) -> Tensor:
         tensor([3, 4])
     """
     if is_sharded(tensor):
-        rows, local, first = (
-            _fragment_rows(len(tensor), fragment, num_fragments),
-            elements(tensor),
-            first_row(tensor),
-        )
-        return local[max(rows.start - first, 0) : max(rows.stop - first, 0)]
+        span, first = _fragment_rows(len(tensor), fragment, num_fragments), first_row(tensor)
+        return elements(tensor)[max(span.start - first, 0) : max(span.stop - first, 0)]
     whole = tensor.detach()
     if num_fragments == 1:
         return whole
