@@ -128,7 +128,7 @@ class MeanModel(CommonModel):
     is sent only once it has been seen to differ, so attention masks and frozen batch norm statistics never are.
 
     Args:
-        exchange: Connects the ranks; ``None`` on one rank, where nothing happens.
+        exchange: Connects the ranks; ``None`` on one rank, whose ``model_to_average`` is the mean.
         optimizers: The parameters of each make one replica.
         parameters: Parameters of the module.
         buffers: Buffers of the module; only floating-point ones are averaged.
@@ -161,9 +161,11 @@ class MeanModel(CommonModel):
 
     @property
     def is_diverged(self) -> bool:
-        """Whether weights or buffers may differ."""
-        if self.exchange is None or self.is_closed:
+        """Whether weights or buffers may differ from the common ones."""
+        if self.is_closed:
             return False
+        if self.exchange is None:
+            return any(self.model_to_average(replica) is not None for replica in self.replicas)
         if self._weights_differ or (self._has_trained and self._presumed_constant()):
             return True
         return self._buffers_diverged and self.buffer_policy != "local"
@@ -250,12 +252,13 @@ class MeanModel(CommonModel):
             )
 
     def _load(self) -> None:
-        assert self.exchange is not None
         for replica in self.replicas:
             self._back_up([*replica.tensors, *replica.extra_tensors])
             source = self.model_to_average(replica)
             if source is not None or not replica.is_shared:
                 self._average(self.exchange, replica, source, Purpose.CONSENSUS)
+        if self.exchange is None:
+            return
         # After the weights, whose tag detects a rank that is in another exchange.
         compared = self._presumed_constant()
         differing = set(self.exchange.differing(compared, self._step))
@@ -268,7 +271,7 @@ class MeanModel(CommonModel):
 
     @staticmethod
     def _average(
-        exchange: Collectives,
+        exchange: Collectives | None,
         replica: Replica,
         source: Sequence[Tensor] | None,
         purpose: Purpose,
@@ -277,7 +280,8 @@ class MeanModel(CommonModel):
     ) -> Tensor | None:
         flat = replica.flat
         flat.pack(None if source is None else [*source, *replica.extra_tensors])
-        exchange.peers.all_reduce_mean(flat, purpose, replica.num_steps)
+        if exchange is not None:
+            exchange.peers.all_reduce_mean(flat, purpose, replica.num_steps)
         moved = replica.distance() if measure else None
         flat.unpack()
         return moved

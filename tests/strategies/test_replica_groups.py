@@ -103,7 +103,7 @@ def test_a_replica_sends_one_model_however_many_ranks_it_has(tmp_path):
 
 @pytest.mark.ranks
 def test_a_single_replica_equals_one_rank(tmp_path):
-    names = ("outer", "anchor", "delayed", "gossip")
+    names = ("tail", "outer", "anchor", "delayed", "gossip")
     runs = [(partial(AVERAGING[name], ranks_per_replica="node"), Sharded) for name in names]
     runs.append((partial(ByzantineStrategy, ranks_per_replica="node"), Whole))
     alone = [(AVERAGING[name], Whole) for name in names] + [(ByzantineStrategy, Whole)]
@@ -111,6 +111,8 @@ def test_a_single_replica_equals_one_rank(tmp_path):
     found = train_each(tmp_path, 2, runs, **settings), train_each(tmp_path, 1, alone, **settings)
     for actual, expected in zip(*found, strict=True):
         assert_same_run(actual, expected)
+    (tail,) = found[1][0]
+    torch.testing.assert_close(tail["final"], tail["trace"][-4:].mean(dim=0), **EXACT)
 
 
 @pytest.mark.ranks

@@ -129,6 +129,11 @@ class Group(dist.ProcessGroup):
     def all_gather_single(self, output, source, opts):
         return self.allgather([output.view(self.size(), -1).unbind()], [source.view(-1)], opts)
 
+    def all_gather_single_coalesced(self, outputs, sources, opts):
+        """What ``DTensor.full_tensor`` calls."""
+        ((output,), (source,)) = outputs, sources
+        return self.all_gather_single(output, source, opts)
+
     def reduce_scatter_single(self, output, source, opts):
         def start(own, out):
             self.gloo.allreduce(own, opts.reduceOp.op).wait()

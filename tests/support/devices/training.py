@@ -60,7 +60,12 @@ class DDP(DDPStrategy):
 class ShardedClassifier(lightning_sgd.DigitsClassifier):
     def configure_model(self):
         from torch.distributed.fsdp import fully_shard
+        from torch.distributed.fsdp._fully_shard import _fsdp_param
 
+        if (
+            IS_SIMULATED
+        ):  # a backend in Python cannot resize storage; ranks are processes of their own
+            _fsdp_param.free_storage = lambda _: None
         if not any(map(is_sharded, self.parameters())):
             fully_shard(self.net, mesh=self.device_mesh["data_parallel"])
 
