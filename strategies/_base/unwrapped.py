@@ -35,7 +35,6 @@ from lightning.pytorch.strategies import DDPStrategy, Strategy
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities.model_helpers import is_overridden
 from torch import Tensor
-from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from lightning_sgd._inputs.validation import (
@@ -48,14 +47,13 @@ from lightning_sgd._inputs.validation import (
 )
 from lightning_sgd._lightning.checkpoints import CheckpointPath
 from lightning_sgd._lightning.launchers import ProgressLauncher
-from lightning_sgd._lightning.loops import num_stepped_batches
 from lightning_sgd._lightning.model_parallel import materialize, set_device_mesh
 from lightning_sgd._lightning.modules import attached_trainer
 from lightning_sgd._run.checks import check_data_loader, check_folders
-from lightning_sgd._run.log import announce, log_metrics, logger_names
+from lightning_sgd._run.log import announce
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._tensors.distributed import free_gathered_weights
-from lightning_sgd.functional.distributed.traffic import Traffic, all_reduce_traffic
+from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.optimizers._frozen import drop_stale_gradients, note_applied_gradients
 from lightning_sgd.strategies._base.agreement import (
     broadcast_weights,
@@ -86,6 +84,7 @@ from lightning_sgd.strategies._base.requirements import (
     refuse_unsupported,
 )
 from lightning_sgd.strategies._base.saved_weights import SavedWeights
+from lightning_sgd.strategies._base.traffic_log import TrafficLog
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.failures import ExchangeError, is_failed_exchange
 from lightning_sgd.strategies._comm.objects import broadcast
@@ -173,10 +172,7 @@ class UnwrappedStrategy(DDPStrategy, ABC):
         self._checkpoints = RankCheckpoints(self)
         self.common_model: CommonModel | None = None
         self.shared_stop: SharedStop | None = None
-        self._logged = Traffic()
-        self._last_batch = -1
-        self._resumed_at: list[int] = []  # steps of each optimizer before this run
-        self._gradient_bytes = 0  # of all steps of this run, to compare with DDP
+        self._traffic_log = TrafficLog(self)
 
     # Hooks of a subclass.
 
@@ -203,7 +199,7 @@ class UnwrappedStrategy(DDPStrategy, ABC):
         """Reset everything for a new training."""
         self._checkpoints.release_random_states()
         self.shared_stop = None
-        self._logged, self._last_batch = Traffic(), -1
+        self._traffic_log = TrafficLog(self)
         if self.exchange is not None:
             self.exchange.traffic = Traffic()
         self.common_model = self.make_common_model()
@@ -415,8 +411,6 @@ class UnwrappedStrategy(DDPStrategy, ABC):
     def on_train_start(self) -> None:
         """Examine the training, unless a callback did, and write the start message."""
         preflight(self._trainer, self)
-        self._resumed_at = [replica.num_steps for replica in self.replicas]
-        self._gradient_bytes = 0
         if self.exchange is not None:
             self.shared_stop = self.make_shared_stop(self.exchange)
         self._local_gradients = (
@@ -424,34 +418,14 @@ class UnwrappedStrategy(DDPStrategy, ABC):
             if self._replaces_all_reduce and self.is_global_zero
             else None
         )
-        announce(self._trainer, type(self).__name__, "start", f"{self._introduction()}.")
+        announce(
+            self._trainer, type(self).__name__, "start", f"{self._traffic_log.introduction()}."
+        )
 
     @cached_property
     def logs(self) -> str:
         """The metric keys as the start message names them."""
         return ", ".join(dict.fromkeys(f"{key.split('/')[0]}/*" for key in self.metric_keys))
-
-    def _introduction(self) -> str:
-        ranks = (
-            "1 rank, nothing to exchange" if self.exchange is None else f"{self.num_ranks} ranks"
-        )
-        if self._inside is not None:
-            replicas = "1 replica" if self.num_replicas == 1 else f"{self.num_replicas} replicas"
-            ranks += f" in {replicas} of {self._replica_size}{', sharded' * self._is_sharded}"
-        if any(is_lazy(tensor) for replica in self.replicas for tensor in replica.tensors):
-            size = "a number of bytes, known after the first batch,"
-        else:
-            size = format_bytes(sum(replica.num_bytes for replica in self.replicas))
-        if self.exchange is None:
-            alone = self.describe_alone()
-            return f"{ranks}, {size} of {self.exchanged}{alone and f', {alone}'}"
-        logs = f"logs {self.logs} ({logger_names(self._trainer)})"
-        method = (
-            self.describe()
-            if self.num_replicas > 1
-            else self.describe_alone() or "no other replica to exchange with"
-        )
-        return f"{ranks}, {size} of {self.exchanged} each, {method}; {logs}"
 
     # Training.
 
@@ -532,29 +506,12 @@ class UnwrappedStrategy(DDPStrategy, ABC):
         self.after_step(replica)
         note_applied_gradients(optimizer)
         if self.exchange is not None:
-            self._gradient_bytes += replica.num_bytes
-            self._log(self.exchange.traffic)
+            self._traffic_log.after_step(self.exchange.traffic, replica.num_bytes)
         return output
 
     def _update_replica(self, replica: Replica) -> None:
         """Follow layers that were frozen or unfrozen since the last step."""
         replica.update()
-
-    def _log(self, traffic: Traffic) -> None:
-        trainer = self._trainer
-        batch = num_stepped_batches(trainer)
-        # In manual optimization several optimizers may step in one batch, which counts once.
-        if batch == self._last_batch:
-            return
-        self._last_batch = batch
-        traffic.num_steps += 1
-        every: int = trainer.log_every_n_steps  # type: ignore[attr-defined]  # set by a connector
-        if every == 0 or traffic.num_steps % every:
-            return
-        rates = (traffic - self._logged).per_step()
-        values = {f"comm/{name}": rate for name, rate in rates.items()} | self.own_metrics()
-        self._logged = traffic - Traffic()
-        log_metrics(trainer, values, num_uncounted=1)
 
     def on_validation_start(self) -> None:
         """Validate the common model."""
@@ -744,25 +701,7 @@ class UnwrappedStrategy(DDPStrategy, ABC):
         return self._module.trainer
 
     def _conclusion(self) -> str:
-        steps = ", ".join(str(replica.num_steps) for replica in self.replicas)
-        if self.exchange is None:
-            return f"{steps} steps, nothing to exchange."
-        traffic = self.exchange.traffic
-        new = [r.num_steps - old for r, old in zip(self.replicas, self._resumed_at, strict=True)]
-        if any(self._resumed_at):
-            steps += f" steps, {', '.join(map(str, new))} of them in this run"
-        else:
-            steps += " steps"
-        # Per rank, and between replicas: DDP's ring crosses the link of a replica once in each direction.
-        gradients, _ = all_reduce_traffic(self._gradient_bytes, self.num_ranks)
-        where = "" if self._inside is None else " to other replicas"
-        if self._inside is not None and not self._is_sharded:
-            gradients /= self._replica_size
-        return (
-            f"{steps}, {traffic.num_bytes / 1e6:.3g} MB sent by rank 0{where} in {traffic.num_messages} messages "
-            f"({gradients / 1e6:.3g} MB with a gradient all-reduce in every step, as in DDP), waited "
-            f"{traffic.seconds:.2f} s for the other ranks."
-        )
+        return self._traffic_log.conclusion()
 
 
 def refuse_second_gradient(optimizer: Optimizer) -> None:
@@ -775,17 +714,3 @@ def refuse_second_gradient(optimizer: Optimizer) -> None:
         got,
         ONE_GRADIENT,
     )
-
-
-def format_bytes(num_bytes: float) -> str:
-    """Write a number of bytes with a unit.
-
-    Example:
-        >>> [format_bytes(x) for x in (780, 5224, 94_300_000, 12.4e9)]
-        ['0.78 kB', '5.22 kB', '94.3 MB', '12.4 GB']
-    """
-    size, units = num_bytes / 1e3, ["kB", "MB", "GB"]
-    while size >= 999.5 and len(units) > 1:
-        size /= 1e3
-        del units[0]
-    return f"{size:.3g} {units[0]}"

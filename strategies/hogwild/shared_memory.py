@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import Words, expect
-from lightning_sgd.strategies._base.unwrapped import format_bytes
+from lightning_sgd.strategies._base.traffic_log import format_bytes
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 
 MEMORY = "/dev/shm"  # noqa: S108  # no temporary file: the folder of Linux whose files are in memory
