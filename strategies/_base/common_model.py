@@ -108,16 +108,16 @@ class CommonModel(ABC):
     @contextmanager
     def own(self) -> Iterator[None]:
         """Put this rank's own tensors in place for a block, whichever were there before."""
-        if self._own is None:
-            yield
-            return
-        replaced = list(self._own)
-        common = clone_all(replaced)
-        copy_all_(list(self._own), list(self._own.values()))
+        self._trade_places()
         try:
             yield
         finally:
-            copy_all_(replaced, common)
+            self._trade_places()
+
+    def _trade_places(self) -> None:
+        # One tensor at a time, so that saving during validation needs no further copy of the model.
+        for tensor, other in (self._own or {}).items():
+            copy_all_([tensor, other], [other, *clone_all([tensor])])
 
 
 class MeanModel(CommonModel):
