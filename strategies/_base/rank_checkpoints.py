@@ -141,7 +141,8 @@ class RankCheckpoints:
         """Return what no other rank stores."""
         rank, layout, borrowed = self.strategy.global_rank, self._layout, None
         if rank % layout.ranks_per_replica and not layout.is_sharded:
-            params = self.strategy._module.named_parameters(remove_duplicate=False)
+            assert self.strategy.lightning_module is not None
+            params = self.strategy.lightning_module.named_parameters(remove_duplicate=False)
             borrowed = {name for name, param in params if param.requires_grad}
         piece = make_piece(common if rank < layout.ranks_per_replica else None, part, borrowed)
         return {**piece, COMMON: None} if rank else piece

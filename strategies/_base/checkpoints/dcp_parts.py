@@ -46,7 +46,8 @@ _ALLOWED = {
 
 def write_part(folder: Path, tree: Any) -> None:
     """Write each dense tensor as one item, tied ones once, and all else as the item ``structure``."""
-    from torch.distributed.checkpoint import DefaultSavePlanner, FileSystemWriter
+    from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
+    from torch.distributed.checkpoint.filesystem import FileSystemWriter
 
     items: dict[str, Any] = {}
     keys: dict[object, str] = {}

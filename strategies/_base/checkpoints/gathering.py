@@ -45,7 +45,8 @@ def gathered(
     if pieces is None:
         return None
     pieces[0] = {**sent, COMMON: piece[COMMON]}
-    size, common = layout.ranks_per_replica, {}
+    size = layout.ranks_per_replica
+    common: Checkpoint = {}
     parts: list[Checkpoint] = []
     good: list[Piece] = []
     for first in range(0, len(pieces), size):
