@@ -678,6 +678,7 @@ GROUPS: tuple[Group, ...] = (
             "partition_by_label",
         ),
     ),
+    Group(title="Checkpoints", symbols=("export_checkpoint",)),
     Group(title="Parameter groups", symbols=("param_groups",)),
     Group(title="Warnings", symbols=("NoEffectWarning", "OutsideIntendedUseWarning")),
 )
