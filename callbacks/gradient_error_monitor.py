@@ -14,7 +14,8 @@ from torch.nn.parameter import is_lazy
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, warn_outside_intended_use
 from lightning_sgd._run.protocols import GivesVotes, refuse_cut_gradients
-from lightning_sgd._tensors.distributed import full_tensor, reduce_mean, refuse_flattened_model
+from lightning_sgd._tensors.distributed import reduce_mean
+from lightning_sgd._tensors.shards import full_tensor, refuse_flattened_model
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.functional.step_size.biased_sgd import BiasedSGDProblem, expect_problem
 from lightning_sgd.functional.step_size.biased_sgd_plan import biased_sgd_floor

@@ -17,7 +17,8 @@ from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import Words, expect, expect_one_of, expect_whole
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.batches import ModelCall, find_continuous_inputs, value_at
-from lightning_sgd._tensors.distributed import reduce_sum, refuse_sharded_model
+from lightning_sgd._tensors.distributed import reduce_sum
+from lightning_sgd._tensors.shards import refuse_sharded_model
 from lightning_sgd.callbacks._monitoring.extra_batches import (
     draws_from_all_rows,
     load_samples,

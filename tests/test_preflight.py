@@ -24,7 +24,6 @@ from lightning_sgd import (
     ResumableDataLoader,
     TailAveraging,
     TrajectoryRegularization,
-    _preflight,
 )
 from lightning_sgd._run.preflight import HEADING, about_batches, about_schedule, refuse_unequal
 
@@ -139,7 +138,7 @@ def test_a_rank_that_does_not_come_is_told_before_the_timeout(tmp_path, monkeypa
         def on_exception(self, *_):
             (tmp_path / "raised").touch()
 
-    monkeypatch.setattr(_preflight, "PATIENCE", 0.5)
+    monkeypatch.setattr("lightning_sgd._run.preflight.PATIENCE", 0.5)
     run = trainer(tmp_path, callbacks=[Late(), RandomStates()], max_epochs=1, **two_ranks())
     with pytest.raises(Exception, match=r"Rank 0 waited 0\.5 s for the others to begin training"):
         run.fit(Regression(sgd), batches())

@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader
 from lightning_sgd._inputs.validation import expect, expect_one_of, warn_no_effect
 from lightning_sgd._tensors.batches import batch_size_of, loader_batch_size
 from lightning_sgd._tensors.devices import seed_torch
-from lightning_sgd._tensors.distributed import is_sharded
+from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.callbacks._monitoring.extra_batches import (
     LossFunction,
     draws_from_all_rows,

@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 from lightning.pytorch import LightningModule, Trainer
 
-from lightning_sgd._tensors.distributed import refuse_sharded_model
+from lightning_sgd._tensors.shards import refuse_sharded_model
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.gradient_collector import NUM_TIMED, GradientCollector
 from lightning_sgd.callbacks._monitoring.history import TimeSeries

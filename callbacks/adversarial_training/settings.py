@@ -12,7 +12,7 @@ from lightning_sgd._inputs.validation import (
     is_finite_at_least,
     warn_no_effect,
 )
-from lightning_sgd._tensors.distributed import refuse_sharded_model
+from lightning_sgd._tensors.shards import refuse_sharded_model
 from lightning_sgd.callbacks.adversarial_training.adversarial_step import Objective
 from lightning_sgd.functional.adversarial.lp_attack import LpAttack, expect_adversary
 

@@ -18,7 +18,8 @@ from lightning_sgd._inputs.validation import expect
 from lightning_sgd._run.log import log_folder, reporting, save_file
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._system.terminal import printable
-from lightning_sgd._tensors.distributed import free_gathered_weights, gather_numbers, gather_texts
+from lightning_sgd._tensors.distributed import gather_numbers, gather_texts
+from lightning_sgd._tensors.shards import free_gathered_weights
 from lightning_sgd.callbacks._monitoring.gradient_collector import holds_whole_model
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.callbacks.communication_monitor.distance import (

@@ -10,7 +10,8 @@ from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 
-from lightning_sgd._tensors.distributed import gather_numbers, is_sharded, reduce_mean
+from lightning_sgd._tensors.distributed import gather_numbers, reduce_mean
+from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.functional.distributed.flat_buffers import (
     FlatBuffers,
     consensus_distance,

@@ -22,7 +22,8 @@ from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, warn_outside_intended_use
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.batches import clone_batch
-from lightning_sgd._tensors.distributed import reduce_max, reduce_sum, refuse_sharded_model
+from lightning_sgd._tensors.distributed import reduce_max, reduce_sum
+from lightning_sgd._tensors.shards import refuse_sharded_model
 from lightning_sgd.callbacks._monitoring.extra_batches import (
     compute_loss,
     obstacle_to_extra_batches,

@@ -12,7 +12,7 @@ from torch.nn.modules.conv import _ConvNd, _ConvTransposeNd
 from torch.optim import SGD, Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from lightning_sgd._tensors.distributed import full_tensor
+from lightning_sgd._tensors.shards import full_tensor
 from lightning_sgd.functional.layers import is_linear
 from lightning_sgd.functional.optim.mass import mass_coefficients
 from lightning_sgd.functional.spectra.rank_bounds import (

@@ -13,12 +13,8 @@ from torch.optim import Optimizer
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, expect_switch, warn_outside_intended_use
-from lightning_sgd._tensors.distributed import (
-    free_gathered_weights,
-    is_sharded,
-    reduce_sum,
-    refuse_flattened_model,
-)
+from lightning_sgd._tensors.distributed import reduce_sum
+from lightning_sgd._tensors.shards import free_gathered_weights, is_sharded, refuse_flattened_model
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.look_schedule import Sizes
 from lightning_sgd.callbacks._monitoring.monitor import Monitor

@@ -27,7 +27,7 @@ from lightning_sgd._run.log import announce
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import HasReplicas, SharesWeights
 from lightning_sgd._run.tail_start import expect_tail_start, is_before_tail, num_steps_before_tail
-from lightning_sgd._tensors.distributed import refuse_sharded_model
+from lightning_sgd._tensors.shards import refuse_sharded_model
 from lightning_sgd.callbacks._monitoring.worker_results import WorkerResults
 from lightning_sgd.callbacks.tail_averaging.averaged_weights import (
     AveragedWeights,

@@ -21,7 +21,8 @@ from lightning_sgd._inputs.validation import (
     is_finite_at_least,
 )
 from lightning_sgd._run.preflight import steps_left
-from lightning_sgd._tensors.distributed import gather_numbers, reduce_max, refuse_sharded_model
+from lightning_sgd._tensors.distributed import gather_numbers, reduce_max
+from lightning_sgd._tensors.shards import refuse_sharded_model
 from lightning_sgd.callbacks._monitoring.extra_batches import side_effect_free
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.monitor import Monitor

@@ -14,7 +14,7 @@ from torch.optim import LBFGS, SGD, Optimizer
 
 from lightning_sgd._inputs.validation import Words, expect, warn_outside_intended_use
 from lightning_sgd._run.protocols import refuse_cut_gradients
-from lightning_sgd._tensors.distributed import refuse_sharded_model
+from lightning_sgd._tensors.shards import refuse_sharded_model
 from lightning_sgd.callbacks.tail_averaging import TailAveraging
 from lightning_sgd.callbacks.trajectory_regularization import TrajectoryRegularization
 from lightning_sgd.callbacks.weight_rescaling.rescaled_optimizer import KNOWN_STATES, Settings

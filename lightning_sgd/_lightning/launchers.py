@@ -16,7 +16,7 @@ from lightning.pytorch.strategies.launchers import (
 
 from lightning_sgd._lightning.loops import progress_trackers
 from lightning_sgd._lightning.patches import Patches, assign, require
-from lightning_sgd._tensors.distributed import full_tensor, is_sharded
+from lightning_sgd._tensors.shards import full_tensor, is_sharded
 
 if TYPE_CHECKING:
     from subprocess import Popen

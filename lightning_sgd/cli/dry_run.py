@@ -27,7 +27,7 @@ from torch.utils._pytree import tree_leaves
 
 from lightning_sgd._lightning.launchers import launch_as_scripts
 from lightning_sgd._run.preflight import Finding, examine_settings
-from lightning_sgd._tensors.distributed import local_part
+from lightning_sgd._tensors.shards import local_part
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.cli.training import CommandLine, Preview
 

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_sgd._tensors.distributed import AddsUp, is_sharded, local_part, slice_of
+from lightning_sgd._tensors.shards import AddsUp, is_sharded, local_part, slice_of
 from lightning_sgd.functional.optim.kernels import squared_norms
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from lightning_sgd._inputs.validation import (
     is_whole,
     warn_no_effect,
 )
-from lightning_sgd._tensors.distributed import whole_shape
+from lightning_sgd._tensors.shards import whole_shape
 from lightning_sgd.functional.optim.kernels import Lists, portions
 from lightning_sgd.functional.optim.tra import (
     InnerDecay,

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import Optimizer
 
-from lightning_sgd._tensors.distributed import is_flattened, is_sharded
+from lightning_sgd._tensors.shards import is_flattened, is_sharded
 from lightning_sgd.functional.optim.kernels import Lists
 from lightning_sgd.optimizers._shards import local_gradients, local_parts
 

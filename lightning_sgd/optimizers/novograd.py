@@ -16,7 +16,7 @@ from lightning_sgd._inputs.validation import (
     warn_no_effect,
     warn_outside_intended_use,
 )
-from lightning_sgd._tensors.distributed import USE_FSDP2
+from lightning_sgd._tensors.shards import USE_FSDP2
 from lightning_sgd.functional.optim.kernels import squared_norms
 from lightning_sgd.functional.optim.novograd import (
     NovoGradSettings,

@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 
 from lightning_sgd._inputs.arguments import plain_data, plain_group
 from lightning_sgd._inputs.validation import Words, expect, is_finite_at_least
-from lightning_sgd._tensors.distributed import refuse_flattened_model
+from lightning_sgd._tensors.shards import refuse_flattened_model
 
 Settings: TypeAlias = Mapping[str, Any]
 

@@ -14,7 +14,7 @@ from lightning_sgd._inputs.validation import (
     is_finite_at_least,
     warn_no_effect,
 )
-from lightning_sgd._tensors.distributed import USE_FSDP2, is_sharded
+from lightning_sgd._tensors.shards import USE_FSDP2, is_sharded
 from lightning_sgd.functional.optim.kernels import Lists, portions
 from lightning_sgd.functional.optim.signprox import (
     BOUNDS,

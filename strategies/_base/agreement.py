@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
 from lightning_sgd._inputs.validation import Words, expect
-from lightning_sgd._tensors.distributed import is_sharded
+from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
 from lightning_sgd.functional.robust.robust_statistics import majority
 from lightning_sgd.strategies._base.replica import copy_all_

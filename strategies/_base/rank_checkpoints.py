@@ -61,7 +61,11 @@ class RankCheckpoints:
         self.restored_names: frozenset[str] = frozenset()
         self._has_warned_of_missing = False
         self._random_states: PendingRandomStates | None = None
-        self._started = time.time()
+        self._started = 0.0
+
+    def begin(self) -> None:
+        """Note that a run has connected its ranks, and may load a checkpoint next."""
+        self.is_awaited, self._started = True, time.time()
 
     @property
     def _layout(self) -> Layout:

@@ -9,7 +9,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from lightning_sgd._inputs.validation import Words, expect, is_whole
-from lightning_sgd._tensors.distributed import is_sharded
+from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.strategies._comm.collectives import new_group
 
 if TYPE_CHECKING:

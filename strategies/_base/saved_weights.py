@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from lightning_sgd._tensors.batches import tensors_in
-from lightning_sgd._tensors.distributed import is_sharded, local_part
+from lightning_sgd._tensors.shards import is_sharded, local_part
 
 _TRAINER_STATE = ("optimizer_states", "callbacks", "loops", "hyper_parameters")
 

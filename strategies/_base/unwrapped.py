@@ -52,7 +52,7 @@ from lightning_sgd._lightning.modules import attached_trainer
 from lightning_sgd._run.checks import check_data_loader, check_folders
 from lightning_sgd._run.log import announce
 from lightning_sgd._run.preflight import preflight
-from lightning_sgd._tensors.distributed import free_gathered_weights
+from lightning_sgd._tensors.shards import free_gathered_weights
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.optimizers._frozen import drop_stale_gradients, note_applied_gradients
 from lightning_sgd.strategies._base.agreement import (
@@ -344,7 +344,7 @@ class UnwrappedStrategy(DDPStrategy, ABC):
         if may_shard and self._mesh is not None:
             set_device_mesh(self._module, self._mesh)
         check_folders(self._trainer)
-        self._checkpoints.is_awaited = True
+        self._checkpoints.begin()
 
     def setup(self, trainer: Trainer) -> None:
         """Create process groups and prepare the training."""

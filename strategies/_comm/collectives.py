@@ -22,7 +22,8 @@ from torch.distributed.distributed_c10d import (
     _world,
 )
 
-from lightning_sgd._tensors.distributed import MAX_BYTES, gather, gather_bytes, is_sharded
+from lightning_sgd._tensors.distributed import MAX_BYTES, gather, gather_bytes
+from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers
 from lightning_sgd.functional.distributed.traffic import (
     Traffic,

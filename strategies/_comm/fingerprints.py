@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._tensors.devices import to_host
-from lightning_sgd._tensors.distributed import local_part
+from lightning_sgd._tensors.shards import local_part
 
 ROW_WORDS = 1021
 """Row length of a checksum, in 32-bit words. Odd, so that flipping every sign bit changes the sum."""

@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from lightning_sgd._tensors.distributed import is_sharded
+from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, distance, real
 from lightning_sgd.functional.distributed.outer_optimizer import (
     MakeOptimizer,

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_sgd._tensors.distributed import declare_slice
+from lightning_sgd._tensors.shards import declare_slice
 from lightning_sgd.functional.distributed.flat_buffers import same_tensors
 from lightning_sgd.functional.distributed.flat_gradients import expect_dense
 from lightning_sgd.functional.distributed.sharded_step import SliceTable, slice_bounds

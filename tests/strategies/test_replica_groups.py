@@ -42,7 +42,7 @@ from lightning_sgd import (
     OverlapLocalSGDStrategy,
     SignFlip,
 )
-from lightning_sgd._tensors.distributed import local_part
+from lightning_sgd._tensors.shards import local_part
 from lightning_sgd.catalogue import plugins
 
 pytestmark = [

@@ -9,7 +9,7 @@ import torch
 from lightning.pytorch import Callback, LightningModule
 from torch.distributed.fsdp import fully_shard
 
-from lightning_sgd._tensors.distributed import free_gathered_weights
+from lightning_sgd._tensors.shards import free_gathered_weights
 from support.rank_processes import run_as_torchrun
 from support.sharding import whole
 from support.training import loss_of, trainer

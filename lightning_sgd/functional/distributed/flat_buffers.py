@@ -9,7 +9,7 @@ from itertools import accumulate
 import torch
 from torch import Tensor
 
-from lightning_sgd._tensors.distributed import is_sharded, local_part
+from lightning_sgd._tensors.shards import is_sharded, local_part
 from lightning_sgd.functional.precision import accumulation_dtype
 
 HEADER = 2

@@ -23,7 +23,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_sgd._inputs.validation import Words, expect, expect_one_of, is_finite_at_least
-from lightning_sgd._tensors.distributed import LocalRows, first_row, is_sharded, rows_of
+from lightning_sgd._tensors.shards import LocalRows, first_row, is_sharded, rows_of
 from lightning_sgd.functional.distributed.flat_buffers import elements, real, same_tensors
 from lightning_sgd.functional.precision import accumulation_dtype
 

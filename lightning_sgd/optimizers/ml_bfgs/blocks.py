@@ -9,7 +9,7 @@ from typing import Literal, TypeAlias
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import Words, expect, expect_one_of
-from lightning_sgd._tensors.distributed import whole_shape
+from lightning_sgd._tensors.shards import whole_shape
 
 BlockRule: TypeAlias = Literal["single", "layer", "auto"]
 Blocks: TypeAlias = BlockRule | list[list[str]]

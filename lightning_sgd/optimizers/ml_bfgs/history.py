@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import expect
-from lightning_sgd._tensors.distributed import AddsUp
+from lightning_sgd._tensors.shards import AddsUp
 from lightning_sgd.functional.optim.kernels import converted
 from lightning_sgd.functional.optim.ml_bfgs import multiply_rows
 from lightning_sgd.optimizers._shards import (

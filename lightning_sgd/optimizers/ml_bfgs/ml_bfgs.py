@@ -20,7 +20,7 @@ from lightning_sgd._inputs.validation import (
     is_number,
     warn_no_effect,
 )
-from lightning_sgd._tensors.distributed import USE_FSDP2
+from lightning_sgd._tensors.shards import USE_FSDP2
 from lightning_sgd.functional.optim.kernels import portions
 from lightning_sgd.functional.optim.momentum_steps import (
     fused_sgd_works,

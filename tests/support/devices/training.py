@@ -17,7 +17,7 @@ from lightning.pytorch.plugins import MixedPrecision
 from lightning.pytorch.strategies import DDPStrategy, SingleDeviceStrategy
 
 import lightning_sgd
-from lightning_sgd._tensors.distributed import full_tensor, is_sharded
+from lightning_sgd._tensors.shards import full_tensor, is_sharded
 from support.devices import DEVICE, IS_SIMULATED, KIND, nccl, stream
 from support.rank_processes import run_as_torchrun
 from support.waiting import HANG_TIMEOUT
