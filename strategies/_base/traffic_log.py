@@ -48,7 +48,7 @@ class TrafficLog:
         if strategy.exchange is None:
             alone = strategy.describe_alone()
             return f"{ranks}, {size} of {strategy.exchanged}{alone and f', {alone}'}"
-        logs = f"logs {strategy.logs} ({logger_names(strategy._trainer)})"
+        logs = f"logs {strategy.logs} ({logger_names(strategy._module.trainer)})"
         method = (
             strategy.describe()
             if strategy.num_replicas > 1
@@ -60,7 +60,7 @@ class TrafficLog:
         """Count an optimizer step, and log the traffic if that is due."""
         strategy = self.strategy
         self._gradient_bytes += gradient_bytes
-        trainer = strategy._trainer
+        trainer = strategy._module.trainer
         batch = num_stepped_batches(trainer)
         # In manual optimization several optimizers may step in one batch, which counts once.
         if batch == self._last_batch:
