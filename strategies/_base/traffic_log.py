@@ -11,6 +11,8 @@ from lightning_sgd._run.log import log_metrics, logger_names
 from lightning_sgd.functional.distributed.traffic import Traffic, all_reduce_traffic
 
 if TYPE_CHECKING:
+    from lightning.pytorch import Trainer
+
     from lightning_sgd.strategies._base.unwrapped import UnwrappedStrategy
 
 
@@ -23,6 +25,12 @@ class TrafficLog:
         self._last_batch = -1
         self._resumed_at: list[int] = []  # steps of each optimizer before this run
         self._gradient_bytes = 0  # of all steps of this run, to compare with DDP
+
+    @property
+    def _trainer(self) -> Trainer:
+        module = self.strategy.lightning_module
+        assert module is not None
+        return module.trainer
 
     def introduction(self) -> str:
         """Return the start message, and count from here."""
@@ -48,7 +56,7 @@ class TrafficLog:
         if strategy.exchange is None:
             alone = strategy.describe_alone()
             return f"{ranks}, {size} of {strategy.exchanged}{alone and f', {alone}'}"
-        logs = f"logs {strategy.logs} ({logger_names(strategy._module.trainer)})"
+        logs = f"logs {strategy.logs} ({logger_names(self._trainer)})"
         method = (
             strategy.describe()
             if strategy.num_replicas > 1
@@ -60,7 +68,7 @@ class TrafficLog:
         """Count an optimizer step, and log the traffic if that is due."""
         strategy = self.strategy
         self._gradient_bytes += gradient_bytes
-        trainer = strategy._module.trainer
+        trainer = self._trainer
         batch = num_stepped_batches(trainer)
         # In manual optimization several optimizers may step in one batch, which counts once.
         if batch == self._last_batch:
