@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+import torch
 from lightning.fabric.strategies.launchers.multiprocessing import _disable_module_memory_sharing
 from lightning.pytorch import Trainer
 from lightning.pytorch.accelerators import CPUAccelerator
@@ -15,6 +16,7 @@ from lightning.pytorch.strategies.launchers import (
 )
 
 from lightning_sgd._lightning.loops import progress_trackers
+from lightning_sgd._lightning.model_parallel import materialize
 from lightning_sgd._lightning.patches import Patches, assign, require
 from lightning_sgd._tensors.shards import full_tensor, is_sharded
 
@@ -34,6 +36,7 @@ class ProgressLauncher(_MultiProcessingLauncher):
         # An override of a method that Lightning has renamed would silently never run.
         require(_MultiProcessingLauncher, "_wrapping_function")
         require(_MultiProcessingLauncher, "_collect_rank_zero_results")
+        require(_MultiProcessingLauncher, "_recover_results_in_main_process")
         super().__init__(*args, **kwargs)
 
     def _wrapping_function(self, *args: Any, **kwargs: Any) -> None:
@@ -57,6 +60,11 @@ class ProgressLauncher(_MultiProcessingLauncher):
             if any(map(is_sharded, trainer.lightning_module.parameters())):
                 patches.wrap(trainer.lightning_module, "state_dict", with_full_tensors)
             return super()._collect_rank_zero_results(trainer, results)
+
+    def _recover_results_in_main_process(self, worker_output: Any, trainer: Trainer) -> None:
+        if worker_output.weights_path is not None:  # which a module on the meta device would ignore
+            materialize(trainer.lightning_module, torch.device("cpu"))
+        super()._recover_results_in_main_process(worker_output, trainer)
 
     def get_extra_results(self, trainer: Trainer) -> dict[str, Any]:
         """Return what Lightning sends back, and the progress."""

@@ -447,3 +447,20 @@ def test_ranks_per_replica_is_checked(value):
 def test_agreement_is_between_single_ranks():
     with pytest.raises(ValueError, match="1 with exchange='gathered'"):
         ByzantineStrategy(exchange="gathered", ranks_per_replica=2)
+
+
+@pytest.mark.ranks
+def test_forked_ranks_return_weights_to_a_module_on_the_meta_device(tmp_path):
+    class Constant(Sharded):
+        def on_fit_end(self):
+            for param in self.parameters():
+                param.detach().fill_(3)
+
+    strategy = LocalSGDStrategy(ranks_per_replica=2, **FORK)
+    run = trainer(
+        tmp_path, devices=2, strategy=strategy, max_steps=1, use_distributed_sampler=False
+    )
+    with run.init_module(empty_init=True):
+        module = Constant()
+    run.fit(module, loader(0, 1))
+    assert (flat(module) == 3).all()
