@@ -11,7 +11,7 @@ from functools import partial
 COUNT = {"": 1.0, "k": 1e3, "m": 1e6, "b": 1e9, "t": 1e12}
 SECONDS = {"": 1.0, "s": 1.0, "ms": 1e-3, "us": 1e-6}
 BITS = {"": 1.0, "kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
-BYTES = {"": 1.0, "mb": 1e6, "gb": 1e9, "gib": 2.0**30}
+BYTES = {"mb": 1e6, "gb": 1e9, "gib": 2.0**30}
 OPTIONS = (
     ("samples", COUNT, 1, "50M", "total training samples over all epochs"),
     ("parameters", COUNT, 1, "25.6M", "trainable parameters"),
@@ -67,5 +67,6 @@ def read_quantity(text: str, units: Mapping[str, float], least: int) -> float:
     if not (0 < value < math.inf and value >= least and is_whole):
         what = f"an integer of at least {least}" if least else "a positive number"
         known = ", ".join(filter(None, units))
-        raise argparse.ArgumentTypeError(f"expected {what}, alone or with {known}, got '{text}'")
+        alone = ", alone or" if "" in units else ""
+        raise argparse.ArgumentTypeError(f"expected {what}{alone} with {known}, got '{text}'")
     return int(value) if least else value

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from lightning_sgd._tensors.shards import is_sharded
@@ -129,11 +130,14 @@ class DelayedRounds:
         if (arrived := self.travelling) is not None and not arrived.is_pending:
             state["fragment"] = arrived.fragment
             state["positions"] = positions(arrived.tensors, self.replica.tensors)
-            # By parameter, so that the state can be sharded anew.
-            state["means"] = [
-                fragment_to_save(view, tensor, arrived.fragment, self.num_fragments)
-                for view, tensor in zip(arrived.mean.views, arrived.tensors, strict=True)
-            ]
+            if any(map(is_sharded, arrived.tensors)):
+                # By parameter, so that the state can be sharded anew.
+                state["means"] = [
+                    fragment_to_save(view, tensor, arrived.fragment, self.num_fragments)
+                    for view, tensor in zip(arrived.mean.views, arrived.tensors, strict=True)
+                ]
+            else:
+                state["mean"] = arrived.mean.buffers
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> bool:
@@ -145,20 +149,30 @@ class DelayedRounds:
             indices = state["positions"] if "positions" in state else range(state["num_tensors"])
             tensors, fragment = [tensors[index] for index in indices], state["fragment"]
             begun, mean = self._buffers(tensors, fragment), self._buffers(tensors, fragment)
-            if "means" in state:
-                pairs = zip(state["means"], tensors, strict=True)
+            if "means" in state or any(map(is_sharded, tensors)):
+                saved = state.get("means") or self._by_parameter(state["mean"], tensors, fragment)
+                pairs = zip(saved, tensors, strict=True)
                 copy_all_(
                     mean.views,
                     [saved_fragment(*pair, fragment, self.num_fragments) for pair in pairs],
                 )
-            elif any(map(is_sharded, tensors)):
-                return True  # flat buffers do not fit shards; the displacement counts in the next round
             else:
                 fill_(mean, state["mean"])
             # On another number of ranks all go on from the mean of the models, and so began at their mean.
             fill_(begun, mean.buffers)
             self.travelling = Travelling(fragment=fragment, tensors=tensors, begun=begun, mean=mean)
         return True
+
+    def _by_parameter(
+        self, buffers: Sequence[Tensor], tensors: Sequence[Tensor], fragment: int
+    ) -> list[Tensor]:
+        """Split the flat buffers of an unsharded run into the full fragments of sharded parameters."""
+        whole = [torch.empty(x.shape, dtype=x.dtype, device="meta") for x in tensors]
+        by_dtype = {buffer.dtype: buffer for buffer in buffers}
+        return [
+            by_dtype[view.dtype][int(view.storage_offset()) :][: view.numel()].view(view.shape)
+            for view in self._buffers(whole, fragment).views
+        ]
 
     def own_state(self) -> list[Tensor]:
         """Return this rank's values when the travelling fragment began to travel."""

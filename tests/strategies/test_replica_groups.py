@@ -464,3 +464,18 @@ def test_forked_ranks_return_weights_to_a_module_on_the_meta_device(tmp_path):
         module = Constant()
     run.fit(module, loader(0, 1))
     assert (flat(module) == 3).all()
+
+
+@pytest.mark.ranks
+@pytest.mark.filterwarnings("ignore::UserWarning")  # about the layout and the data loader
+def test_a_pending_round_of_an_unsharded_run_arrives_on_shards(tmp_path):
+    class Save(Callback):
+        def on_train_batch_end(self, trainer, *_):
+            if trainer.global_step == 3:
+                trainer.save_checkpoint(tmp_path / "middle.ckpt")
+
+    strategy = partial(OverlapLocalSGDStrategy, outer_optimizer="nesterov", fragments=2)
+    settings = {"max_epochs": 1, "limit_val_batches": 0}
+    train(tmp_path, 2, strategy, callbacks=[Save()], **settings)
+    runs = [(of_two(strategy), module) for module in (Sharded, Whole)]
+    assert_same_run(*train_each(tmp_path, 2, runs, resume=tmp_path / "middle.ckpt", **settings))
