@@ -92,7 +92,7 @@ def refuse_other_shards(module: nn.Module, mesh: DeviceMesh | None, name: str) -
             expect(
                 False,
                 "model",
-                f"sharded along dimension 0 over the ranks of one replica, {ranks}",
+                f"sharded along dimension 0 over the ranks of one replica, {ranks or 'in `configure_model`'}",
                 got,
                 remedy,
             )

@@ -1,4 +1,4 @@
-"""Every strategy of the catalogue with a model that is sharded already."""
+"""Every strategy of the catalogue with a sharded model."""
 
 from __future__ import annotations
 
@@ -8,9 +8,12 @@ from functools import partial
 import pytest
 from support.processes import run_ranks
 from support.rank_processes import free_port
+from support.replica_training import Sharded, assert_same_run, train
 from support.sharding import torchrun
 from support.strategy_training import sgd
 from support.training import Regression, batches, trainer
+
+from lightning_sgd.catalogue import plugins
 
 
 def refusal(make, folder, port, rank):
@@ -29,9 +32,34 @@ def refusal(make, folder, port, rank):
     return "not refused"
 
 
+def strategies(*, averaging):
+    names = ("GossipPGAStrategy", "LocalSGDStrategy", "OverlapLocalSGDStrategy")
+    chosen = [each for each in plugins("strategy") if (each.name in names) == averaging]
+    return pytest.mark.parametrize("plugin", chosen, ids=lambda each: each.name)
+
+
 @pytest.mark.ranks
 @pytest.mark.compatible("sharded parameters: FSDP2", "refused")
-def test_sharded_parameters_are_refused(make, tmp_path):
+@strategies(averaging=False)
+def test_sharded_parameters_are_refused(plugin, make, tmp_path):
     (said,) = run_ranks(partial(refusal, make, tmp_path, free_port()), 1, tmp_path)
     assert said.startswith("Expected `model` to be made of plain tensors, got ['DTensor', ")
-    assert said.endswith("needs every rank to hold the whole module, unwrapped.")
+    assert "needs every rank to hold the whole module, unwrapped." in said
+
+
+@pytest.mark.ranks
+@strategies(averaging=True)
+def test_shards_on_a_mesh_of_the_user_are_refused(plugin, make, tmp_path):
+    (said,) = run_ranks(partial(refusal, make, tmp_path, free_port()), 1, tmp_path)
+    assert said.startswith("Expected `model` to be sharded along dimension 0 over the ranks of one")
+    assert 'mesh=self.device_mesh["data_parallel"])` in `configure_model`' in said
+
+
+@pytest.mark.ranks
+@pytest.mark.compatible("sharded parameters: FSDP2")
+@strategies(averaging=True)
+def test_a_sharded_replica_equals_one_rank(plugin, make, tmp_path):
+    """``test_replica_groups.py`` has several replicas."""
+    make = partial(make, start_method="popen")
+    sharded = train(tmp_path, 2, partial(make, ranks_per_replica=2), Sharded, max_epochs=1)
+    assert_same_run(sharded, train(tmp_path, 1, make, max_epochs=1))
