@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
 
 import torch
 import torch.distributed as dist
@@ -18,6 +19,9 @@ from lightning_sgd.functional.distributed.flat_buffers import (
     distance,
     elements,
 )
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
 
 CHUNK = 2**22
 """Number of elements that are held in float64 and reduced at a time."""
@@ -41,7 +45,7 @@ def distance_between_models(trainer: Trainer, pl_module: LightningModule) -> flo
 
 def ranks_with_same_shards(pl_module: LightningModule) -> dist.ProcessGroup | None:
     """Return the group of this rank's counterparts if FSDP2 shards each replica, else ``None``."""
-    mesh = pl_module.device_mesh
+    mesh: DeviceMesh | None = getattr(pl_module, "device_mesh", None)
     has_replicas = mesh is not None and "replica" in (mesh.mesh_dim_names or ())
     if mesh is None or not has_replicas or not any(map(is_sharded, pl_module.parameters())):
         return None
