@@ -1,0 +1,1 @@
+"""``lightning-sgd study``: tuned comparisons of methods and their controls, and the workloads they run on."""
