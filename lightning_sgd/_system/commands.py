@@ -26,6 +26,7 @@ OWN_COMMANDS = {
     "scan": "screen a classifier for backdoors using input noise",
     "plan": "recommend a strategy, period, batch size and learning rate for your cluster",
     "reproduce": "rerun the experiments that test the papers' claims",
+    "study": "compare tuned methods with their controls, on our workloads or on your model",
     "doctor": "check versions, known problems, this machine, and a config",
     "complete": "print a bash completion script",
 }

@@ -20,6 +20,9 @@ from lightning_sgd.catalogue import Kind
 from lightning_sgd.cli.errors import UsageError, did_you_mean
 from lightning_sgd.cli.plan_options import add_options
 
+DATA_HELP = (
+    "folder of Fashion-MNIST's IDX files (default: that of Debian's dataset-fashion-mnist)"
+)
 SECONDS_FOR_RANK_ZERO = 10
 """How long other ranks hold back a usage error, so that each node prints it once."""
 
@@ -143,6 +146,7 @@ def _own_parser() -> argparse.ArgumentParser:
     made["plan"].add_argument("--json", action="store_true", dest="as_json", help=json_help)
     made["plan"].set_defaults(run=_plan)
     _add_reproduce(made["reproduce"])
+    _add_study(made["study"])
     config_help = "also check this `fit` config, with a dry run of two steps"
     made["doctor"].add_argument("--config", metavar="FILE", help=config_help)
     skip_help = "only instantiate the config; plug-ins and memory are not checked"
@@ -180,6 +184,18 @@ def _add_reproduce(parser: argparse.ArgumentParser) -> None:
     add("--output", metavar="DIR", type=Path, default="runs/reproductions", help=text)
     add("--jobs", metavar="N", type=int, default=1, help="parallel experiments (default: 1)")
     parser.set_defaults(run=_reproduce)
+
+
+def _add_study(parser: argparse.ArgumentParser) -> None:
+    parser.epilog = "Safe to interrupt: finished runs are kept, and the same command resumes."
+    add = parser.add_argument
+    text = "your own study files, or names of built-in studies (default: all built-in ones)"
+    add("studies", metavar="STUDY", nargs="*", help=text)
+    add("--data", metavar="DIR", type=Path, help=DATA_HELP)
+    text = "output folder (default: %(default)s)"
+    add("--output", metavar="DIR", type=Path, default="runs/study", help=text)
+    add("--jobs", metavar="N", type=int, default=1, help="parallel runs (default: 1)")
+    parser.set_defaults(run=_study)
 
 
 def _versions() -> str:
@@ -238,6 +254,12 @@ def _reproduce(**given: Any) -> None:
     from lightning_sgd.cli.reproduce import reproduce
 
     reproduce(**given)
+
+
+def _study(**given: Any) -> None:
+    from lightning_sgd.cli.study import study
+
+    study(**given)
 
 
 def _completion(own: Mapping[str, argparse.ArgumentParser]) -> None:

@@ -22,8 +22,63 @@ NUM_CLASSES = 10
 BatchFormat: TypeAlias = Literal["tuple", "dict"]
 
 
+class ImagesInMemory(ResumableDataModule):
+    """Dataloaders for three data sets that a subclass makes in ``setup``."""
+
+    train_set: DigitsDataset
+    val_set: DigitsDataset
+    test_set: DigitsDataset
+    batch_size: int
+    seed: int
+    partition_skew: float | None
+    batch_format: BatchFormat = "tuple"
+    num_workers: int = 0
+
+    def train_dataloader(self) -> ResumableDataLoader[Batch]:
+        """Return the training dataloader, shuffled deterministically per epoch."""
+        dataset, (num_ranks, rank) = self.train_set, self._ranks()
+        if self.partition_skew is not None:
+            dataset, num_ranks, rank = self._own_part(num_ranks, rank), 1, 0
+        # Lightning leaves a DistributedSampler alone and tells it the number of the epoch.
+        sampler: DistributedSampler[int] = DistributedSampler(
+            dataset, num_replicas=num_ranks, rank=rank, seed=self.seed
+        )
+        loader = ResumableDataLoader(dataset, sampler=sampler, **self._loader_settings())
+        return self._resumed(loader)
+
+    def val_dataloader(self) -> DataLoader[Batch]:
+        """Return the validation dataloader."""
+        return DataLoader(self.val_set, **self._loader_settings())
+
+    def test_dataloader(self) -> DataLoader[Batch]:
+        """Return the test dataloader."""
+        return DataLoader(self.test_set, **self._loader_settings())
+
+    def predict_dataloader(self) -> DataLoader[Batch]:
+        """Return the test dataloader for prediction."""
+        return self.test_dataloader()
+
+    def _own_part(self, num_ranks: int, rank: int) -> DigitsDataset:
+        assert self.partition_skew is not None
+        if num_ranks == 1:
+            warn_no_effect("`partition_skew` has no effect on one rank, which owns all data.")
+        generator = torch.Generator().manual_seed(self.seed)
+        labels = self.train_set.labels
+        own = partition_by_label(labels, num_ranks, self.partition_skew, generator)[rank]
+        return DigitsDataset(self.train_set.images[own], labels[own], self.batch_format)
+
+    def _loader_settings(self) -> dict[str, Any]:
+        return {
+            "batch_size": self.batch_size,
+            "num_workers": self.num_workers,
+            "collate_fn": _as_it_is,
+            # An own generator, because every iterator draws a seed for its workers.
+            "generator": torch.Generator(),
+        }
+
+
 @check_arguments
-class DigitsDataModule(ResumableDataModule):
+class DigitsDataModule(ImagesInMemory):
     """The 1797 handwritten digits of scikit-learn, 8×8 pixels in [0, 1], ten classes.
 
     A batch is ``(images, labels)`` or ``{"image": images, "label": labels}``, with float32 images of shape (n, 1, 8, 8)
@@ -94,48 +149,6 @@ class DigitsDataModule(ResumableDataModule):
         self.train_set = DigitsDataset(images[train], noisy, self.batch_format)
         self.val_set = DigitsDataset(images[val], labels[val], self.batch_format)
         self.test_set = DigitsDataset(images[test], labels[test], self.batch_format)
-
-    def train_dataloader(self) -> ResumableDataLoader[Batch]:
-        """Return the training dataloader, shuffled deterministically per epoch."""
-        dataset, (num_ranks, rank) = self.train_set, self._ranks()
-        if self.partition_skew is not None:
-            dataset, num_ranks, rank = self._own_part(num_ranks, rank), 1, 0
-        # Lightning leaves a DistributedSampler alone and tells it the number of the epoch.
-        sampler: DistributedSampler[int] = DistributedSampler(
-            dataset, num_replicas=num_ranks, rank=rank, seed=self.seed
-        )
-        loader = ResumableDataLoader(dataset, sampler=sampler, **self._loader_settings())
-        return self._resumed(loader)
-
-    def val_dataloader(self) -> DataLoader[Batch]:
-        """Return the validation dataloader."""
-        return DataLoader(self.val_set, **self._loader_settings())
-
-    def test_dataloader(self) -> DataLoader[Batch]:
-        """Return the test dataloader."""
-        return DataLoader(self.test_set, **self._loader_settings())
-
-    def predict_dataloader(self) -> DataLoader[Batch]:
-        """Return the test dataloader for prediction."""
-        return self.test_dataloader()
-
-    def _own_part(self, num_ranks: int, rank: int) -> DigitsDataset:
-        assert self.partition_skew is not None
-        if num_ranks == 1:
-            warn_no_effect("`partition_skew` has no effect on one rank, which owns all data.")
-        generator = torch.Generator().manual_seed(self.seed)
-        labels = self.train_set.labels
-        own = partition_by_label(labels, num_ranks, self.partition_skew, generator)[rank]
-        return DigitsDataset(self.train_set.images[own], labels[own], self.batch_format)
-
-    def _loader_settings(self) -> dict[str, Any]:
-        return {
-            "batch_size": self.batch_size,
-            "num_workers": self.num_workers,
-            "collate_fn": _as_it_is,
-            # An own generator, because every iterator draws a seed for its workers.
-            "generator": torch.Generator(),
-        }
 
     def _validate(self) -> None:
         for argument in ("batch_size", "num_val", "num_test"):

@@ -1,0 +1,135 @@
+"""The data of the workloads: Fashion-MNIST, and text as bytes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+
+from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import InputError, expect, expect_whole
+from lightning_sgd.data._resumable_module import ResumableDataModule
+from lightning_sgd.data.digits import DigitsDataset, ImagesInMemory
+from lightning_sgd.data.resumable import ResumableDataLoader
+from lightning_sgd.study.idx import DEBIAN_FOLDER, read_split
+
+NUM_FOLDS = 20
+"""One of this many text samples validates, and another tests."""
+
+
+@check_arguments
+class IDXDataModule(ImagesInMemory):
+    """Fashion-MNIST, or any images in MNIST's four IDX files, as batches ``(images, labels)``.
+
+    Images have shape (n, 1, height, width) and values in [0, 1]. The last ``num_val`` training images are held out for
+    validation. The global seed at construction decides the order of the others and their partition.
+
+    Args:
+        folder: Folder of the files, which may be gzipped.
+        batch_size: Training samples per batch and rank.
+        num_val: Number of validation samples.
+        partition_skew: Give each rank a fixed partition, of which this fraction is assigned by label.
+
+    Raises:
+        ValueError: If an argument is out of range, or a file is missing or damaged.
+    """
+
+    def __init__(
+        self,
+        folder: str = DEBIAN_FOLDER,
+        batch_size: int = 128,
+        num_val: int = 5000,
+        partition_skew: float | None = None,
+    ) -> None:
+        super().__init__()
+        expect_whole(batch_size, 1, "batch_size", "It is a number of samples.")
+        is_fraction = partition_skew is None or 0 <= partition_skew <= 1
+        expect(is_fraction, "partition_skew", "in [0, 1]", partition_skew, "0 is IID.")
+        self.batch_size, self.partition_skew = batch_size, partition_skew
+        self.seed = torch.initial_seed() % 2**32
+        # Here and not in `setup`: forked ranks then share one copy.
+        (images, labels), (test_images, test_labels) = (
+            read_split(folder, "train"),
+            read_split(folder, "t10k"),
+        )
+        expected = f"from 1 to {len(labels) - 1}"
+        expect(0 < num_val < len(labels), "num_val", expected, num_val, "Leave some for training.")
+        pixels = images.unsqueeze(1).float().div_(255)
+        self.train_set = DigitsDataset(pixels[:-num_val], labels[:-num_val])
+        self.val_set = DigitsDataset(pixels[-num_val:], labels[-num_val:])
+        self.test_set = DigitsDataset(test_images.unsqueeze(1) / 255, test_labels)
+
+    def val_dataloader(self) -> DataLoader[Any]:
+        """Return the validation dataloader."""
+        return DataLoader(self.val_set, **self._loader_settings() | {"batch_size": 500})
+
+    def test_dataloader(self) -> DataLoader[Any]:
+        """Return the test dataloader."""
+        return DataLoader(self.test_set, **self._loader_settings() | {"batch_size": 500})
+
+
+@check_arguments
+class TextDataModule(ResumableDataModule):
+    """A text in non-overlapping pieces, as batches ``(bytes, next_bytes)`` of shape (n, ``length``).
+
+    Of every 20 pieces, one is held out for validation and one for testing. The global seed at construction decides the
+    order of the others.
+
+    Args:
+        path: A text file, read as bytes. By default, the language reference that ships with Python.
+        batch_size: Training samples per batch and rank.
+        length: Bytes per sample.
+
+    Raises:
+        ValueError: If an argument is out of range, or the file is unreadable or too short.
+    """
+
+    def __init__(self, path: str | None = None, batch_size: int = 16, length: int = 32) -> None:
+        super().__init__()
+        expect_whole(batch_size, 1, "batch_size", "It is a number of samples.")
+        expect_whole(length, 1, "length", "It is a number of bytes.")
+        self.batch_size, self.seed = batch_size, torch.initial_seed() % 2**32
+        text, least = _read_text(path), NUM_FOLDS * (length + 1)
+        if len(text) < least:
+            raise InputError(f"Expected {least} bytes or more in '{path}', got {len(text)}.")
+        tokens = torch.frombuffer(bytearray(text), dtype=torch.uint8).long()
+        pieces = tokens.unfold(0, length + 1, length + 1)
+        fold = torch.arange(len(pieces)) % NUM_FOLDS
+        self.train_set, self.val_set, self.test_set = (
+            TensorDataset(pieces[rows, :-1], pieces[rows, 1:])
+            for rows in (fold > 1, fold == 0, fold == 1)
+        )
+
+    def train_dataloader(self) -> ResumableDataLoader[tuple[Tensor, ...]]:
+        """Return the training dataloader, shuffled deterministically per epoch."""
+        sampler: DistributedSampler[int] = DistributedSampler(
+            self.train_set, *self._ranks(), seed=self.seed
+        )
+        loader = ResumableDataLoader(
+            self.train_set, self.batch_size, sampler=sampler, generator=torch.Generator()
+        )
+        return self._resumed(loader)
+
+    def val_dataloader(self) -> DataLoader[tuple[Tensor, ...]]:
+        """Return the validation dataloader."""
+        return DataLoader(self.val_set, 64, generator=torch.Generator())
+
+    def test_dataloader(self) -> DataLoader[tuple[Tensor, ...]]:
+        """Return the test dataloader."""
+        return DataLoader(self.test_set, 64, generator=torch.Generator())
+
+
+def _read_text(path: str | None) -> bytes:
+    if path is None:
+        from pydoc_data.topics import topics
+
+        # Topics repeat each other's paragraphs, which would leak into the test set.
+        paragraphs = (part for name in sorted(topics) for part in topics[name].split("\n\n"))
+        return "\n\n".join(dict.fromkeys(paragraphs)).encode()
+    try:
+        return Path(path).expanduser().read_bytes()
+    except OSError as error:
+        raise InputError(f"Cannot read the text '{path}' ({error.strerror}).") from error

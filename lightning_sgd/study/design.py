@@ -1,0 +1,160 @@
+"""A study file: which methods to compare on which config, and what to tune."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from difflib import get_close_matches
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+from lightning_sgd._inputs.validation import InputError
+from lightning_sgd.study.configs import Config, overridden, read_config, read_mapping
+from lightning_sgd.study.idx import DEBIAN_FOLDER
+
+BUILT_IN = Path(__file__).parent / "studies"
+IDX_DATA = "lightning_sgd.study.data.IDXDataModule"
+STUDY_KEYS: Mapping[str, Any] = {
+    "config": str,
+    "overrides": dict,
+    "methods": dict,
+    "validation_metric": str,
+    "test_metric": str,
+    "mode": str,
+    "num_seeds": int,
+    "target": (int, float),
+    "threshold": (int, float),
+    "columns": dict,
+}
+METHOD_KEYS: Mapping[str, Any] = {"overrides": dict, "tune": dict, "control": str, "like": str}
+
+
+@dataclass(frozen=True)
+class Method:
+    """One row of a study's table.
+
+    Attributes:
+        overrides: Dotted keys of the config, and their values.
+        tune: Dotted keys, and the values to try; all combinations run.
+        control: The method to compare with.
+        like: A method whose overrides and tuned values apply first.
+    """
+
+    overrides: Config = field(default_factory=dict)
+    tune: dict[str, list[Any]] = field(default_factory=dict)
+    control: str | None = None
+    like: str | None = None
+
+    @property
+    def candidates(self) -> list[Config]:
+        """The settings to choose from; a single empty one without tuning."""
+        return [dict(zip(self.tune, each, strict=True)) for each in product(*self.tune.values())]
+
+
+@dataclass(frozen=True)
+class Study:
+    """The content of a study file; ``docs/study.md`` describes its keys."""
+
+    name: str
+    config: Config
+    methods: dict[str, Method]
+    validation_metric: str = "val/accuracy"
+    test_metric: str = "test/accuracy"
+    mode: str = "max"
+    num_seeds: int = 3
+    target: float | None = None
+    threshold: float | None = None
+    columns: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def sign(self) -> int:
+        """The factor that makes higher values of the metric better."""
+        return 1 if self.mode == "max" else -1
+
+    @property
+    def idx_folder(self) -> str | None:
+        """The folder of IDX files that the config needs, if any."""
+        data = self.config.get("data")
+        data = data if isinstance(data, dict) else {"class_path": data}
+        if data.get("class_path") != IDX_DATA:
+            return None
+        return str((data.get("init_args") or {}).get("folder", DEBIAN_FOLDER))
+
+    def config_of(self, name: str, settings: Mapping[str, Config]) -> Config:
+        """Return the config of a method, given the tuned settings by method."""
+        method = self.methods[name]
+        base = self.config_of(method.like, settings) if method.like else self.config
+        return overridden(overridden(base, method.overrides), settings[name])
+
+
+def built_in() -> dict[str, Path]:
+    """Return the files of the built-in studies by name."""
+    return {path.stem: path for path in sorted(BUILT_IN.glob("*.yaml"))}
+
+
+def read_study(path: Path, idx_folder: Path | None = None) -> Study:
+    """Read and check a study file; ``idx_folder`` replaces the folder of an ``IDXDataModule``.
+
+    Raises:
+        InputError: If the file is not a valid study.
+    """
+    content = _checked(read_mapping(path), STUDY_KEYS, f"'{path}'")
+    for key in ("config", "methods"):
+        _require(bool(content.get(key)), f"expected the key '{key}' in the study file '{path}'")
+    config = read_config(path.parent / content.pop("config"))
+    methods = {
+        str(name): Method(**_checked(entry, METHOD_KEYS, f"method '{name}' of '{path}'"))
+        for name, entry in content.pop("methods").items()
+    }
+    study = Study(path.stem, overridden(config, content.pop("overrides", {})), methods, **content)
+    _require(study.mode in {"max", "min"}, f"expected 'mode' to be max or min, got {study.mode}")
+    _require(study.num_seeds > 0, f"expected 'num_seeds' to be 1 or more, got {study.num_seeds}")
+    for name in methods:
+        _check_method(name, methods)
+    if idx_folder is not None and study.idx_folder is not None:
+        study.config.update(overridden(study.config, {"data.folder": str(idx_folder.resolve())}))
+    return study
+
+
+def _check_method(name: str, methods: Mapping[str, Method]) -> None:
+    method, earlier = methods[name], list(methods)[: list(methods).index(name)]
+    for key, values in method.tune.items():
+        is_list = isinstance(values, list) and bool(values)
+        _require(is_list, f"expected a list of values to tune '{key}' of '{name}', got {values!r}")
+    for key, other in (("control", method.control), ("like", method.like)):
+        expected = f"expected '{key}' of '{name}' to name a method above it"
+        _require(other is None or other in earlier, f"{expected}, got '{other}'")
+    if method.control is not None:
+        own, theirs = _budget(name, methods), _budget(method.control, methods)
+        _require(
+            own <= theirs,
+            f"'{name}' tries {own} settings, but its control '{method.control}' only {theirs}: "
+            "give the control at least the same tuning budget",
+        )
+
+
+def _budget(name: str, methods: Mapping[str, Method]) -> int:
+    """Count the settings that were tried for a method, including those of the method that it is like."""
+    method = methods[name]
+    own = len(method.candidates) if method.tune else 0
+    return max(1, own + (_budget(method.like, methods) if method.like else 0))
+
+
+def _checked(entry: object, types: Mapping[str, Any], where: str) -> Config:
+    """Check the keys of a mapping and the types of its values, and drop the empty ones."""
+    entry = {} if entry is None else entry
+    if not isinstance(entry, dict):
+        raise InputError(f"expected keys and values in {where}, got {entry!r}")
+    for key, value in entry.items():
+        known = ", ".join(get_close_matches(str(key), types, 1) or types)
+        _require(key in types, f"unknown key '{key}' in {where}: use {known}")
+        kind = {str: "text", dict: "keys and values", int: "an integer"}.get(types[key], "a number")
+        fits = value is None or (isinstance(value, types[key]) and not isinstance(value, bool))
+        _require(fits, f"expected {kind} for '{key}' in {where}, got {value!r}")
+    return {key: value for key, value in entry.items() if value is not None}
+
+
+def _require(condition: bool, message: str) -> None:
+    if not condition:
+        raise InputError(message)

@@ -1,0 +1,123 @@
+"""The callback that measures a run of a study."""
+
+from __future__ import annotations
+
+import json
+import math
+import time
+from pathlib import Path
+from typing import Any
+
+import torch
+from lightning.pytorch import Callback, LightningModule, Trainer
+
+from lightning_sgd.callbacks.communication_monitor.traffic_source import TrafficSource, find_source
+
+
+class Recorder(Callback):
+    """Record the validation curve, the training time without validation, the traffic and the last metrics.
+
+    The record lives in a file, because ranks may be processes whose state never reaches the caller.
+
+    Args:
+        file: Where rank 0 keeps the record.
+        metric: Key of the validation metric.
+    """
+
+    def __init__(self, file: Path, metric: str) -> None:
+        self.file, self.metric = file, metric
+        self.curve: list[tuple[int, float, float | None]] = []
+        self.seconds = self.resumed_at = self.initial_bytes = 0.0
+        self.source: TrafficSource | None = None
+        self.sent = math.nan
+
+    def read(self) -> dict[str, Any]:
+        """Return the record."""
+        record: dict[str, Any] = json.loads(self.file.read_text(encoding="utf-8"))
+        return record
+
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Start counting, after the initial broadcast."""
+        if trainer.world_size > 1:
+            self.source = find_source(trainer)
+            self.initial_bytes = self.source.read().num_bytes
+        self.resumed_at = _now(pl_module.device)
+
+    def on_after_backward(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Count what DDP sent."""
+        if self.source is not None:
+            self.source.after_backward()
+
+    def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Stop the clock."""
+        if _is_training(trainer):
+            self.seconds += _now(pl_module.device) - self.resumed_at
+
+    def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Add a point to the curve, and end a run that has diverged."""
+        if trainer.state.fn != "fit":
+            self._update(trainer)
+        elif _is_training(trainer):
+            self.curve.append((trainer.global_step, self.seconds, _metrics(trainer).get(self.metric)))
+            # Several ranks would have to agree first.
+            if trainer.world_size == 1 and not _is_finite(pl_module):
+                trainer.should_stop = True
+            self.resumed_at = _now(pl_module.device)
+
+    def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Stop counting."""
+        self.seconds += _now(pl_module.device) - self.resumed_at
+        self.sent = self.source.read().num_bytes - self.initial_bytes if self.source else math.nan
+
+    def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        """Write the record, after the other callbacks have logged their last metrics."""
+        if stage != "fit":
+            return
+        record = {
+            "steps": trainer.global_step,
+            "seconds": self.seconds,
+            "bytes": _finite(self.sent),
+            "diverged": not _is_finite(pl_module),
+            "curve": self.curve,
+            "metrics": _metrics(trainer),
+        }
+        self._write(trainer, record)
+
+    def on_test_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Add the test metrics."""
+        self._update(trainer)
+
+    def _update(self, trainer: Trainer) -> None:
+        metrics = _metrics(trainer)  # on every rank, because reading may reduce them
+        if trainer.is_global_zero:
+            record = self.read()
+            self._write(trainer, record | {"metrics": record["metrics"] | metrics})
+
+    def _write(self, trainer: Trainer, record: dict[str, Any]) -> None:
+        if trainer.is_global_zero:
+            self.file.write_text(json.dumps(record), encoding="utf-8")
+
+
+def _is_training(trainer: Trainer) -> bool:
+    return trainer.state.fn == "fit" and not trainer.sanity_checking
+
+
+def _now(device: torch.device) -> float:
+    """Return CPU time on a CPU, which other runs disturb less, and wall time on an accelerator."""
+    if device.type == "cpu":
+        return time.process_time()
+    torch.accelerator.synchronize(device)
+    return time.perf_counter()
+
+
+def _is_finite(module: LightningModule) -> bool:
+    checks = [p.isfinite().all() for p in module.parameters() if p.requires_grad]
+    return not checks or bool(torch.stack(checks).all())
+
+
+def _metrics(trainer: Trainer) -> dict[str, float | None]:
+    return {key: _finite(float(value)) for key, value in trainer.callback_metrics.items()}
+
+
+def _finite(value: float) -> float | None:
+    return value if math.isfinite(value) else None

@@ -1,0 +1,97 @@
+"""Decide which runs a study still needs. A run's folder is named by its config, so studies share equal runs."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from lightning_sgd.study.configs import Config, overridden
+from lightning_sgd.study.design import Study
+
+RESULT = "result.json"
+
+
+@dataclass(frozen=True)
+class Run:
+    """One training run, which may not have happened yet.
+
+    Attributes:
+        label: Study, method, settings and seed.
+        settings: The values of the tuned keys.
+        config: The whole config.
+        folder: Where the run writes.
+    """
+
+    label: str
+    settings: Config
+    config: Config
+    folder: Path
+
+    @property
+    def is_done(self) -> bool:
+        """Whether the run has finished."""
+        return (self.folder / RESULT).exists()
+
+    def read(self) -> dict[str, Any]:
+        """Return what :class:`~lightning_sgd.study.recorder.Recorder` wrote."""
+        result: dict[str, Any] = json.loads((self.folder / RESULT).read_text(encoding="utf-8"))
+        return result
+
+    def metric(self, key: str) -> float:
+        """Return the last value of a metric; NaN if it is not finite or was never logged."""
+        value = self.read()["metrics"].get(key)
+        return math.nan if value is None else float(value)
+
+
+@dataclass
+class Progress:
+    """The runs of a study that are known so far, by method.
+
+    Attributes:
+        trials: One run per candidate setting, with the first seed.
+        finals: One run per seed with the best setting, once all trials have finished.
+    """
+
+    trials: dict[str, list[Run]] = field(default_factory=dict)
+    finals: dict[str, list[Run]] = field(default_factory=dict)
+
+    @property
+    def runs(self) -> list[Run]:
+        """All of them."""
+        return [run for runs in (*self.trials.values(), *self.finals.values()) for run in runs]
+
+
+def progress_of(study: Study, output: Path) -> Progress:
+    """Tune each method as far as the finished runs allow. Only validation data decides."""
+    progress = Progress()
+    chosen: dict[str, Config] = {}
+
+    def run(name: str, settings: Config, seed: int) -> Run:
+        config = study.config_of(name, {**chosen, name: settings})
+        config = overridden(config, {"seed_everything": seed})
+        digest = hashlib.sha256(json.dumps(config, sort_keys=True, default=str).encode())
+        label = ", ".join(filter(None, [name, describe(settings), f"seed {seed}"]))
+        folder = output / "runs" / digest.hexdigest()[:16]
+        return Run(f"{study.name}: {label}", settings, config, folder)
+
+    def score(trial: Run) -> float:
+        value = trial.metric(study.validation_metric)
+        return -math.inf if math.isnan(value) or trial.read()["diverged"] else study.sign * value
+
+    for name, method in study.methods.items():
+        if method.like is not None and method.like not in chosen:
+            continue
+        trials = progress.trials[name] = [run(name, each, 0) for each in method.candidates]
+        if all(trial.is_done for trial in trials):
+            chosen[name] = max(trials, key=score).settings
+            progress.finals[name] = [run(name, chosen[name], i) for i in range(study.num_seeds)]
+    return progress
+
+
+def describe(settings: Config) -> str:
+    """Name settings by the last part of their keys."""
+    return ", ".join(f"{key.rpartition('.')[2]} {value}" for key, value in settings.items())
