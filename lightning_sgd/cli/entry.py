@@ -20,9 +20,7 @@ from lightning_sgd.catalogue import Kind
 from lightning_sgd.cli.errors import UsageError, did_you_mean
 from lightning_sgd.cli.plan_options import add_options
 
-DATA_HELP = (
-    "folder of Fashion-MNIST's IDX files (default: that of Debian's dataset-fashion-mnist)"
-)
+DATA_HELP = "folder of Fashion-MNIST's IDX files (default: that of Debian's dataset-fashion-mnist)"
 SECONDS_FOR_RANK_ZERO = 10
 """How long other ranks hold back a usage error, so that each node prints it once."""
 

@@ -5,46 +5,169 @@ from __future__ import annotations
 import json
 import shutil
 import sys
+import tempfile
+import warnings
 from collections.abc import Sequence
 from contextlib import closing
+from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
 import yaml
+from rich.table import Column, Table
+from rich.text import Text
 
 from lightning_sgd._inputs.validation import InputError
 from lightning_sgd._system.commands import PROG
 from lightning_sgd._system.terminal import console, printable
 from lightning_sgd.cli.errors import UsageError, did_you_mean
 from lightning_sgd.cli.jobs import Job, run_jobs
+from lightning_sgd.cli.training import CommandLine
+from lightning_sgd.study import summary
+from lightning_sgd.study.configs import overridden
 from lightning_sgd.study.design import Study, built_in, read_study
 from lightning_sgd.study.idx import find_files
-from lightning_sgd.study.runs import Run, progress_of
-from lightning_sgd.study.worker import CONFIG, TASK
+from lightning_sgd.study.runs import CONFIG, TASK, Run, progress_of
 
 
 def study(studies: Sequence[str], data: Path | None, output: Path, jobs: int) -> None:
-    for each in [read_study(built_in()[n], data) for n in studies]:
-        _finish(each, output.resolve(), jobs)
+    """Train the runs that have no result yet, then show each study's table and write it.
+
+    Args:
+        studies: Study files, or names of built-in studies. Empty selects all built-in ones.
+        data: Folder of the IDX files, in place of the one in a config.
+        output: Folder of the results.
+        jobs: How many runs train at a time.
+
+    Raises:
+        UsageError: If a study or one of its configs is invalid, or its data is missing.
+        SystemExit: With code 1 if a run fails or misses its study's threshold; with 130 after Ctrl-C.
+    """
+    if jobs < 1:
+        raise UsageError(f"expected `--jobs` to be at least 1, got {jobs}")
+    output = output.resolve()
+    try:
+        chosen = [read_study(_file(name), data) for name in studies or built_in()]
+        for each in chosen:
+            _check(each, chosen, output)
+        output.mkdir(parents=True, exist_ok=True)
+    except InputError as error:
+        raise UsageError(str(error)) from error
+    except OSError as error:
+        raise UsageError(f"cannot write to '{output}' ({error.strerror}): set `--output`") from None
+    try:
+        problems = [problem for each in chosen for problem in run_study(each, output, jobs)]
+    except KeyboardInterrupt:
+        sys.stderr.write(f"Stopped. Finished runs are in {output}; the same command resumes.\n")
+        raise SystemExit(130) from None
+    if problems:
+        sys.stderr.write("".join(f"{PROG}: {printable(problem)}\n" for problem in problems))
+        raise SystemExit(1)
 
 
-def _finish(study: Study, output: Path, at_a_time: int) -> list[Run]:
+def _file(name: str) -> Path:
+    known = built_in()
+    if Path(name).is_file() or name in known:
+        return Path(name) if Path(name).is_file() else known[name]
+    hint = did_you_mean(name, known, f"the built-in ones are {', '.join(known)}")
+    raise UsageError(f"'{name}' is neither a file nor a built-in study: {hint}")
+
+
+def _check(study: Study, chosen: Sequence[Study], output: Path) -> None:
+    """Find mistakes before hours of training: missing data, and configs that do not parse."""
+    if sum(other.name == study.name for other in chosen) > 1:
+        raise UsageError(f"two studies are named '{study.name}', and would share a result file")
+    progress = progress_of(study, output)
+    first = {name: method.candidates[0] for name, method in study.methods.items()}
+    left = [
+        name
+        for name in study.methods
+        if name not in progress.finals or not all(run.is_done for run in progress.finals[name])
+    ]
+    if left and study.idx_folder is not None:
+        for split in ("train", "t10k"):
+            find_files(study.idx_folder, split)
+    with tempfile.TemporaryDirectory() as folder, warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "LightningCLI's args parameter")
+        file = Path(folder, CONFIG)
+        for name in left:
+            config = overridden(study.config_of(name, first), {"seed_everything": False})
+            file.write_text(yaml.safe_dump(config), encoding="utf-8")
+            try:
+                _Parsed(["fit", "--config", str(file)])
+            except UsageError as error:
+                reason = str(error).replace(str(file), "its config")
+                raise UsageError(f"method '{name}' of study '{study.name}': {reason}") from error
+
+
+class _Parsed(CommandLine):
+    """Parses a config, and builds nothing."""
+
+    def instantiate_classes(self) -> None:
+        pass
+
+    def _execute(self, subcommand: str) -> None:
+        pass
+
+
+def run_study(study: Study, output: Path, at_a_time: int) -> list[str]:
+    """Finish a study, write its results to ``output``, and return what went wrong."""
+    if num_kept := len({run.folder for run in progress_of(study, output).runs if run.is_done}):
+        _say(
+            f"{study.name}: reusing {num_kept} finished runs. After changing code or data, delete "
+            f"{output / 'runs'}."
+        )
+    if failed := _train(study, output, at_a_time):
+        return [f"failed: {run.label}" for run in failed]
+    results = summary.results_of(study, progress_of(study, output))
+    runs, stem = results["runs"], f"study_{study.name}"
+    header, *rows = table = summary.table_of(study, runs)
+    columns = (Column(Text(printable(title)), overflow="fold") for title in header)
+    caption = f"Mean ± standard deviation of {study.num_seeds} seeds" * (study.num_seeds > 1)
+    shown = Table(*columns, title=Text(printable(study.name)), caption=caption)
+    for row in rows:
+        shown.add_row(*(Text(printable(cell)) for cell in row))
+    console().print(shown)
+    files = {f"{stem}.md": summary.as_markdown(table), f"{stem}.json": summary.as_json(results)}
+    for name, text in files.items():
+        (output / name).write_text(text, encoding="utf-8")
+    _say(f"Written to {output}: {', '.join([*files, *_plot(study, runs, output / f'{stem}.svg')])}")
+    return [
+        f"{study.name}: {name} diverged or missed the threshold of {study.threshold:g}"
+        for name in summary.beyond_threshold(study, runs)
+    ]
+
+
+def _plot(study: Study, runs: Sequence[dict[str, Any]], file: Path) -> list[str]:
+    """Plot the traffic if there is any, and return the names of the files."""
+    if not any(row.get("bytes_per_step") for row in runs):
+        return []
+    if find_spec("matplotlib") is None:
+        _say("The plot of the traffic needs matplotlib.")
+        return []
+    from lightning_sgd.study.plot import plot_traffic
+
+    plot_traffic(study, runs, file)
+    return [file.name]
+
+
+def _train(study: Study, output: Path, at_a_time: int) -> list[Run]:
     """Train what is missing, in rounds, because tuning decides the later runs. Return the runs that failed."""
     failed: dict[Path, Run] = {}
     while True:
         runs = progress_of(study, output).runs
-        left = {x.folder: x for x in runs if not x.is_done and x.folder not in failed}
+        left = {run.folder: run for run in runs if not run.is_done and run.folder not in failed}
         if not left:
             return list(failed.values())
-        jobs = [_job(study, run) for run in left.values()]
-        with closing(run_jobs(jobs, at_a_time)) as rounds:
+        with closing(run_jobs([_job(study, run) for run in left.values()], at_a_time)) as rounds:
             for outcome in (outcome for outcomes in rounds for outcome in outcomes):
                 run = left[outcome.job.log.parent]
-                if outcome.problem or not run.is_done:
+                if run.is_done:
+                    value = f"{study.validation_metric} {run.metric(study.validation_metric):.4g}"
+                    _say(f"{outcome.seconds:5.0f} s  {run.label}: {value}")
+                else:
                     failed[run.folder] = run
                     _say(f"FAILED {run.label}\n{outcome.problem}; full log: {outcome.job.log}")
-                else:
-                    value = run.metric(study.validation_metric)
-                    _say(f"{outcome.seconds:5.0f} s  {run.label}: {study.validation_metric} {value:.4g}")
 
 
 def _job(study: Study, run: Run) -> Job:

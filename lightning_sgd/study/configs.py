@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from copy import deepcopy
-from pathlib import Path
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import yaml
 from jsonargparse import get_loader
 
 from lightning_sgd._inputs.validation import InputError
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 Config: TypeAlias = dict[str, Any]
 CLASS_KEYS = ("class_path", "init_args", "dict_kwargs")
@@ -25,7 +27,9 @@ def read_mapping(path: Path) -> Config:
     try:
         content = get_loader("yaml")(path.read_text(encoding="utf-8-sig"))
     except (OSError, UnicodeDecodeError, yaml.YAMLError) as error:
-        raise InputError(f"cannot read '{path}' as YAML in UTF-8: {' '.join(str(error).split())}") from error
+        raise InputError(
+            f"cannot read '{path}' as YAML in UTF-8: {' '.join(str(error).split())}"
+        ) from error
     if not isinstance(content, dict):
         raise InputError(f"expected keys and values in '{path}', got {type(content).__name__}")
     return content
@@ -54,13 +58,12 @@ def overridden(config: Config, overrides: Mapping[str, Any]) -> Config:
         {'optimizer': {'class_path': 'SGD', 'init_args': {'lr': 0.1}}, 'trainer': {'callbacks': ['RankMonitor']}}
     """
     config = deepcopy(config)
-    for key, value in overrides.items():
-        try:
+    try:
+        for key, value in overrides.items():
             _assign(config, str(key).split("."), deepcopy(value))
-        except (LookupError, TypeError, ValueError):
-            raise InputError(
-                f"cannot set '{key}': expected each part to name a section or to index a list"
-            ) from None
+    except (LookupError, TypeError, ValueError):
+        expected = "expected each part to name a section or to index a list"
+        raise InputError(f"cannot set '{key}': {expected}") from None
     return config
 
 

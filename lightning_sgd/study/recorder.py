@@ -5,13 +5,15 @@ from __future__ import annotations
 import json
 import math
 import time
-from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 
 from lightning_sgd.callbacks.communication_monitor.traffic_source import TrafficSource, find_source
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 
 class Recorder(Callback):
@@ -58,7 +60,9 @@ class Recorder(Callback):
         if trainer.state.fn != "fit":
             self._update(trainer)
         elif _is_training(trainer):
-            self.curve.append((trainer.global_step, self.seconds, _metrics(trainer).get(self.metric)))
+            self.curve.append(
+                (trainer.global_step, self.seconds, _metrics(trainer).get(self.metric))
+            )
             # Several ranks would have to agree first.
             if trainer.world_size == 1 and not _is_finite(pl_module):
                 trainer.should_stop = True

@@ -6,13 +6,16 @@ import hashlib
 import json
 import math
 from dataclasses import dataclass, field
-from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lightning_sgd.study.configs import Config, overridden
 from lightning_sgd.study.design import Study
 
-RESULT = "result.json"
+if TYPE_CHECKING:
+    from pathlib import Path
+
+CONFIG, TASK, RESULT = "run.yaml", "task.json", "result.json"
+"""Files in the folder of a run: two for the worker, and the one that marks it as finished."""
 
 
 @dataclass(frozen=True)

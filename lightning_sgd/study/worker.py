@@ -16,9 +16,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.training import CommandLine
 from lightning_sgd.study.recorder import Recorder
-from lightning_sgd.study.runs import RESULT
-
-CONFIG, TASK = "run.yaml", "task.json"
+from lightning_sgd.study.runs import CONFIG, RESULT, TASK
 
 
 class Worker(CommandLine):
@@ -55,7 +53,9 @@ class Worker(CommandLine):
         logged = self.recorder.read()["metrics"]
         for name, key in zip(("validation_metric", "test_metric"), self.keys, strict=True):
             if key not in logged:
-                raise UsageError(f"'{key}' was never logged: set '{name}' to one of {', '.join(logged)}")
+                raise UsageError(
+                    f"'{key}' was never logged: set '{name}' to one of {', '.join(logged)}"
+                )
         self.recorder.file.replace(self.folder / RESULT)
 
 

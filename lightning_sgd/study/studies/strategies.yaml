@@ -1,0 +1,64 @@
+# Accuracy against bytes on four ranks, with IID data and with 80 % of each rank's data assigned by label.
+config: ../workloads/mlp.yaml
+overrides:
+  model.hidden_sizes: [128]
+  data.batch_size: 64
+  trainer.devices: 4
+  trainer.max_steps: 512
+  trainer.val_check_interval: 512
+  lr_scheduler.num_steps: 512
+methods:
+  DDP:
+    overrides: {trainer.strategy: ddp_fork}
+    tune: &rates {optimizer.lr: [0.003, 0.01, 0.03]}
+  Local SGD:
+    control: DDP
+    overrides:
+      trainer.strategy:
+        class_path: LocalSGDStrategy
+        init_args: {period: 8, start_method: fork}
+    tune: *rates
+  DiLoCo:
+    control: DDP
+    overrides:
+      trainer.strategy:
+        class_path: LocalSGDStrategy
+        init_args: {period: 32, outer_optimizer: nesterov, start_method: fork}
+    tune: *rates
+  Overlap-Local-SGD:
+    control: DDP
+    overrides:
+      trainer.strategy:
+        class_path: OverlapLocalSGDStrategy
+        init_args: {period: 2, lr_compensation: true, start_method: fork}
+    tune: *rates
+  Gossip-PGA:
+    control: DDP
+    overrides:
+      trainer.strategy:
+        class_path: GossipPGAStrategy
+        init_args: {start_method: fork}
+    tune: *rates
+  Stochastic-Sign:
+    control: DDP
+    overrides:
+      trainer.strategy:
+        class_path: StochasticSignStrategy
+        init_args: {start_method: fork}
+      optimizer: {class_path: SGD, init_args: {momentum: 0.9}}
+    tune: {optimizer.lr: [0.0003, 0.001, 0.003]}
+  One-shot averaging:
+    control: DDP
+    overrides:
+      trainer.strategy:
+        class_path: LocalSGDStrategy
+        init_args: {period: 512, start_method: fork}
+    tune: *rates
+
+  DDP, skewed: {like: DDP, overrides: &skewed {data.partition_skew: 0.8}}
+  Local SGD, skewed: {like: Local SGD, overrides: *skewed, control: "DDP, skewed"}
+  DiLoCo, skewed: {like: DiLoCo, overrides: *skewed, control: "DDP, skewed"}
+  Overlap-Local-SGD, skewed: {like: Overlap-Local-SGD, overrides: *skewed, control: "DDP, skewed"}
+  Gossip-PGA, skewed: {like: Gossip-PGA, overrides: *skewed, control: "DDP, skewed"}
+  Stochastic-Sign, skewed: {like: Stochastic-Sign, overrides: *skewed, control: "DDP, skewed"}
+  One-shot averaging, skewed: {like: One-shot averaging, overrides: *skewed, control: "DDP, skewed"}
