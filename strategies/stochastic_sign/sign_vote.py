@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, Literal, TypeAlias
 
 import torch
@@ -17,11 +18,20 @@ from lightning_sgd.functional.distributed.sign_votes import (
     pack_signs,
     unpack_signs,
 )
-from lightning_sgd.functional.distributed.stochastic_sign import mean_magnitude, subtract_signs_
+from lightning_sgd.functional.distributed.stochastic_sign import (
+    mean_magnitude,
+    subtract_signs_,
+    vote_feedback,
+)
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
+from lightning_sgd.strategies.stochastic_sign.vote_weights import VoteWeights
 
 Ties: TypeAlias = Literal["random", "previous"]
+FeedbackRule: TypeAlias = Literal["scaled", "vote"]
+
+Margins: TypeAlias = Callable[[slice, int], Tensor]
+"""Maps a block of a shard and a divisor to the sums of its votes, divided by that."""
 
 WORD = 64
 """Signs in a word; shards are made of whole words."""
@@ -41,14 +51,26 @@ class SignVote:
         num_ranks: Number of ranks [n].
         ties: What counts where votes are equal: a coin, or the outcome of the last vote.
         error_feedback: Whether to keep what a step leaves out.
+        feedback_rule: What a step takes from the residual: its ``scaled`` signs, or one ``vote``.
+        weights: Of the ranks' votes, if they are not equal.
 
     Attributes:
         numel: Number of coordinates [d].
     """
 
-    def __init__(self, rank: int, num_ranks: int, ties: Ties, *, error_feedback: bool) -> None:
+    def __init__(
+        self,
+        rank: int,
+        num_ranks: int,
+        ties: Ties,
+        *,
+        error_feedback: bool,
+        feedback_rule: FeedbackRule = "scaled",
+        weights: VoteWeights | None = None,
+    ) -> None:
         self.rank, self.num_ranks, self.ties = rank, num_ranks, ties
-        self.error_feedback = error_feedback
+        self.error_feedback, self.feedback_rule = error_feedback, feedback_rule
+        self.weights = weights
         self.numel = 0
         self._tied: tuple[Tensor, int] | None = None  # packed, and how many of the bits count
         self._memory: Tensor | None = None  # of this rank's shard, of shape (s,)
@@ -73,6 +95,11 @@ class SignVote:
     def remembers(self) -> bool:
         """Whether the next vote depends on this one."""
         return self.error_feedback or self.ties == "previous"
+
+    @property
+    def is_scaled(self) -> bool:
+        """Whether the outcome has a scale besides its signs."""
+        return self.error_feedback and self.feedback_rule == "scaled"
 
     @property
     def tied(self) -> float:
@@ -144,6 +171,7 @@ class SignVote:
         num_votes: int,
         unused: Tensor | None,
         generator: torch.Generator,
+        has_voted: Sequence[bool] = (),
     ) -> Tensor:
         """Count the votes for this rank's shard.
 
@@ -152,16 +180,38 @@ class SignVote:
             num_votes: Number of workers that voted.
             unused: Which coordinates of the shard have no gradient on any rank, of shape (s,), if there are any.
             generator: Source of the coins.
+            has_voted: For each rank whether it has voted; required with weights.
 
         Returns:
-            Bytes for all ranks: the packed signs, and with error feedback their scale.
+            Bytes for all ranks: the packed signs, their scale if they have one, and what the weights depend on.
         """
-        planes = count_planes(digits)
-        won, tied = decide(planes, num_votes)
-        self._tied = (tied.view(torch.uint8), self.num_own) if num_votes % 2 == 0 else None
+        if self.weights is None:
+            planes = count_planes(digits)
+            won, tied = decide(planes, num_votes)
+            ties = tied if num_votes % 2 == 0 else None
+            margins = partial(_counted_margins, planes, num_votes)
+            return self._conclude(won, ties, margins, num_votes, unused, generator)
+        votes = torch.stack(list(digits[0])).view(torch.uint8)
+        sums = self.weights.margins(votes, has_voted)
+        won, tied = as_words(pack_signs(sums > 0)), as_words(pack_signs(sums == 0))
+        outcome = self._conclude(
+            won, tied, lambda block, divisor: sums[block] / divisor, num_votes, unused, generator
+        )
+        return torch.cat([outcome, self.weights.compare(votes, outcome, self.num_own, unused)])
+
+    def _conclude(
+        self,
+        won: Tensor,
+        tied: Tensor | None,
+        margins: Margins,
+        num_votes: int,
+        unused: Tensor | None,
+        generator: torch.Generator,
+    ) -> Tensor:
+        self._tied = None if tied is None else (tied.view(torch.uint8), self.num_own)
         if self.error_feedback:
-            return self._feed_back(planes, num_votes, unused)
-        if num_votes % 2 == 0:
+            return self._feed_back(margins, num_votes, unused, won.device)
+        if tied is not None:
             won |= tied & self._tie_breakers(won, generator)
         if self.ties == "previous":
             self._memory = won.new_empty(self.shard_size, dtype=torch.uint8)
@@ -175,34 +225,43 @@ class SignVote:
         coins = torch.empty(like.nbytes, dtype=torch.uint8, device=like.device)
         return coins.random_(0, 256, generator=generator).view(torch.int64)
 
-    def _feed_back(self, planes: list[Tensor], num_votes: int, unused: Tensor | None) -> Tensor:
+    def _feed_back(
+        self, margins: Margins, num_votes: int, unused: Tensor | None, device: torch.device
+    ) -> Tensor:
         own = self.num_own
         if self._memory is None:
-            self._memory = torch.zeros(
-                self.shard_size, dtype=torch.float32, device=planes[0].device
-            )
+            self._memory = torch.zeros(self.shard_size, dtype=torch.float32, device=device)
         memory = self._memory[:own]
         # Where nobody takes a step, nothing is left out.
         used = None if unused is None else ~unused[:own]
-        for coordinates, packed in _blocks(memory, own):
-            digits = [plane.view(torch.uint8)[packed] for plane in planes]
-            part = memory[coordinates]
-            mean = counts(digits, len(part)).float().mul_(2 / num_votes).sub_(1)
+        signs = memory.new_zeros(self.shard_size // 8, dtype=torch.uint8)
+        if not self.is_scaled:
+            for coordinates, packed in _blocks(memory, own):
+                mask = None if used is None else used[coordinates]
+                sent = vote_feedback(memory[coordinates], margins(coordinates, 1), mask)
+                signs[packed] = pack_signs(sent)
+            return signs
+        for coordinates, _ in _blocks(memory, own):
+            part, mean = memory[coordinates], margins(coordinates, num_votes)
             part += mean if used is None else mean.where(used[coordinates], 0.0)
         scale = mean_magnitude(memory, used)
-        signs = memory.new_zeros(self.shard_size // 8, dtype=torch.uint8)
         for coordinates, packed in _blocks(memory, own):
             mask = None if used is None else used[coordinates]
             signs[packed] = pack_signs(subtract_signs_(memory[coordinates], scale, mask))
         return torch.cat([signs, scale.view(1).view(torch.uint8)])
 
     def decode(self, outcome: Tensor, result: Tensor) -> Tensor:
-        """Write the step direction into ``result``, of shape (d,), from the bytes of all ranks, of shape (n, bytes)."""
+        """Write the step direction into ``result``, of shape (d,), from the bytes of all ranks, of shape (n, bytes).
+
+        Call it once per vote: it also updates the weights per worker.
+        """
         num_bytes = self.shard_size // 8
         _unpack_into(result, outcome[:, :num_bytes].reshape(-1))
         result.mul_(2).sub_(1)
-        if self.error_feedback:
-            scales = outcome[:, num_bytes:].contiguous().view(torch.float32)[:, 0]
+        if self.weights is not None:
+            self.weights.finish(outcome)
+        if self.is_scaled:
+            scales = outcome[:, num_bytes : num_bytes + 4].contiguous().view(torch.float32)[:, 0]
             for part, scale in zip(result.split(self.shard_size), scales, strict=False):
                 part.mul_(scale)
         return result
@@ -210,7 +269,23 @@ class SignVote:
     def state_dict(self, exchange: AllToAll | None, step: int) -> dict[str, Any]:
         """Return what the next vote depends on, of all coordinates; all ranks must call this together."""
         whole = self.whole_memory(exchange, step) if self.remembers else None
-        return {} if whole is None else {"memory": whole}
+        return {} if whole is None else {self._memory_key: whole}
+
+    def load_state_dict(self, state: dict[str, Any], device: torch.device) -> None:
+        """Continue from :meth:`state_dict`, on any number of ranks."""
+        if self._memory_key in state:
+            self.load_memory(state[self._memory_key].to(device))
+
+    @property
+    def _memory_key(self) -> str:
+        # The residuals of the two rules have different units, so neither may load the other's.
+        return "margins" if self.error_feedback and not self.is_scaled else "memory"
+
+
+def _counted_margins(planes: list[Tensor], num_votes: int, block: slice, divisor: int) -> Tensor:
+    digits = [plane.view(torch.uint8)[block.start // 8 : -(-block.stop // 8)] for plane in planes]
+    positive = counts(digits, block.stop - block.start).float()
+    return positive.mul_(2 / divisor).sub_(num_votes / divisor)
 
 
 def _blocks(like: Tensor, num: int) -> Iterator[tuple[slice, slice]]:

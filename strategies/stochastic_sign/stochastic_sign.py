@@ -16,6 +16,7 @@ from lightning_sgd._inputs.validation import (
     expect,
     expect_one_of,
     expect_switch,
+    is_finite_at_least,
     warn_no_effect,
 )
 from lightning_sgd._tensors.devices import upload
@@ -32,16 +33,22 @@ from lightning_sgd.strategies.stochastic_sign.requirements import (
     refuse_leaks,
     refuse_missing_rows,
     refuse_momentum,
+    refuse_unnamed_votes,
     warn_of_clipping,
+    warn_of_few_voters,
     warn_of_other_steps,
 )
-from lightning_sgd.strategies.stochastic_sign.sign_vote import SignVote, Ties
+from lightning_sgd.strategies.stochastic_sign.sign_vote import FeedbackRule, SignVote, Ties
+from lightning_sgd.strategies.stochastic_sign.vote_weights import VoteWeights, Weighting
 
 FAULTY = 2**20
 """Factor of the number of broken gradients in the number that every rank sends to the others."""
 
 SAMPLE = 2**14
 """Coordinates on which flipped and certain signs are counted."""
+
+VOTE_DECAY = 0.6
+"""That of the reference code."""
 
 
 @check_arguments
@@ -57,11 +64,17 @@ class StochasticSignStrategy(GradientAggregationStrategy):
 
     .. math:: u = e + \tfrac1M \sum_m q_m, \qquad s = \tfrac{\|u\|_1}{d}\,\mathrm{sgn}\,u, \qquad e \leftarrow u - s .
 
+    ``feedback_rule="vote"`` is the rule of the reference code, :math:`u = e + \sum_m q_m` and
+    :math:`s = \mathrm{sgn}\,u`. With ``vote_weights`` each vote is multiplied by a weight, which starts at 1 and
+    follows :math:`c_m \leftarrow \beta c_m + q_m\,\mathrm{sgn}\,s`, per coordinate or averaged over the coordinates.
+
     Replicas stay bitwise identical. The optimizer receives s as its gradient: use SGD with a learning rate decaying to
     zero. Adam, clipping and logged gradient norms mean nothing with it.
 
     Cost per rank and step for d parameters on n ranks: :math:`\tfrac{d}{4}\tfrac{n-1}{n}` bytes, a 32nd of a ring
     all-reduce, in one message each way; about 6 ms per million parameters on a CPU, most of it for random numbers.
+    Error feedback stores 4d/n bytes per rank. Weights per coordinate store 4d bytes per rank, also in checkpoints, and
+    send nothing; weights per worker send 8(n + 1) more bytes to each rank.
 
     Logged every ``log_every_n_steps`` steps, where a step is a batch that ends with an optimizer update:
 
@@ -81,8 +94,8 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         compressor: How signs are drawn: ``sto``, ``sign``, with settings such as ``sto(b=0.1)``, or an object:
             :class:`~lightning_sgd.StoSign`, :class:`~lightning_sgd.Sign`, :class:`~lightning_sgd.ProxSign`,
             :class:`~lightning_sgd.DPSign`.
-        error_feedback: Carry the compression error over to the next step. Steps then scale with the mean vote, so
-            set ``lr`` to the SGD learning rate times the noise width.
+        error_feedback: Carry the compression error over to the next step. With the default ``feedback_rule``, steps
+            then scale with the mean vote, so set ``lr`` to the SGD learning rate times the noise width.
         ties: How to break ties with an even number of workers: at ``random``, or with the ``previous`` outcome.
         workers: What counts as a worker: each ``rank``, each ``micro_batch`` of ``accumulate_grad_batches`` (single
             device only), or ``both``, each micro-batch of each rank.
@@ -96,6 +109,11 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         start_method: How processes are started on one machine; ``popen`` for scripts, ``fork`` for notebooks.
         save_distributed_checkpoint: Save a folder in which each rank writes its own part, instead of gathering one
             file on rank 0. Requires a file system that all ranks share.
+        feedback_rule: What a step with ``error_feedback`` takes from the residual: its ``scaled`` signs, or one
+            ``vote``, in which case every weight still moves by ``lr``.
+        vote_weights: Votes are ``equal``, or weighted by their agreement with earlier outcomes, with one weight per
+            ``worker`` or per worker and ``coordinate``. Requires one vote per rank.
+        vote_decay: Factor of the old vote weights in each step [β], in [0, 1).
 
     Raises:
         ValueError: If an argument is out of range, or arguments contradict each other.
@@ -135,6 +153,9 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         timeout: timedelta = timedelta(minutes=30),
         start_method: StartMethod = "popen",
         save_distributed_checkpoint: bool = False,
+        feedback_rule: FeedbackRule = "scaled",
+        vote_weights: Weighting = "equal",
+        vote_decay: float = VOTE_DECAY,
     ) -> None:
         super().__init__(
             workers=workers,
@@ -153,7 +174,18 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             warn_no_effect(
                 "`ties` has no effect with error feedback: a mean vote of zero counts as positive."
             )
-        self.error_feedback, self.ties = error_feedback, ties
+        expect_one_of(feedback_rule, FeedbackRule, "feedback_rule", "The default is 'scaled'.")
+        fits = error_feedback or feedback_rule == "scaled"
+        expected = f"True with feedback_rule='{feedback_rule}'"
+        expect(fits, "error_feedback", expected, error_feedback, "Enable it, or remove the rule.")
+        expect_one_of(vote_weights, Weighting, "vote_weights", "The default is 'equal'.")
+        refuse_unnamed_votes(self.compressor, workers, vote_weights)
+        fits = is_finite_at_least(vote_decay, 0) and vote_decay < 1
+        expect(fits, "vote_decay", "in [0, 1)", vote_decay, f"The default is {VOTE_DECAY}.")
+        if vote_weights == "equal" and vote_decay != VOTE_DECAY:
+            warn_no_effect("`vote_decay` has no effect with equal votes: set `vote_weights`.")
+        self.error_feedback, self.ties, self.feedback_rule = error_feedback, ties, feedback_rule
+        self.vote_weights, self.vote_decay = vote_weights, vote_decay
         self._votes: list[SignVote] = []
         self._widths: list[Tensor | None] = []
         self._seed, self._has_warned = 0, False
@@ -165,6 +197,10 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         has_rows = self.workers != "rank" and not self.compressor.adds_micro_batches
         unit = "micro-batch" if has_rows else "rank"
         how = "with error feedback" if self.error_feedback else "by majority"
+        if self.feedback_rule == "vote":
+            how += " in units of votes"
+        if self.vote_weights != "equal":
+            how += f", weighted per {self.vote_weights}"
         return (
             f"one bit per coordinate from each {unit}, drawn by {self.compressor!r}, combined {how}"
         )
@@ -192,20 +228,30 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         if self.num_ranks > 1:
             refuse_leaks(self.compressor, self._named_buffers().values(), self.buffer_rule)
         refuse_missing_rows(self.compressor, self.workers)
+        if self.is_global_zero:
+            warn_of_few_voters(self.vote_weights, self.num_ranks)
         for replica in self.replicas:
             refuse_momentum(self.compressor, replica.optimizer)
             if self.is_global_zero:
                 warn_of_other_steps(replica.optimizer)
                 warn_of_clipping(self._trainer, replica.tensors)
-        rank, num = (0, 1) if self.exchange is None else (self.exchange.rank, self.num_ranks)
-        self._votes = [
-            SignVote(rank, num, self.ties, error_feedback=self.error_feedback)
-            for _ in self.replicas
-        ]
+        self._votes = [self._make_vote() for _ in self.replicas]
         self._widths = [None] * len(self._votes)
         # `seed_everything` gives all ranks one seed, from which each makes its own.
         self._seed, self._has_warned = torch.initial_seed() % 2**63, False
         self._found, self._logged_shares = {}, {}
+
+    def _make_vote(self) -> SignVote:
+        rank, num = (0, 1) if self.exchange is None else (self.exchange.rank, self.num_ranks)
+        is_equal = self.vote_weights == "equal"
+        return SignVote(
+            rank,
+            num,
+            self.ties,
+            error_feedback=self.error_feedback,
+            feedback_rule=self.feedback_rule,
+            weights=None if is_equal else VoteWeights(self.vote_weights, self.vote_decay),
+        )
 
     def _generator(self, replica: GradientReplica, use: str) -> torch.Generator:
         """Make a generator for one use in one step: resuming needs no state of it."""
@@ -224,6 +270,8 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             self.exchange.expect_no_gradients(replica.num_steps)
         if (memory := vote.whole_memory(self.exchange, replica.num_steps)) is not None:
             vote.load_memory(carry_over(memory, before, replica.tensors))
+        if vote.weights is not None:
+            vote.weights.forget_coordinates()
         if widths is not None:
             # A new parameter has no width, so all are measured again.
             kept = positions(replica.tensors, before[: len(widths)])
@@ -259,11 +307,13 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         used = replica.gradients.used
         if self.exchange is not None:
             used = replica.used_by(self.exchange, metadata, lambda count: count > 0)
-        num_votes = self._count_votes([note for _, note in metadata], num_rows, replica.num_steps)
+        notes = [note for _, note in metadata]
+        num_votes = self._count_votes(notes, num_rows, replica.num_steps)
         if not num_votes:
             return None, used
         unused = self._unused(replica, vote, used)
-        outcome = vote.decide(digits, num_votes, unused, self._generator(replica, "ties"))[None]
+        coins, has_voted = self._generator(replica, "ties"), [not note for note in notes]
+        outcome = vote.decide(digits, num_votes, unused, coins, has_voted)[None]
         if self.exchange is not None:
             outcome = self.exchange.all_gather(outcome[0], Purpose.GRADIENTS, replica.num_steps)
         return vote.decode(outcome, replica.gradients.rows[0]), used
@@ -367,7 +417,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
 
     def _unused(self, replica: GradientReplica, vote: SignVote, used: list[bool]) -> Tensor | None:
         """Return which coordinates of this rank's shard no rank has a gradient of, if there are any."""
-        if all(used) or not self.error_feedback:
+        if all(used) or not (self.error_feedback or vote.weights):
             return None
         gradients = replica.gradients
         unused = gradients.rows.new_zeros(vote.shard_size, dtype=torch.bool)
@@ -432,12 +482,17 @@ class StochasticSignStrategy(GradientAggregationStrategy):
     # Checkpoints.
 
     def own_state(self) -> dict[str, Any]:
-        """Return the seed of this rank's signs."""
-        return {"sign_seed": self._seed}
+        """Return the seed of this rank's signs, and the weights of the votes that it counts."""
+        # Not shared state: gathering weights per coordinate would take n times the model on every rank.
+        weights = [vote.weights.state_dict() for vote in self._votes if vote.weights]
+        return {"sign_seed": self._seed} | ({"vote_weights": weights} if weights else {})
 
     def load_own_state(self, state: dict[str, Any]) -> None:
-        """Restore the seed of this rank's signs."""
+        """Restore the seed of this rank's signs, and the weights of the votes that it counts."""
         self._seed = state["sign_seed"]
+        for vote, saved in zip(self._votes, state.get("vote_weights", []), strict=False):
+            if vote.weights:
+                vote.weights.load_state_dict(saved, self.root_device)
 
     def shared_state(self) -> dict[str, Any]:
         """Return the noise widths and the vote state of all shards. Must be called on all ranks."""
@@ -454,8 +509,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         """Restore the vote state, on any number of ranks."""
         device = self.root_device
         for vote, saved in zip(self._votes, state.get("votes", []), strict=False):
-            if "memory" in saved:
-                vote.load_memory(saved["memory"].to(device))
+            vote.load_state_dict(saved, device)
         for index, widths in enumerate(state.get("widths", [])):
             self._widths[index] = None if widths is None else widths.to(device)
 

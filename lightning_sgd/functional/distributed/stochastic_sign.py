@@ -276,3 +276,67 @@ def subtract_signs_(values: Tensor, scale: Tensor, used: Tensor | None = None) -
     step = torch.where(signs, scale, -scale)
     values.sub_(step if used is None else step.where(used, 0.0))
     return signs
+
+
+def vote_feedback(residual: Tensor, margin: Tensor, used: Tensor | None = None) -> Tensor:
+    r"""Decide a vote with the margins left from earlier ones, and charge one vote for the step.
+
+    .. math:: u = e + \sum_m q_m, \qquad s = \mathrm{sgn}\,u, \qquad e \leftarrow u - s
+
+    The reference code divides all three by the number of voters. In units of votes the signs are the same, and the
+    residual of unweighted votes is an exact integer. Zero counts as positive, which the next vote makes up for.
+
+    Args:
+        residual: Votes that have not led to a step yet, of shape (d,) [e]; changed in place.
+        margin: The sum of the signs of all workers, of shape (d,).
+        used: Where a step is taken, of shape (d,), if not everywhere; elsewhere the residual stays.
+
+    Returns:
+        Boolean tensor of shape (d,), ``True`` for +1.
+
+    Example:
+        >>> residual = torch.tensor([4.0, 0.0])
+        >>> vote_feedback(residual, torch.tensor([-1.0, -3.0])).tolist(), residual.tolist()
+        ([True, False], [2.0, -2.0])
+    """
+    residual.add_(margin if used is None else margin.where(used, 0.0))
+    return subtract_signs_(residual, residual.new_ones(()), used)
+
+
+def weighted_margin(signs: Tensor, weights: Tensor) -> Tensor:
+    r"""Compute the weighted sum of votes, :math:`\sum_m c_m q_m`.
+
+    Args:
+        signs: Boolean tensor of shape (M, d), ``True`` for +1 [q].
+        weights: Of shape (M, 1), or (M, d) with one per coordinate [c]. A negative weight reverses a vote.
+
+    Returns:
+        Tensor of shape (d,).
+
+    Example:
+        >>> signs = torch.tensor([[True, False], [False, False]])
+        >>> weighted_margin(signs, torch.tensor([[2.0], [0.5]]))
+        tensor([ 1.5000, -2.5000])
+    """
+    # Not a matrix product, which autocast and TF32 would round.
+    return signs.view(torch.uint8).to(weights.dtype).mul_(2).sub_(1).mul_(weights).sum(dim=0)
+
+
+def reweight_votes(weights: Tensor, agreement: Tensor, decay: float) -> Tensor:
+    r"""Raise the weights of votes that agreed with the outcome, and lower the others.
+
+    .. math:: c \leftarrow \beta c + 2a - 1
+
+    Weights start at 1 and stay within ±1/(1 − β).
+
+    Args:
+        weights: Of shape (M, 1) or (M, d) [c].
+        agreement: Of the same shape [a]: the fraction of a worker's signs that equal the outcome, or per coordinate
+            whether its sign does.
+        decay: Factor of the old weights [β], in [0, 1).
+
+    Example:
+        >>> reweight_votes(torch.ones(2, 1), torch.tensor([[1.0], [0.25]]), 0.6).flatten()
+        tensor([1.6000, 0.1000])
+    """
+    return (weights * decay).add_(agreement.to(weights.dtype), alpha=2).sub_(1)
