@@ -4,7 +4,8 @@
 
 Times are CPU times of one thread. The first table draws batches of 256 with weights that change between draws, which
 is what priorities need; peers that freeze their weights are built anew. The second trains the CNN of the demo with and
-without the callback, in turns. The third times draw, all-gather and update on several processes of this machine.
+without the callback, and with `draw_every_n_batches`, in turns. The third times draw,
+all-gather and update on several processes of this machine.
 """
 
 from __future__ import annotations
@@ -51,6 +52,7 @@ from lightning_sgd._system.terminal import speak_to_any_terminal
 
 BATCH = 256
 STEPS_PER_TURN = 4
+GROUP = 16
 LATENCY, BANDWIDTH = 25e-6, 10e9
 """Of the network to which the collective is extrapolated: seconds per message, bytes per second."""
 
@@ -199,21 +201,35 @@ def in_turns(variants: list[list[Callback]], batch_size: int, epochs: int) -> li
 
 def overheads(quick: bool) -> Table:
     """What the callback adds to a training step, by batch size, beside a callback that does nothing."""
-    table = Table("batch", "ms/step without", "with", "overhead", "quartiles", "empty callback")
+    table = Table(
+        "batch",
+        "ms/step without",
+        "with",
+        "overhead",
+        "quartiles",
+        "empty callback",
+        f"groups of {GROUP}",
+    )
+
+    def variants() -> list[list[Callback]]:
+        grouped = PrioritySampling(save_figure=False, draw_every_n_batches=GROUP)
+        return [[], [PrioritySampling(save_figure=False)], [Callback()], [grouped]]
+
     for batch_size in (64, 256):
         epochs = 2 if quick else 10 * batch_size // 64
         _, *rounds = (
-            in_turns([[], [PrioritySampling(save_figure=False)], [Callback()]], batch_size, num)
+            in_turns(variants(), batch_size, num)
             for num in [2] + [epochs] * (2 if quick else 7)  # the first round warms up
         )
-        low, middle, high = quantiles(ours / plain - 1 for plain, ours, _ in rounds)
+        low, middle, high = quantiles(ours / plain - 1 for plain, ours, *_ in rounds)
         table.add_row(
             str(batch_size),
-            f"{median(plain for plain, _, _ in rounds):.2f}",
-            f"{median(ours for _, ours, _ in rounds):.2f}",
+            f"{median(plain for plain, *_ in rounds):.2f}",
+            f"{median(ours for _, ours, *_ in rounds):.2f}",
             f"{middle:.1%}",
             f"{low:.1%} – {high:.1%}",
-            f"{median(empty / plain - 1 for plain, _, empty in rounds):.1%}",
+            f"{median(empty / plain - 1 for plain, _, empty, _ in rounds):.1%}",
+            f"{median(grouped / plain - 1 for plain, *_, grouped in rounds):.1%}",
         )
     return table
 

@@ -31,9 +31,11 @@ from lightning_sgd.callbacks.priority_sampling.report import STEM, draw_prioriti
 from lightning_sgd.callbacks.priority_sampling.rescore import refreshed_scores
 from lightning_sgd.callbacks.priority_sampling.run import PriorityRun
 from lightning_sgd.callbacks.priority_sampling.settings import (
+    check_group_size,
     check_settings,
     expect_equal_sizes,
     load_losses,
+    may_save_on_one_rank,
     refuse_unsupported,
     warn_of_settings,
 )
@@ -121,6 +123,9 @@ class PrioritySampling(Callback):
         seed: Random seed for sampling.
         save_figure: Save a figure to the log directory and to loggers that support figures. Requires the ``report``
             extra.
+        draw_every_n_batches: Draw this many batches at a time, and exchange and enter their scores together. This
+            lowers the overhead per step; scores take effect that many batches later at most, or about twice that with
+            data loader workers. Weights still match the probabilities of each draw. Not with ``selection``.
 
     Raises:
         ValueError: If an argument is out of range, or the data loader cannot be used.
@@ -167,12 +172,15 @@ class PrioritySampling(Callback):
         irreducible_losses: str | None = None,
         seed: int = 0,
         save_figure: bool = True,
+        draw_every_n_batches: int = 1,
     ) -> None:
         self.score, self.weight_norm, self.selection = score, weight_norm, selection
         self.beta, self.beta_end, self.pressure_end = beta, beta_end, pressure_end
         self.refresh_every_n_epochs = refresh_every_n_epochs
         self.irreducible_losses = irreducible_losses
         self.seed, self.save_figure = seed, save_figure
+        # Not in the state key, so that a run keeps its scores when it is resumed with another value.
+        self.draw_every_n_batches = draw_every_n_batches
         # The order is part of the state key, which checkpoints know.
         self.settings: dict[str, Any] = {
             "order": order,
@@ -187,7 +195,7 @@ class PrioritySampling(Callback):
             "top": top,
         }
         checked = {name: value for name, value in self.settings.items() if name != "stratified"}
-        check_sampler_settings(**checked)
+        check_sampler_settings(draw_every_n_batches=draw_every_n_batches, **checked)
         check_settings(self._everything())
         warn_of_settings(self._everything())
         name = score if isinstance(score, str) else score.__name__
@@ -317,7 +325,7 @@ class PrioritySampling(Callback):
             # A `collate_fn` had no samples left; Lightning skips the step of this rank, not those of the others.
             self.on_train_batch_start(trainer, pl_module, batch, batch_idx)
             self._running.leave_out()
-        values = self._running.end_batch(wants_values=is_log_due(trainer))
+        values = self._running.end_batch(is_log_due(trainer), trainer.is_last_batch)
         if trainer.is_last_batch:
             # Lightning leaves `on_train_epoch_end` out when it resumes from a checkpoint of the last batch.
             values |= self._values_of_epoch(trainer)
@@ -334,6 +342,8 @@ class PrioritySampling(Callback):
         if self._is_passive:
             rank_zero_info("PrioritySampling: see the earlier instance.")
         else:
+            # The scores of an unfinished group stay out of the sampler, so that a later checkpoint resumes exactly.
+            self._running.exchange_scores()
             if self._told_at != trainer.global_step:
                 # The training ended within an epoch.
                 log_metrics(trainer, self._shares(self._running.spread()))
@@ -343,7 +353,10 @@ class PrioritySampling(Callback):
     def on_save_checkpoint(
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
     ) -> None:
-        """Leave the loader out of the checkpoint, so that it can be resumed without this callback."""
+        """Add the scores that ranks have kept; leave out the loader, so that a run can resume without this callback."""
+        if self.run is not None and self.run.unexchanged:
+            self.run.exchange_scores()
+            checkpoint["callbacks"][self.state_key] = self.state_dict()
         if not self._is_passive and "loops" in checkpoint:
             # Lightning refuses to restore a loader that has another class than the one that was saved.
             checkpoint["loops"]["fit_loop"]["state_dict"].pop("combined_loader", None)
@@ -352,6 +365,8 @@ class PrioritySampling(Callback):
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
         """Restore the training step and the data loader."""
+        if self.run is not None and self.run.sampler.num_replicas > 1:
+            self.run.unexchanged.clear()  # a checkpoint must not wait for ranks that may be gone
         self._release()
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
@@ -393,7 +408,7 @@ class PrioritySampling(Callback):
     def _everything(self) -> dict[str, Any]:
         """Return all settings that depend on each other."""
         names = "score", "beta", "beta_end", "weight_norm", "pressure_end", "selection"
-        more = "refresh_every_n_epochs", "irreducible_losses"
+        more = "refresh_every_n_epochs", "irreducible_losses", "draw_every_n_batches"
         return {**self.settings, **{name: getattr(self, name) for name in (*names, *more)}}
 
     def _release(self) -> None:
@@ -453,9 +468,17 @@ class PrioritySampling(Callback):
             if self.selection is not None:
                 warmup = 0 if self.selection.draws_uniformly else math.inf
                 settings |= {"uniform_mix": 1.0, "warmup_epochs": warmup}
+            settings["draw_every_n_batches"] = self.draw_every_n_batches
             return PrioritySampler(dataset, batch_size, **settings)
 
         found = with_priorities(loader, make, ranks["num_replicas"])
+        every = found.priorities.draw_every_n_batches
+        check_group_size(every, self.selection)
+        if self.draw_every_n_batches not in (1, every):
+            warn_no_effect(
+                "`draw_every_n_batches` of PrioritySampling has no effect, because the loader has its own "
+                "PrioritySampler. Pass it to that sampler."
+            )
         self._arrived = found.arrived
         if self.run is None or found.priorities is not self.run.sampler:
             self.run = self._begin(trainer, pl_module, found.priorities)
@@ -471,6 +494,7 @@ class PrioritySampling(Callback):
         if self.irreducible_losses is not None:
             irreducible = load_losses(self.irreducible_losses, sampler.num_in_dataset)
         run = PriorityRun(sampler, pl_module, self.score, self.selection, irreducible, self.seed)
+        run.exchanges_every_batch = sampler.num_replicas > 1 and may_save_on_one_rank(trainer)
         # Lightning leaves `on_train_epoch_start` out when it resumes from a checkpoint of the last batch.
         sampler.before_epoch = partial(self._prepare_epoch, trainer, pl_module)
         if self._restored:
@@ -482,6 +506,7 @@ class PrioritySampling(Callback):
         """Anneal the pressure, and measure the scores of all samples every so many epochs."""
         if self._is_suspended(trainer):
             return
+        self._running.apply_scores()  # of an epoch that a hook ended early
         self._check_data(trainer)
         self._running.transfer.take()  # of a batch that was loaded but not trained on
         every = self.refresh_every_n_epochs

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -13,8 +15,8 @@ from torch import Tensor
 from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._tensors.batches import clone_batch, take_rows
 from lightning_sgd._tensors.devices import to_host
-from lightning_sgd._tensors.distributed import gather
 from lightning_sgd.callbacks.priority_sampling.borrowed import side_effect_free_eval
+from lightning_sgd.callbacks.priority_sampling.exchange import ScoredBatch, exchange
 from lightning_sgd.callbacks.priority_sampling.fingerprint import Fingerprint
 from lightning_sgd.callbacks.priority_sampling.loss_listener import LossListener
 from lightning_sgd.callbacks.priority_sampling.report import (
@@ -75,6 +77,13 @@ class PriorityRun:
         """Identifies the data that the scores belong to."""
         self.is_ragged = False
         """Whether batches may hold lists with one entry per sample."""
+        self.exchanges_every_batch = False
+        """Whether ranks exchange scores at once even within a group; the sampler gets them at its end either way."""
+        self.unexchanged: list[ScoredBatch] = []
+        """Batches whose scores are still on the device of this rank."""
+        self._unapplied: list[tuple[Draw, Tensor]] = []  # exchanged, but not yet in the sampler
+        self._weights_ahead: deque[tuple[Draw, Tensor | None]] = deque()
+        self._weighting: tuple[float, WeightNorm] | None = None
         self.history = PriorityHistory()
         self.classes = np.full(sampler.num_in_dataset, -1, dtype=np.int32)
         self.token_losses: Tensor | None = None
@@ -116,7 +125,7 @@ class PriorityRun:
         self._draw, self._scores, self._token_losses, self._labels = draw, None, None, None
         num_drawn = draw.indices.numel() // sampler.num_replicas
         self._rows = self.transfer.take() or (rows or BatchRows(0)).for_draw(num_drawn)
-        self._weights = draw.weights(sampler.num_in_dataset, beta, norm)
+        self._weights = self._weights_of(draw, beta, norm)
         if self.selection is not None:
             # Not the number of rows, which a `collate_fn` may change on one rank alone.
             self._selects = self.selection.is_due(progress, self.num_batches, num_drawn)
@@ -146,45 +155,85 @@ class PriorityRun:
         self._scores = torch.full((num_drawn,), UNKNOWN, device=self.module.device)
         self._rows = BatchRows(num_drawn)
 
-    def end_batch(self, wants_values: bool) -> dict[str, float]:
-        """Exchange the scores of all ranks, and enter them.
+    def end_batch(self, wants_values: bool, ends_epoch: bool = False) -> dict[str, float]:
+        """Keep the scores of the batch, and enter those of all ranks at the end of a group.
 
         Args:
-            wants_values: Whether anybody is going to log what is returned.
+            wants_values: Whether anybody is going to log what is returned; the same on all ranks.
+            ends_epoch: Whether this is the last batch of the epoch, which a limit may have shortened.
         """
-        draw, sampler = self._draw, self.sampler
+        draw, rows = self._draw, self._rows
         if draw is None or self._scores is None:
             raise RuntimeError(
                 "Expected the strategy to call `training_step`, got one that bypasses it. Remove PrioritySampling."
             )
-        scores, token_losses = self._read(*self._exchange(self._scores, self._token_losses))
-        self._note_classes()
-        if token_losses is not None:
-            self._keep_token_losses(draw.indices, token_losses.flatten())
-        scores = self._reduced(scores.flatten(), draw.indices)
-        values = self._values(draw, scores) if wants_values else {}
-        num_before = sampler.num_not_finite
-        sampler.update(draw, scores)
-        self._has_diverged = sampler.num_not_finite > num_before and not scores.isfinite().any()
-        if self.selection is not None:
-            self.selection.observe(finite(scores[scores != UNKNOWN]))
-            sampler.num_candidates = self.selection.num_candidates
+        # One for each sample that was drawn, so that all ranks send as many, whatever rows a `collate_fn` dropped.
+        scores = rows.of_samples(self._scores, UNKNOWN)
+        losses = (
+            None if self._token_losses is None else rows.of_samples(self._token_losses, UNKNOWN)
+        )
+        batch = ScoredBatch(draw, rows, self._labels_are_comparable, scores, losses, self._labels)
+        self.unexchanged.append(batch)
+        ends_group = ends_epoch or not self.sampler.is_within_group
+        if ends_group or wants_values or self.exchanges_every_batch:
+            self.exchange_scores()
+        else:
+            batch.clone_tensors()
+        values = self._values(*self._unapplied[-1]) if wants_values else {}
+        if ends_group:
+            self.apply_scores()
         self._draw = None
         self.num_batches += 1
         self.num_by_priority += not draw.is_uniform
         return values
 
-    def _exchange(self, scores: Tensor, losses: Tensor | None) -> tuple[Tensor, Tensor | None]:
-        """Gather scores and losses per token of all ranks in one collective."""
-        # One for each sample that was drawn, so that all ranks send as many, whatever rows a `collate_fn` dropped.
-        scores = self._rows.of_samples(scores, UNKNOWN)
-        losses = None if losses is None else self._rows.of_samples(losses, UNKNOWN)
-        if self.sampler.num_replicas == 1:
-            return scores, losses
-        # Always both: a rank that skipped its step cannot know whether the others saw tokens.
-        both = torch.stack([scores, torch.full_like(scores, UNKNOWN) if losses is None else losses])
-        gathered = gather(both.flatten(), self.sampler.num_replicas).view(-1, *both.shape)
-        return gathered[:, 0], gathered[:, 1]
+    def exchange_scores(self) -> None:
+        """Gather the scores that ranks have kept. Called on all ranks.
+
+        The sampler does not get them yet, so that logging and checkpoints do not change what is drawn.
+        """
+        batches, self.unexchanged = self.unexchanged, []
+        if batches:
+            exchange(batches, self.sampler.num_replicas)
+        for batch in batches:
+            self._note_classes(batch)
+            if batch.token_losses is not None:
+                self._keep_token_losses(batch.draw.indices, batch.token_losses.flatten())
+            scores = self._reduced(batch.scores.flatten(), batch.draw.indices)
+            self._unapplied.append((batch.draw, scores))
+
+    def apply_scores(self) -> None:
+        """Enter all scores that were kept into the sampler, in the order of their batches. Called on all ranks."""
+        self.exchange_scores()
+        sampler, unapplied, self._unapplied = self.sampler, self._unapplied, []
+        if not unapplied:
+            return
+        draw, scores = unapplied[-1]
+        last_scores, num_before = scores, sampler.num_not_finite
+        if len(unapplied) > 1:
+            # As one batch, for one pass over the tree. Only the last of an epoch is padded, and it ends its group.
+            indices = torch.cat([each.indices for each, _ in unapplied])
+            probabilities = torch.cat([each.probabilities for each, _ in unapplied])
+            draw = replace(draw, indices=indices, probabilities=probabilities)
+            scores = torch.cat([each for _, each in unapplied])
+            sampler.table.num_updates += len(unapplied) - 1  # ages and `half_life` count batches
+        sampler.update(draw, scores)
+        self._has_diverged = (
+            sampler.num_not_finite > num_before and not last_scores.isfinite().any()
+        )
+        if self.selection is not None:
+            self.selection.observe(finite(scores[scores != UNKNOWN]))
+            sampler.num_candidates = self.selection.num_candidates
+
+    def _weights_of(self, draw: Draw, beta: float, norm: WeightNorm) -> Tensor | None:
+        """Return the weights of a draw; compute those of its group with them, unless β is being annealed."""
+        sampler, ahead = self.sampler, self._weights_ahead
+        is_constant, self._weighting = self._weighting == (beta, norm), (beta, norm)
+        if not (is_constant and ahead and ahead[0][0] is draw):
+            draws = [draw, *sampler.pending] if is_constant and sampler.is_within_group else [draw]
+            ahead.clear()
+            ahead.extend((each, each.weights(sampler.num_in_dataset, beta, norm)) for each in draws)
+        return ahead.popleft()[1]
 
     def _read(self, scores: Tensor, losses: Tensor | None) -> tuple[Tensor, Tensor | None]:
         """Copy scores, losses per token and the batch's labels to the CPU in one transfer."""
@@ -234,6 +283,7 @@ class PriorityRun:
         self.sampler.table.forget()
         self.classes.fill(-1)
         self.token_losses = None
+        self.unexchanged, self._unapplied = [], []
 
     def refresh(self, scores: Tensor) -> None:
         """Enter new scores of all samples.
@@ -287,6 +337,9 @@ class PriorityRun:
 
     def state_dict(self) -> dict[str, Any]:
         """Return scores, prefetched draws, generators and history."""
+        if self.sampler.num_replicas == 1:  # a collective is left to `on_save_checkpoint`
+            self.exchange_scores()
+        unapplied = [[draw.state_dict(), scores.clone()] for draw, scores in self._unapplied]
         return {
             "sampler": self.sampler.state_dict(),
             "selection": None if self.selection is None else self.selection.state_dict(),
@@ -295,6 +348,7 @@ class PriorityRun:
             "history": self.history.state_dict(),
             "fingerprint": dict(self.fingerprint),
             **({} if self.token_losses is None else {"token_losses": self.token_losses.clone()}),
+            **({"unapplied": unapplied} if unapplied else {}),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -308,6 +362,8 @@ class PriorityRun:
         self.history.load_state_dict(state["history"])
         self.fingerprint = dict(state.get("fingerprint", {}))
         self.token_losses = state["token_losses"].clone() if "token_losses" in state else None
+        self.unexchanged = []
+        self._unapplied = [(Draw(**draw), scores) for draw, scores in state.get("unapplied", [])]
 
     # Within a training step.
 
@@ -396,14 +452,15 @@ class PriorityRun:
             "each sample, in place of losses.mean()."
         )
 
-    def _note_classes(self) -> None:
-        if self._draw is None or self._labels is None:
+    def _note_classes(self, batch: ScoredBatch) -> None:
+        if batch.labels is None:
             return
-        own = self._of_rows(self._draw.indices).numpy()
-        before, now = self.classes[own], self._labels.numpy()
+        drawn = batch.draw.part(batch.draw.indices, self.sampler.rank, self.sampler.num_replicas)
+        own = batch.rows.of_rows(drawn).numpy()
+        before, now = self.classes[own], batch.labels.numpy()
         self.classes[own] = now
         has_changed = (before != now) & (before >= 0) & (now >= 0)
-        if self._labels_are_comparable and not self._warned_of_labels and has_changed.any():
+        if batch.labels_are_comparable and not self._warned_of_labels and has_changed.any():
             self._warned_of_labels = True
             warn_at_user_line(
                 "PrioritySampling saw the label of a sample change. Unless labels are meant to vary, scores are going "
@@ -429,12 +486,13 @@ class PriorityRun:
         weights = torch.ones(1) if self._weights is None else self._weights
         known = finite(scores[scores != UNKNOWN]).clamp(min=0)
         table = self.sampler.table
+        num_unapplied = len(self._unapplied) - 1  # earlier batches, which the table has not counted
         return {
             "priority/effective_batch_share": effective_sample_size(weights) / len(weights),
             "priority/max_weight": float(weights.max()),
             "priority/gain": batch_size_gain(known) if len(known) else 1.0,
-            "priority/lag": float(table.num_updates - draw.step),
-            "priority/mean_age": float(table.ages(draw.indices).double().mean()),
+            "priority/lag": float(table.num_updates + num_unapplied - draw.step),
+            "priority/mean_age": float(table.ages(draw.indices).double().mean()) + num_unapplied,
         }
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch.callbacks import OnExceptionCheckpoint
 from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 from torch import Tensor
 
@@ -69,6 +70,28 @@ def check_settings(given: Mapping[str, Any]) -> None:
         "given with score='rho', and only then",
         losses,
         "Write them with torch.save.",
+    )
+    check_group_size(given["draw_every_n_batches"], given["selection"])
+
+
+def check_group_size(draw_every_n_batches: int, selection: object) -> None:
+    """Reject groups of batches with a selection, which needs the scores of each batch at once."""
+    expect(
+        draw_every_n_batches == 1 or selection is None,
+        "draw_every_n_batches",
+        "1 with `selection`",
+        draw_every_n_batches,
+        "A selection needs the scores of every batch at once; remove one of the two.",
+    )
+
+
+def may_save_on_one_rank(trainer: Trainer) -> bool:
+    """Return whether an exception or a SLURM signal writes a checkpoint, while ranks may be at different batches."""
+    callbacks = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
+    environment = getattr(trainer.strategy, "cluster_environment", None)
+    return getattr(environment, "auto_requeue", False) or any(
+        isinstance(each, OnExceptionCheckpoint) or getattr(each, "save_on_exception", False)
+        for each in callbacks
     )
 
 

@@ -64,6 +64,8 @@ class PrioritySampler(DistributedSampler[int]):
         unseen: Score of unseen samples: the ``mean`` or the ``max`` of the others.
         pressure: With order ``rank``, the ratio of the highest to the lowest probability [s_e].
         top: With order ``top``, the fraction of samples to draw from.
+        draw_every_n_batches: When iterating, draw this many batches at a time from the same probabilities, which is
+            faster. A group of batches ends with its epoch.
 
     Raises:
         ValueError: If an argument is out of range, or the data set has no length.
@@ -98,6 +100,7 @@ class PrioritySampler(DistributedSampler[int]):
         unseen: Unseen = "mean",
         pressure: float = 100.0,
         top: float = 0.5,
+        draw_every_n_batches: int = 1,
     ) -> None:
         data: Any = range(dataset) if isinstance(dataset, int) else dataset
         _check_data(data, batch_size)
@@ -111,7 +114,7 @@ class PrioritySampler(DistributedSampler[int]):
             "pressure": pressure,
             "top": top,
         }
-        check_sampler_settings(warmup_epochs=warmup_epochs, **settings)
+        check_sampler_settings(warmup_epochs, draw_every_n_batches, **settings)
         grouped = dist.is_available() and dist.is_initialized()
         num_replicas = (
             (dist.get_world_size() if grouped else 1) if num_replicas is None else num_replicas
@@ -119,6 +122,7 @@ class PrioritySampler(DistributedSampler[int]):
         rank = (dist.get_rank() if grouped else 0) if rank is None else rank
         super().__init__(data, num_replicas, rank, shuffle=True, seed=seed, drop_last=drop_last)
         self.batch_size, self.stratified, self.warmup_epochs = batch_size, stratified, warmup_epochs
+        self.draw_every_n_batches = draw_every_n_batches
         self.num_in_dataset = len(data)
         self.table = PriorityTable(self.num_in_dataset, **settings)
         self.num_candidates = batch_size
@@ -145,6 +149,12 @@ class PrioritySampler(DistributedSampler[int]):
         """True if this epoch is a uniform permutation."""
         return self.epoch < self.warmup_epochs
 
+    @property
+    def is_within_group(self) -> bool:
+        """True if the batch that was taken last is not the last of its group."""
+        num_taken = self._num_drawn - len(self.pending)
+        return num_taken % self.draw_every_n_batches > 0 and num_taken < self.num_batches
+
     def __len__(self) -> int:
         """The number of samples per rank and epoch."""
         if self.drop_last:
@@ -157,10 +167,10 @@ class PrioritySampler(DistributedSampler[int]):
             yield from batch
 
     def batches(self) -> Iterator[list[int]]:
-        """Iterate over this rank's batches of indices, drawing each lazily."""
+        """Iterate over this rank's batches of indices, drawing each group lazily."""
         yield from [self._own(draw) for draw in self._begin_epoch()]
         while self._num_drawn < self.num_batches:
-            yield self._own(self.draw())
+            yield from [self._own(draw) for draw in self._draw_group()]
 
     def draw(self) -> Draw:
         """Draw the next global batch."""
@@ -228,6 +238,17 @@ class PrioritySampler(DistributedSampler[int]):
         self.table.rebuild(self.num_batches)
         return []
 
+    def _draw_group(self) -> list[Draw]:
+        every = self.draw_every_n_batches
+        num_batches = min(every - self._num_drawn % every, self.num_batches - self._num_drawn)
+        if num_batches == 1 or self.is_warming_up:
+            return [self.draw() for _ in range(num_batches)]
+        num = self.num_candidates * self.num_replicas
+        draws = self.table.draw_group(num_batches, num, self._numbers, self.stratified)
+        self._num_drawn += num_batches
+        self.pending.extend(draws)
+        return draws
+
     def _permuted(self) -> Tensor:
         generator = torch.Generator().manual_seed(self.seed + self.epoch)
         return torch.randperm(self.num_in_dataset, generator=generator)
@@ -275,11 +296,14 @@ class PriorityBatchSampler:
         return self.sampler.num_batches
 
 
-def check_sampler_settings(warmup_epochs: float, **table_settings: Any) -> None:
+def check_sampler_settings(
+    warmup_epochs: float, draw_every_n_batches: int = 1, **table_settings: Any
+) -> None:
     """Reject settings that are out of range.
 
     Args:
         warmup_epochs: Uniform epochs at the start.
+        draw_every_n_batches: Batches that are drawn at a time.
         **table_settings: Those of :class:`PriorityTable`.
 
     Raises:
@@ -292,6 +316,13 @@ def check_sampler_settings(warmup_epochs: float, **table_settings: Any) -> None:
         "at least 0",
         warmup_epochs,
         "Use 1 to score every sample before prioritizing.",
+    )
+    expect(
+        draw_every_n_batches >= 1,
+        "draw_every_n_batches",
+        "at least 1",
+        draw_every_n_batches,
+        "Use 1 to draw every batch from the latest scores.",
     )
 
 

@@ -129,15 +129,23 @@ class PriorityTable:
             stratified: Draw one sample from each of equal parts of the probability.
         """
         mix, total = self._mix_and_total()
-        indices, positions, shares = numbers.take(num, stratified, mix)
-        smallest = mix / self.num_samples
-        if mix < 1.0:
-            indices[positions] = self.tree.find_array(shares * (total / (1 - mix)))
-            smallest += self._smallest * (1 - mix) / total
-        probabilities = self._probabilities(self.tree.get_array(indices), mix, total)
-        is_uniform = mix == 1.0 or (self.order == "proportional" and self.alpha == 0.0)
-        drawn = torch.from_numpy(indices)
-        return Draw(drawn, probabilities, smallest, self.num_updates, is_uniform=is_uniform)
+        return self._drawn(*numbers.take(num, stratified, mix), mix, total)
+
+    def draw_group(
+        self, num_batches: int, num: int, numbers: DrawNumbers, stratified: bool
+    ) -> list[Draw]:
+        """Draw the same batches as ``num_batches`` calls of :meth:`draw`, with one search of the tree."""
+        mix, total = self._mix_and_total()
+        indices, positions, shares = zip(
+            *(numbers.take(num, stratified, mix) for _ in range(num_batches)), strict=True
+        )
+        places = np.concatenate([each + k * num for k, each in enumerate(positions)])
+        group = self._drawn(np.concatenate(indices), places, np.concatenate(shares), mix, total)
+        parts = zip(group.indices.split(num), group.probabilities.split(num), strict=True)
+        return [
+            Draw(*part, group.smallest_probability, group.step, is_uniform=group.is_uniform)
+            for part in parts
+        ]
 
     def probabilities(self, indices: Tensor | None = None) -> Tensor:
         """Return the probabilities with which these samples, or all, would be drawn now, float64."""
@@ -223,6 +231,18 @@ class PriorityTable:
             self._smallest = min(self._smallest, values.item(values.argmin()))
             self.tree.set_array(at, values)
         return num_bad
+
+    def _drawn(
+        self, indices: Indices, positions: Indices, shares: Floats, mix: float, total: float
+    ) -> Draw:
+        smallest = mix / self.num_samples
+        if mix < 1.0:
+            indices[positions] = self.tree.find_array(shares * (total / (1 - mix)))
+            smallest += self._smallest * (1 - mix) / total
+        probabilities = self._probabilities(self.tree.get_array(indices), mix, total)
+        is_uniform = mix == 1.0 or (self.order == "proportional" and self.alpha == 0.0)
+        drawn = torch.from_numpy(indices)
+        return Draw(drawn, probabilities, smallest, self.num_updates, is_uniform=is_uniform)
 
     def _mix_and_total(self) -> tuple[float, float]:
         total = self.tree.total
