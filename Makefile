@@ -15,7 +15,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr $(CORES) + 1)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo finetune tables check test test-devices test-gpu matrix lint docs oldest bench netlab netlab-transformer examples reproduce build installs clean
+.PHONY: help demo finetune tables check test test-devices test-gpu matrix lint docs oldest bench netlab netlab-transformer examples defaults study reproduce build installs clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -86,6 +86,22 @@ examples: $(VENV)/.dev ## Run a short form of every example and reproduction, an
 	$(BIN)/python examples/run_all.py --quick
 	rm -rf runs/reproductions/quick
 	$(BIN)/lightning-sgd reproduce --quick --jobs 2
+
+# Debian's package, unpacked without root where it is not installed.
+FASHION_MNIST ?= $(firstword $(wildcard /usr/share/datasets/fashion-mnist) $(VENV)/data/usr/share/datasets/fashion-mnist)
+APT := apt-get -qq -o Dir::State::lists=$(abspath $(VENV))/data/lists -o Dir::Cache=$(abspath $(VENV))/data/cache
+
+$(VENV)/data/usr/share/datasets/fashion-mnist: | $(VENV)/.run
+	@command -v apt-get >/dev/null || { echo "Set FASHION_MNIST to the folder of Fashion-MNIST's IDX files."; exit 1; }
+	mkdir -p $(VENV)/data/lists/partial $(VENV)/data/cache
+	cd $(VENV)/data && $(APT) update && $(APT) download dataset-fashion-mnist && dpkg -x dataset-fashion-mnist*.deb .
+
+defaults: $(VENV)/.run $(FASHION_MNIST) ## Check that no default diverges on Fashion-MNIST, in two minutes
+	rm -rf runs/defaults
+	$(BIN)/lightning-sgd study defaults --data $(FASHION_MNIST) --output runs/defaults --jobs 2
+
+study: $(VENV)/.run $(FASHION_MNIST) ## Compare every method with its tuned control on three workloads, hours; resumable
+	$(BIN)/lightning-sgd study --data $(FASHION_MNIST) --jobs $(CORES)
 
 reproduce: $(VENV)/.dev ## Repeat the experiments behind the papers' claims, several hours; resumable
 	$(BIN)/lightning-sgd reproduce

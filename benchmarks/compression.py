@@ -10,7 +10,6 @@ Fashion-MNIST is by Han Xiao, Kashif Rasul and Roland Vollgraf (Zalando Research
 from __future__ import annotations
 
 import argparse
-import gzip
 import json
 import logging
 import os
@@ -27,7 +26,6 @@ from typing import Any
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
-import numpy as np
 import torch
 from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor, nn
@@ -37,6 +35,7 @@ from lightning_sgd._system.processes import START_METHOD
 from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.callbacks.communication_monitor.traffic_source import find_source
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
+from lightning_sgd.study.idx import Split, read_split
 
 NUM_RANKS, PERIOD, BATCH_SIZE, WIDTH = 4, 32, 64, 256
 NUM_HELD_OUT = 5000
@@ -67,14 +66,10 @@ class Images:
     labels: Tensor
 
     @classmethod
-    def read(cls, folder: Path, split: str) -> Images:
-        """Read ``train`` or ``t10k`` from gzipped IDX files."""
-
-        def values(name: str, header: int) -> Tensor:
-            data = gzip.decompress((folder / f"{split}-{name}-ubyte.gz").read_bytes())
-            return torch.tensor(np.frombuffer(data, np.uint8, offset=header))
-
-        return cls(values("images-idx3", 16).view(-1, 784), values("labels-idx1", 8).long())
+    def read(cls, folder: Path, split: Split) -> Images:
+        """Read ``train`` or ``t10k``."""
+        images, labels = read_split(folder, split)
+        return cls(images.flatten(1), labels)
 
     def __getitem__(self, index: slice | Tensor) -> Images:
         return Images(self.pixels[index], self.labels[index])

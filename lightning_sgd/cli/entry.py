@@ -181,6 +181,7 @@ def _add_reproduce(parser: argparse.ArgumentParser) -> None:
     text = "output folder; --quick uses its `quick` subfolder (default: %(default)s)"
     add("--output", metavar="DIR", type=Path, default="runs/reproductions", help=text)
     add("--jobs", metavar="N", type=int, default=1, help="parallel experiments (default: 1)")
+    add("--data", metavar="DIR", type=Path, help=DATA_HELP)
     parser.set_defaults(run=_reproduce)
 
 

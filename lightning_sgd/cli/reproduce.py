@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import shutil
 import sys
 from collections.abc import Sequence
 from contextlib import closing
@@ -15,18 +16,28 @@ from lightning_sgd._claims import CLAIMS, WITHOUT_CLAIM, Claim
 from lightning_sgd._claims.quick import EXPECTED
 from lightning_sgd._claims.record import result_file
 from lightning_sgd._claims.tables import claims_table, quick_table
+from lightning_sgd._inputs.validation import InputError
 from lightning_sgd._system.commands import PROG
 from lightning_sgd._system.terminal import console
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.jobs import QUICK_SECONDS, Job, Outcome, run_jobs
 from lightning_sgd.cli.methods import named_method
+from lightning_sgd.study.design import built_in, read_study
+from lightning_sgd.study.idx import DEBIAN_FOLDER, find_files
 
 SCRIPTS = Path(__file__).resolve().parents[1] / "reproductions"
 UNFINISHED = "unfinished"
 """Folder for partial results, from which some scripts can resume."""
+STUDY = "study_"
+"""Prefix of the experiments that are built-in studies, not scripts."""
+QUICK_STUDY = "study_digits"
+SCRIPTS_WITH_DATA = ("noise_titration_scan", "stochastic_sign_workers")
+"""Scripts that read Fashion-MNIST, except in their quick form."""
 
 
-def reproduce(methods: Sequence[str], quick: bool, output: Path, jobs: int) -> None:
+def reproduce(
+    methods: Sequence[str], quick: bool, output: Path, jobs: int, data: Path | None = None
+) -> None:
     """Run the scripts that have no result yet, then show the table and write it.
 
     Args:
@@ -34,6 +45,7 @@ def reproduce(methods: Sequence[str], quick: bool, output: Path, jobs: int) -> N
         quick: Run short experiments and compare the results with their expected ranges.
         output: Folder of the results.
         jobs: How many scripts run at a time.
+        data: Folder of Fashion-MNIST. If Debian's is missing too, the experiments that need it are skipped.
 
     Raises:
         UsageError: If a method is unknown, a library is missing, or the folder cannot be made.
@@ -48,9 +60,10 @@ def reproduce(methods: Sequence[str], quick: bool, output: Path, jobs: int) -> N
         (folder / UNFINISHED).mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise UsageError(f"cannot write to '{folder}' ({error.strerror}): set `--output`") from None
-    scripts = list(dict.fromkeys(claim.script for claim in claims))
+    scripts = experiments_of(claims, quick)
     try:
-        failed = _run_missing(scripts, folder, quick, jobs)
+        possible = scripts if quick else _with_data(scripts, folder, data)
+        failed = _run_missing(possible, folder, quick, jobs, data)
     except KeyboardInterrupt:
         sys.stderr.write(f"Stopped. Results so far are in {folder}; the same command resumes.\n")
         raise SystemExit(130) from None
@@ -72,6 +85,32 @@ def _claims_of(names: Sequence[str]) -> list[Claim]:
     return [claim for claim in CLAIMS if not keys or claim.method in keys]
 
 
+def experiments_of(claims: Sequence[Claim], quick: bool) -> list[str]:
+    """Name the experiments behind some claims. All studies share one quick form, which needs no data."""
+    names = (QUICK_STUDY if quick and x.script.startswith(STUDY) else x.script for x in claims)
+    return list(dict.fromkeys(names))
+
+
+def _needs_data(script: str) -> bool:
+    if script.startswith(STUDY):
+        return read_study(built_in()[script.removeprefix(STUDY)]).idx_folder is not None
+    return script in SCRIPTS_WITH_DATA
+
+
+def _with_data(scripts: Sequence[str], folder: Path, data: Path | None) -> Sequence[str]:
+    """Leave out the unfinished experiments whose data is missing, and say so."""
+    needy = [x for x in scripts if _needs_data(x) and _fault(x, folder, quick=False)]
+    try:
+        for split in ("train", "t10k") if needy else ():
+            find_files(data or DEBIAN_FOLDER, split)
+    except InputError as error:
+        if data is not None:
+            raise UsageError(str(error)) from error
+        sys.stderr.write(f"{PROG}: skipping {', '.join(needy)}. {error}\n")
+        return [script for script in scripts if script not in needy]
+    return scripts
+
+
 def _check_libraries(quick: bool) -> None:
     """Check dependencies up front: a script imports matplotlib only at the end, to plot."""
     needed = {"sklearn": "scikit-learn"} | ({} if quick else {"matplotlib": "matplotlib"})
@@ -80,10 +119,12 @@ def _check_libraries(quick: bool) -> None:
         raise UsageError(f"the experiments need {missing}: pip install '{PROG}[examples,report]'")
 
 
-def _run_missing(scripts: Sequence[str], folder: Path, quick: bool, at_a_time: int) -> list[str]:
+def _run_missing(
+    scripts: Sequence[str], folder: Path, quick: bool, at_a_time: int, data: Path | None
+) -> list[str]:
     """Run the scripts without a sound result, and name those that fail."""
     left = [script for script in scripts if _fault(script, folder, quick)]
-    jobs = [_job(script, folder, quick) for script in left]
+    jobs = [_job(script, folder, quick, data) for script in left]
     out, num_kept, failed = console(), len(scripts) - len(left), []
     if num_kept:
         kept = f"Reusing {num_kept} of {len(scripts)} results"
@@ -115,9 +156,15 @@ def _run_missing(scripts: Sequence[str], folder: Path, quick: bool, at_a_time: i
     return failed
 
 
-def _job(script: str, folder: Path, quick: bool) -> Job:
+def _job(script: str, folder: Path, quick: bool, data: Path | None) -> Job:
     partial = (folder / UNFINISHED / script).resolve()
-    arguments = [str(SCRIPTS / f"{script}.py"), "--output", str(partial), *["--quick"] * quick]
+    if script.startswith(STUDY):
+        arguments = ["-m", "lightning_sgd", "study", script.removeprefix(STUDY)]
+        arguments += ["--output", str(partial)]
+    else:
+        arguments = [str(SCRIPTS / f"{script}.py"), "--output", str(partial), *["--quick"] * quick]
+    if data is not None and not quick and _needs_data(script):
+        arguments += ["--data", str(data.resolve())]
     return Job(script, arguments, partial / "log.txt")
 
 
@@ -131,6 +178,7 @@ def _collect(outcome: Outcome, folder: Path) -> str:
     except LookupError:
         return f"no results were written; full log: {log}"
     log.unlink()
+    shutil.rmtree(log.parent / "runs", ignore_errors=True)  # what a study resumes from
     # The numbers come last, because they are what makes a result complete.
     for path in sorted(log.parent.iterdir(), key=lambda path: path == numbers):
         path.replace(folder / path.name)

@@ -24,7 +24,6 @@ from lightning_sgd.cli.errors import UsageError, did_you_mean
 from lightning_sgd.cli.jobs import Job, run_jobs
 from lightning_sgd.cli.training import CommandLine
 from lightning_sgd.study import summary
-from lightning_sgd.study.configs import overridden
 from lightning_sgd.study.design import Study, built_in, read_study
 from lightning_sgd.study.idx import find_files
 from lightning_sgd.study.runs import CONFIG, TASK, Run, progress_of
@@ -90,8 +89,8 @@ def _check(study: Study, chosen: Sequence[Study], output: Path) -> None:
     with tempfile.TemporaryDirectory() as folder, warnings.catch_warnings():
         warnings.filterwarnings("ignore", "LightningCLI's args parameter")
         file = Path(folder, CONFIG)
-        for name in left:
-            config = overridden(study.config_of(name, first), {"seed_everything": False})
+        for name, settings in ((x, y) for x in left for y in study.methods[x].candidates):
+            config = study.config_of(name, first | {name: settings}) | {"seed_everything": False}
             file.write_text(yaml.safe_dump(config), encoding="utf-8")
             try:
                 _Parsed(["fit", "--config", str(file)])
@@ -117,8 +116,11 @@ def run_study(study: Study, output: Path, at_a_time: int) -> list[str]:
             f"{study.name}: reusing {num_kept} finished runs. After changing code or data, delete "
             f"{output / 'runs'}."
         )
-    if failed := _train(study, output, at_a_time):
-        return [f"failed: {run.label}" for run in failed]
+    try:
+        if failed := _train(study, output, at_a_time):
+            return [f"failed: {run.label}" for run in failed]
+    except _NeverLoggedError as error:
+        return [str(error)]
     results = summary.results_of(study, progress_of(study, output))
     runs, stem = results["runs"], f"study_{study.name}"
     header, *rows = table = summary.table_of(study, runs)
@@ -156,6 +158,8 @@ def _train(study: Study, output: Path, at_a_time: int) -> list[Run]:
     failed: dict[Path, Run] = {}
     while True:
         runs = progress_of(study, output).runs
+        for run in runs:
+            _check_metrics(study, run)
         left = {run.folder: run for run in runs if not run.is_done and run.folder not in failed}
         if not left:
             return list(failed.values())
@@ -163,6 +167,7 @@ def _train(study: Study, output: Path, at_a_time: int) -> list[Run]:
             for outcome in (outcome for outcomes in rounds for outcome in outcomes):
                 run = left[outcome.job.log.parent]
                 if run.is_done:
+                    _check_metrics(study, run)
                     value = f"{study.validation_metric} {run.metric(study.validation_metric):.4g}"
                     _say(f"{outcome.seconds:5.0f} s  {run.label}: {value}")
                 else:
@@ -170,15 +175,23 @@ def _train(study: Study, output: Path, at_a_time: int) -> list[Run]:
                     _say(f"FAILED {run.label}\n{outcome.problem}; full log: {outcome.job.log}")
 
 
+class _NeverLoggedError(Exception):
+    """Ends a study at its first run, rather than tuning on a metric that does not exist."""
+
+
+def _check_metrics(study: Study, run: Run) -> None:
+    logged = run.read()["metrics"] if run.is_done else None
+    for key in (study.validation_metric, study.test_metric):
+        if logged is not None and key not in logged:
+            remedy = f"use one of {', '.join(logged)}" if logged else "the module logs nothing"
+            raise _NeverLoggedError(f"{run.label}: '{key}' was never logged: {remedy}")
+
+
 def _job(study: Study, run: Run) -> Job:
     shutil.rmtree(run.folder, ignore_errors=True)  # what an interrupted run left
     run.folder.mkdir(parents=True)
     (run.folder / CONFIG).write_text(yaml.safe_dump(run.config), encoding="utf-8")
-    task = {
-        "directory": str(Path.cwd()),
-        "validation_metric": study.validation_metric,
-        "test_metric": study.test_metric,
-    }
+    task = {"directory": str(Path.cwd()), "validation_metric": study.validation_metric}
     (run.folder / TASK).write_text(json.dumps(task), encoding="utf-8")
     arguments = ["-m", "lightning_sgd.study.worker", str(run.folder)]
     return Job(run.label, arguments, run.folder / "log.txt")

@@ -27,6 +27,10 @@ STUDY_KEYS: Mapping[str, Any] = {
     "threshold": (int, float),
     "columns": dict,
 }
+RESULT_KEYS = (
+    *("method", "control", "seed", "run", "settings", "diverged", "validation", "test", "steps"),
+    *("seconds", "bytes_per_step", "steps_to_target", "seconds_to_target"),
+)
 METHOD_KEYS: Mapping[str, Any] = {"overrides": dict, "tune": dict, "control": str, "like": str}
 
 
@@ -110,6 +114,11 @@ def read_study(path: Path, idx_folder: Path | None = None) -> Study:
     study = Study(path.stem, overridden(config, content.pop("overrides", {})), methods, **content)
     _require(study.mode in {"max", "min"}, f"expected 'mode' to be max or min, got {study.mode}")
     _require(study.num_seeds > 0, f"expected 'num_seeds' to be 1 or more, got {study.num_seeds}")
+    for title, key in study.columns.items():
+        is_free = isinstance(title, str) and isinstance(key, str) and title not in RESULT_KEYS
+        _require(
+            is_free, f"expected column '{title}' to have a title of its own and a metric's key"
+        )
     for name in methods:
         _check_method(name, methods)
     if idx_folder is not None and study.idx_folder is not None:
@@ -122,6 +131,10 @@ def _check_method(name: str, methods: Mapping[str, Method]) -> None:
     for key, values in method.tune.items():
         is_list = isinstance(values, list) and bool(values)
         _require(is_list, f"expected a list of values to tune '{key}' of '{name}', got {values!r}")
+    _require(
+        "seed_everything" not in {*method.overrides, *method.tune},
+        f"the study sets 'seed_everything' for each run: remove it from '{name}', and use 'num_seeds'",
+    )
     for key, other in (("control", method.control), ("like", method.like)):
         expected = f"expected '{key}' of '{name}' to name a method above it"
         _require(other is None or other in earlier, f"{expected}, got '{other}'")

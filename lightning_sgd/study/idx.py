@@ -17,7 +17,8 @@ from lightning_sgd._inputs.validation import InputError
 DEBIAN_FOLDER = "/usr/share/datasets/fashion-mnist"
 REMEDY = (
     "Install Debian's or Ubuntu's package dataset-fashion-mnist, or download the four files from "
-    "https://github.com/zalandoresearch/fashion-mnist and pass their folder."
+    "https://github.com/zalandoresearch/fashion-mnist "
+    "and name their folder, with `--data` on the command line."
 )
 Split = Literal["train", "t10k"]
 

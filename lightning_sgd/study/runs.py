@@ -27,17 +27,22 @@ class Run:
         settings: The values of the tuned keys.
         config: The whole config.
         folder: Where the run writes.
+        curve_metric: The metric to record at every validation.
     """
 
     label: str
     settings: Config
     config: Config
     folder: Path
+    curve_metric: str
 
     @property
     def is_done(self) -> bool:
-        """Whether the run has finished."""
-        return (self.folder / RESULT).exists()
+        """Whether the run has finished, with the curve that this study needs."""
+        if not (self.folder / RESULT).exists():
+            return False
+        task = json.loads((self.folder / TASK).read_text(encoding="utf-8"))
+        return bool(task["validation_metric"] == self.curve_metric)
 
     def read(self) -> dict[str, Any]:
         """Return what :class:`~lightning_sgd.study.recorder.Recorder` wrote."""
@@ -76,10 +81,9 @@ def progress_of(study: Study, output: Path) -> Progress:
     def run(name: str, settings: Config, seed: int) -> Run:
         config = study.config_of(name, {**chosen, name: settings})
         config = overridden(config, {"seed_everything": seed})
-        digest = hashlib.sha256(json.dumps(config, sort_keys=True, default=str).encode())
         label = ", ".join(filter(None, [name, describe(settings), f"seed {seed}"]))
-        folder = output / "runs" / digest.hexdigest()[:16]
-        return Run(f"{study.name}: {label}", settings, config, folder)
+        folder = output / "runs" / run_name(config)
+        return Run(f"{study.name}: {label}", settings, config, folder, study.validation_metric)
 
     def score(trial: Run) -> float:
         value = trial.metric(study.validation_metric)
@@ -93,6 +97,11 @@ def progress_of(study: Study, output: Path) -> Progress:
             chosen[name] = max(trials, key=score).settings
             progress.finals[name] = [run(name, chosen[name], i) for i in range(study.num_seeds)]
     return progress
+
+
+def run_name(config: Config) -> str:
+    """Name a run by a hash of its config."""
+    return hashlib.sha256(json.dumps(config, sort_keys=True, default=str).encode()).hexdigest()[:16]
 
 
 def describe(settings: Config) -> str:

@@ -22,8 +22,8 @@ from lightning_sgd.study.runs import CONFIG, RESULT, TASK
 class Worker(CommandLine):
     """``fit`` with a :class:`Recorder`, followed by an evaluation of the final weights."""
 
-    def __init__(self, folder: Path, validation_metric: str, test_metric: str) -> None:
-        self.folder, self.keys = folder, (validation_metric, test_metric)
+    def __init__(self, folder: Path, validation_metric: str) -> None:
+        self.folder = folder
         self.recorder = Recorder(folder / "unfinished.json", validation_metric)
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "LightningCLI's args parameter")
@@ -48,20 +48,13 @@ class Worker(CommandLine):
         if not record["curve"] or record["curve"][-1][0] != record["steps"]:
             trainer.validate(self.model, **arguments)
         trainer.test(self.model, **arguments)
-        if not trainer.is_global_zero:
-            return
-        logged = self.recorder.read()["metrics"]
-        for name, key in zip(("validation_metric", "test_metric"), self.keys, strict=True):
-            if key not in logged:
-                raise UsageError(
-                    f"'{key}' was never logged: set '{name}' to one of {', '.join(logged)}"
-                )
-        self.recorder.file.replace(self.folder / RESULT)
+        if trainer.is_global_zero:
+            self.recorder.file.replace(self.folder / RESULT)
 
 
 def _own_files(folder: Path) -> list[str]:
     """Return the options that make a run log to its folder, whatever the config says."""
-    arguments = {"save_dir": str(folder), "name": "", "version": ""}
+    arguments = {"save_dir": str(folder), "name": "logs", "version": ""}
     logger = {"class_path": "lightning.pytorch.loggers.CSVLogger", "init_args": arguments}
     return [
         f"--trainer.logger={json.dumps(logger)}",

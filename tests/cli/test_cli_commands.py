@@ -44,7 +44,7 @@ def test_without_arguments_the_help_is_shown(command, capsys):
 def test_the_help_has_one_line_per_command(output):
     lines = output().splitlines()
     own = {"list", "explain", "report", "inspect", "scan", "plan", "doctor", "complete"}
-    assert set(OWN_COMMANDS) == own | {"export", "reproduce"}
+    assert set(OWN_COMMANDS) == own | {"export", "reproduce", "study"}
     assert set(COMMANDS) == {"fit", "validate", "test", "predict", *OWN_COMMANDS}
     for name, summary in COMMANDS.items():
         assert [line.split() for line in lines if line.strip().startswith(f"{name} ")] == [
