@@ -389,9 +389,15 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
     def after_fit(self) -> None:
         """Test if asked to; the same trainer writes into the same log."""
         if config_value(self, "test_after_fit"):
+            self._keep_log("test")
             self.trainer.test(
                 self.model, datamodule=self.datamodule, ckpt_path=self._best_checkpoint()
             )
+
+    def _keep_log(self, command: str) -> None:
+        """Log to a subfolder if the ranks are started anew, because their CSV logger would erase the training log."""
+        if self.trainer.world_size > 1 and not torch.distributed.is_initialized():
+            log_beside_training(self.trainer, command)
 
     def _best_checkpoint(self) -> str | None:
         """Return the best checkpoint, preferring one selected by a monitored metric over the latest."""

@@ -46,7 +46,9 @@ class Worker(CommandLine):
             trainer.strategy.barrier()  # rank 0 has written the record
         record = self.recorder.read()
         if not record["curve"] or record["curve"][-1][0] != record["steps"]:
+            self._keep_log("validate")
             trainer.validate(self.model, **arguments)
+        self._keep_log("test")
         trainer.test(self.model, **arguments)
         if trainer.is_global_zero:
             self.recorder.file.replace(self.folder / RESULT)

@@ -138,6 +138,8 @@ def test_traffic_of_two_ranks(command, write):
     # A ring all-reduce of 20 bytes sends 2 (n - 1) / n of them.
     assert (ddp["bytes_per_step"], local["bytes_per_step"]) == (20, 5)
     assert ddp["test"] == local["test"] == 1.3164
+    log = Path("runs/study/runs", ddp["run"], "logs/metrics.csv").read_text()
+    assert "val/error" in log, "the forked test has not erased the training log"
     assert "Local $x^$" in Path("runs/study/study_mine.svg").read_text()
 
 

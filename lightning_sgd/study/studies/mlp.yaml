@@ -11,7 +11,7 @@ methods:
   MaSS:
     control: SGD
     overrides: {optimizer: MaSS}
-    tune: {optimizer.lr: [0.1, 0.3, 1.0]}
+    tune: {optimizer.lr: [0.03, 0.1, 0.3]}
   NovoGrad:
     control: AdamW
     overrides:
@@ -20,7 +20,7 @@ methods:
   mL-BFGS:
     control: SGD
     overrides: {optimizer: MLBFGS}
-    tune: {optimizer.lr: [0.02, 0.06, 0.2]}
+    tune: {optimizer.lr: [0.007, 0.02, 0.06]}
   TRSGD:
     control: SGD
     overrides: {optimizer: TRSGD}
@@ -33,7 +33,7 @@ methods:
     control: SGD
     overrides:
       optimizer: {class_path: SignProx, init_args: {strength: 0.0003, clamp_at_zero: true}}
-    tune: {optimizer.lr: [0.0003, 0.001, 0.003]}
+    tune: {optimizer.lr: [0.001, 0.003, 0.01]}
   SGD, constant rate:
     control: SGD
     overrides:

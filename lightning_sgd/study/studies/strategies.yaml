@@ -4,9 +4,9 @@ overrides:
   model.hidden_sizes: [128]
   data.batch_size: 64
   trainer.devices: 4
-  trainer.max_steps: 512
-  trainer.val_check_interval: 512
-  lr_scheduler.num_steps: 512
+  trainer.max_steps: 384
+  trainer.val_check_interval: 384
+  lr_scheduler.num_steps: 384
 methods:
   DDP:
     overrides: {trainer.strategy: ddp_fork}
@@ -52,7 +52,7 @@ methods:
     overrides:
       trainer.strategy:
         class_path: LocalSGDStrategy
-        init_args: {period: 512, start_method: fork}
+        init_args: {period: 384, start_method: fork}
     tune: *rates
 
   DDP, skewed: {like: DDP, overrides: &skewed {data.partition_skew: 0.8}}

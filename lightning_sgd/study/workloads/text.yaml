@@ -9,10 +9,10 @@ optimizer:
   class_path: torch.optim.AdamW
 lr_scheduler:
   class_path: lightning_sgd.study.models.WarmupCosine
-  init_args: {num_steps: 1000}
+  init_args: {num_steps: 800}
 trainer:
-  max_steps: 1000
-  val_check_interval: 100
+  max_steps: 800
+  val_check_interval: 80
   check_val_every_n_epoch: null
   num_sanity_val_steps: 0
   accelerator: cpu
