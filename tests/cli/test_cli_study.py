@@ -24,7 +24,7 @@ class Parabola(LightningModule):
 
     def __init__(self, fails: bool = False):
         super().__init__()
-        self.w, self.fails = torch.nn.Parameter(torch.zeros(5)), fails
+        self.w, self.fails = torch.nn.Parameter(torch.zeros(1000)), fails
 
     def train_dataloader(self):
         return torch.utils.data.DataLoader(range(100))
@@ -135,8 +135,8 @@ def test_traffic_of_two_ranks(command, write):
     overrides = {"trainer.devices": 2, "trainer.val_check_interval": 4}
     command("study", write(methods, overrides=overrides))
     ddp, local = results()["runs"]
-    # A ring all-reduce of 20 bytes sends 2 (n - 1) / n of them.
-    assert (ddp["bytes_per_step"], local["bytes_per_step"]) == (20, 5)
+    # A ring all-reduce of 4000 bytes sends 2 (n - 1) / n of them; a round adds a few flags.
+    assert (ddp["bytes_per_step"], local["bytes_per_step"]) == (4000, pytest.approx(1000, abs=4))
     assert ddp["test"] == local["test"] == 1.3164
     log = Path("runs/study/runs", ddp["run"], "logs/metrics.csv").read_text()
     assert "val/error" in log, "the forked test has not erased the training log"
