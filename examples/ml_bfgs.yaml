@@ -7,7 +7,7 @@ seed_everything: 0                  # seeds the weights; the data module has its
 optimizer:
   class_path: lightning_sgd.MLBFGS
   init_args:
-    lr: 0.1
+    lr: 0.1                         # suits this short, decayed run; omit it on other data to start from 0.02
     curvature_every_n_steps: 20     # an epoch has 21 steps; 50 is for longer runs
 # Learning rate decay is part of the authors' recipe.
 lr_scheduler:

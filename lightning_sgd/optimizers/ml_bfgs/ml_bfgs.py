@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import ParamsT, StateDict
 
+from lightning_sgd._inputs.arguments import plain_group
 from lightning_sgd._inputs.validation import (
     expect,
     expect_one_of,
@@ -68,6 +69,9 @@ _SHARES = {
 }
 """Settings in [0, 1), and what to try."""
 
+_AUTHORS_LR = 0.1
+"""The learning rate of the authors' script, whose directions have norm 1."""
+
 _KERNELS = Kernels(sgd_for_loop_, sgd_foreach_, sgd_fused_, fused_sgd_works)
 
 
@@ -110,7 +114,9 @@ class MLBFGS(GroupwiseOptimizer):
 
     Args:
         params: Parameters or parameter groups. A group has its own history and may override any argument below.
-        lr: Learning rate [η].
+        lr: Learning rate [η]. ``None`` chooses it for each group: the authors' 0.1 if directions are normalized, and
+            otherwise 0.1 divided by the amplification of flat directions, which gives 0.02 with the other defaults.
+            That amplification is 1 / ``damping``, at most ``max_norm_ratio``, over a numeric ``curvature_scale``.
         history_size: Maximum number of curvature pairs [M].
         curvature_every_n_steps: Number of steps between curvature pairs [T].
         beta: Decay rate of the moving averages [β], in [0, 1). 0 disables averaging.
@@ -128,7 +134,7 @@ class MLBFGS(GroupwiseOptimizer):
             Pairs that would underflow or overflow in it are skipped.
         min_curvature: Pairs whose damped curvature is at or below this value are skipped.
         max_norm_ratio: Clip each block's direction to this multiple of its gradient norm. ``None`` disables
-            clipping, as in the paper. For a convex loss the ratio is at most 1 / ``damping``, which is 5 by default.
+            clipping, as in the paper. In flat directions the ratio is about 1 / ``damping``, which is 5 by default.
         variant: ``paper``, or ``reference`` to match the authors' code, which uses sums instead of averages,
             restarts the gradient sum after every pair, applies decay to the gradients in the history and normalizes
             directions.
@@ -167,17 +173,19 @@ class MLBFGS(GroupwiseOptimizer):
     marks = frozenset({"curvature_every_n_steps"})
     _relative = sgd_relative("momentum")
     works_on_slices = True
-    suggested_lr = "Try 0.1."
+    suggested_lr = "Try 0.02."
     # Of the class: torch pickles no attributes of an optimizer but its groups and states.
     _built: Mapping[int, _Built] = MappingProxyType({})
     """Blocks by group index."""
     _directions: Mapping[Tensor, Tensor] = MappingProxyType({})
     """Update directions of the current step, by parameter."""
+    _chooses_lr = False
+    """Whether the constructor got no ``lr``, so that each group's follows from its own settings."""
 
     def __init__(
         self,
         params: ParamsT,
-        lr: float | Tensor = 0.1,
+        lr: float | Tensor | None = None,
         *,
         history_size: int = 10,
         # The authors' script has 50, and averages of 0.999.
@@ -222,7 +230,15 @@ class MLBFGS(GroupwiseOptimizer):
             "foreach": foreach,
             "fused": fused,
         }
+        self._chooses_lr = lr is None
+        if lr is None:
+            # A number, because schedulers and wrappers read `defaults`.
+            defaults["lr"] = _default_lr(plain_group(defaults))
         super().__init__(params, self.complete_group(defaults))
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Let a copy choose the learning rate of new groups as the original does."""
+        return {**super().__getstate__(), "_chooses_lr": self._chooses_lr}
 
     def complete_group(self, group: ParamGroup) -> ParamGroup:
         """Store a ``torch.dtype`` by name, because checkpoints and configs hold plain data."""
@@ -232,6 +248,9 @@ class MLBFGS(GroupwiseOptimizer):
 
     def add_param_group(self, param_group: ParamGroup) -> None:
         """Add a parameter group, which may override any constructor argument."""
+        if self._chooses_lr and "lr" not in param_group:
+            lr = _default_lr({**self.defaults, **plain_group(param_group)})
+            param_group = {**param_group, "lr": lr}
         super().add_param_group(param_group)
         group = self.param_groups[-1]
         # In the group, hence in checkpoints.
@@ -388,6 +407,21 @@ class MLBFGS(GroupwiseOptimizer):
             warn_no_effect(
                 "`direction_norm` has no effect: `variant='reference'` always normalizes directions."
             )
+
+
+def _default_lr(group: ParamGroup) -> float:
+    """Return the learning rate at which a step in a flat direction is as long as SGD's at the authors' rate."""
+    if group["direction_norm"] is not None or group["variant"] == "reference":
+        return _AUTHORS_LR
+
+    def positive(name: str, otherwise: float) -> float:
+        # Invalid values are left to `check_group`, which names them.
+        value = group[name]
+        return float(value) if is_finite_at_least(value, 0) and value > 0 else otherwise
+
+    # Without damping and clipping, only the default `sigma_low` of 0.01 is left as a bound.
+    amplification = min(1 / positive("damping", 0.01), positive("max_norm_ratio", 100.0))
+    return _AUTHORS_LR / max(1.0, amplification / positive("curvature_scale", 1.0))
 
 
 def _divide(group: ParamGroup) -> list[list[Tensor]]:
