@@ -32,7 +32,7 @@ trainer:
     class_path: lightning.pytorch.loggers.CSVLogger
     init_args: {save_dir: runs, name: weight_rescaling, version: ""}  # runs/weight_rescaling/metrics.csv
   callbacks:
-    # Enable weight rescaling; the default is the paper's unit norm.
+    # Enable weight rescaling; by default each layer keeps its initial norm. The paper uses `target: unit`.
     - class_path: lightning_sgd.WeightRescaling
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:

@@ -34,7 +34,7 @@ from lightning_sgd.optimizers.mass import MaSS
 
 MomentumPolicy: TypeAlias = Literal["keep", "rescale", "reset"]
 DecayPolicy: TypeAlias = Literal["off", "keep", "refuse"]
-Target: TypeAlias = Literal["unit", "init", "equilibrium"]
+Target: TypeAlias = Literal["auto", "unit", "init", "equilibrium"]
 
 KNOWN_STATES = (SGD, Adam)
 """Optimizers whose states can be rescaled."""

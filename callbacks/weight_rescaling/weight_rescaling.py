@@ -87,9 +87,11 @@ class WeightRescaling(Callback):
     trainable parameters.
 
     Args:
-        target: Target norm [ν]: a number, ``unit`` for 1, ``init`` for the initial norm, or ``equilibrium`` for the
-            norm that the optimizer's ``weight_decay`` would reach, estimated from the gradients before the first
-            rescaling. Null only logs.
+        target: Target norm [ν]: a number, ``init`` for the initial norm, ``unit`` for 1 as in the paper, or
+            ``equilibrium`` for the norm that the optimizer's ``weight_decay`` would reach, estimated from the gradients
+            before the first rescaling. Null only logs. ``auto`` is ``init``, except that weights that start at zero
+            get norm 1, and that a checkpoint written with ``unit`` continues with it. Pretrained weights have norms
+            far above 1, so ``unit`` multiplies their effective learning rate and can destroy them.
         granularity: Set the norm of each ``layer``, or of each ``filter``, where a batch normalisation follows.
         every_n_steps: Interval in steps of an optimizer. A step that a GradScaler skips is not counted.
         every_n_epochs: Interval in epochs; 1 if no interval is given.
@@ -107,7 +109,7 @@ class WeightRescaling(Callback):
 
     Example:
         >>> from lightning.pytorch import Trainer
-        >>> trainer = Trainer(callbacks=[WeightRescaling(target="init")], logger=False)
+        >>> trainer = Trainer(callbacks=[WeightRescaling(every_n_steps=100)], logger=False)
 
     Reference:
         Ziquan Liu, Yufei Cui, Jia Wan, Yu Mao, Antoni B. Chan. Weight Rescaling: Effective and Robust Regularization
@@ -122,7 +124,7 @@ class WeightRescaling(Callback):
 
     def __init__(
         self,
-        target: float | Target | None = "unit",
+        target: float | Target | None = "auto",
         granularity: Granularity = "layer",
         every_n_steps: int | None = None,
         every_n_epochs: int | None = None,
@@ -136,7 +138,7 @@ class WeightRescaling(Callback):
             expect_one_of(target, Target | None, "target", "Or give a number.")
         else:
             is_norm = is_finite_at_least(target, 0) and target > 0
-            expect(is_norm, "target", "a number above 0", target, "The default is 'unit'.")
+            expect(is_norm, "target", "a number above 0", target, "The default is 'auto'.")
         expect_one_of(granularity, Granularity, "granularity")
         expect_one_of(momentum, MomentumPolicy, "momentum")
         expect_one_of(weight_decay, DecayPolicy, "weight_decay")
@@ -169,6 +171,7 @@ class WeightRescaling(Callback):
         self._unchecked: list[NormalizedLayer] = []  # frozen since the first batch
         self._optimizers: list[RescaledOptimizer] = []
         self._has_begun = False
+        self._target = self.settings.target  # a checkpoint may replace `auto`
         self._num_epochs = self._num_times = 0
         self._first_norm: float | None = None
 
@@ -176,9 +179,11 @@ class WeightRescaling(Callback):
     def state_key(self) -> str:
         """Tells instances with different settings apart in a checkpoint."""
         interval = [self.every_n_steps, self.every_n_epochs]
-        return make_state_key(
-            self, **self.settings._asdict(), interval=interval, layers=self.patterns
-        )
+        settings = self.settings._asdict()
+        # Lightning finds a state by this key alone, and `auto` must find those written with `unit`.
+        if settings["target"] == "auto":
+            settings["target"] = "unit"
+        return make_state_key(self, **settings, interval=interval, layers=self.patterns)
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Discard what an earlier run restored: Lightning restores callbacks after this hook, in a test too."""
@@ -250,6 +255,7 @@ class WeightRescaling(Callback):
         ):  # no layers were looked for yet, which is not the same as none found
             return {}
         return {
+            "target": self._target,
             "layers": [layer.state_dict() for layer in self._layers],
             "unchecked": [layer.state_dict() for layer in self._unchecked],
             "steps": [[own.num_steps, own.num_since] for own in self._optimizers],
@@ -261,6 +267,13 @@ class WeightRescaling(Callback):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Keep the state until the first batch."""
         self._restored = dict(state_dict) or None
+        if self.settings.target == "unit" and state_dict.get("target") == "auto":
+            # The two share a key. Start afresh, as after any other change of the settings.
+            self._restored = None
+            warn_at_user_line(
+                "The checkpoint was written with `target='auto'`, so `target='unit'` changes the norms and the "
+                "effective learning rate of WeightRescaling's layers. Omit `target` to continue the run unchanged."
+            )
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out what belongs to one run."""
@@ -287,6 +300,9 @@ class WeightRescaling(Callback):
             )
             self._num_epochs, self._num_times = restored["num_epochs"], restored["num_times"]
             self._first_norm = restored["first_norm"]
+            if self._target == "auto":
+                # A state without a target is from a version whose default was `unit`.
+                self._target = restored.get("target", "unit")
         self._optimizers = [
             RescaledOptimizer(optimizer, self._layers, self.settings)
             for optimizer in trainer.optimizers
@@ -323,12 +339,15 @@ class WeightRescaling(Callback):
             self._first_norm, _ = _geometric_means(found)
 
     def _set_targets(self, layers: Sequence[NormalizedLayer]) -> None:
-        target, granularity = self.settings.target, self.settings.granularity
+        target, granularity = self._target, self.settings.granularity
         if target in (None, "equilibrium") or not layers:
             return
         weights = [layer.weight for layer in layers]
         norms = weight_norms(weights, granularity).detach()
-        if target != "init":
+        if target == "auto":
+            # A target of zero would erase, at every rescaling, what a zero-initialized layer has learned.
+            norms = torch.where(norms > 0, norms, 1.0)
+        elif target != "init":
             norms = torch.full_like(norms, 1.0 if target == "unit" else float(target))
         for layer, part in zip(layers, split_norms(norms, weights, granularity), strict=True):
             layer.target = part.reshape(-1).clone()
@@ -369,9 +388,10 @@ class WeightRescaling(Callback):
         if not small:
             return
         settings = self.settings
-        remedy = "a larger number" if settings.target == "init" else "'init' or a larger number"
+        is_initial = self._target in ("auto", "init")
+        remedy = "a larger number" if is_initial else "'init' or a larger number"
         # A fixed norm per filter is a larger norm per layer, but every layer must support it.
-        is_fixed = settings.target not in ("init", "equilibrium")
+        is_fixed = not is_initial and self._target != "equilibrium"
         can_split = all(layer.has_filters for layer in (*self._layers, *self._unchecked))
         if (
             is_fixed
@@ -400,11 +420,12 @@ class WeightRescaling(Callback):
         if self.settings.target is None:
             return f"monitors {what} without rescaling; {values}"
         norm = {
+            "auto": "its initial value",
             "unit": "1",
             "init": "its initial value",
             "equilibrium": "the equilibrium of weight decay",
         }
-        target = norm.get(str(self.settings.target), f"{self.settings.target}")
+        target = norm.get(str(self._target), f"{self._target}")
         count, unit = (
             (self.every_n_epochs, "epoch")
             if self.every_n_steps is None

@@ -212,7 +212,7 @@ def is_one(norms):
 )
 def test_steps_are_counted_not_batches(tmp_path, settings, expected):
     steps = Steps()
-    fit(tmp_path, sgd, WeightRescaling(every_n_steps=3), steps, **settings)
+    fit(tmp_path, sgd, WeightRescaling("unit", every_n_steps=3), steps, **settings)
     first = [steps.norms[number - 1] for number in expected]
     assert first == pytest.approx([1.0] * len(expected), abs=1e-6)
     changes = [n for n in is_one(steps.norms) if steps.norms[n - 2] != steps.norms[n - 1]]
@@ -220,7 +220,7 @@ def test_steps_are_counted_not_batches(tmp_path, settings, expected):
 
 
 def test_a_skipped_step_is_not_counted(tmp_path):
-    steps, callback = Steps(), WeightRescaling(every_n_steps=3)
+    steps, callback = Steps(), WeightRescaling("unit", every_n_steps=3)
     fit(tmp_path, sgd, callback, steps, **scaled())
     num_skipped = sum(norm == steps.norms[0] for norm in steps.norms)
     ((num_steps, _),) = callback.state_dict()["steps"]
@@ -254,7 +254,7 @@ class TwoNormalized(NormalizedRegression):
 
 
 def test_two_optimizers_count_each_for_itself(tmp_path):
-    steps, callback = Steps(), WeightRescaling(every_n_steps=2)
+    steps, callback = Steps(), WeightRescaling("unit", every_n_steps=2)
     module = fit(tmp_path, sgd, callback, steps, module=TwoNormalized)
     assert is_one(steps.norms) == [2, 4, 6, 8, 10, 12, 14]
     assert norm_of(module, "net.3") == pytest.approx(1, abs=1e-6)
@@ -280,7 +280,7 @@ def test_epochs_are_counted(tmp_path, every, expected):
             self.norms.append(norm_of(pl_module))
 
     epochs = Epochs()
-    fit(tmp_path, sgd, WeightRescaling(every_n_epochs=every), epochs, max_epochs=3)
+    fit(tmp_path, sgd, WeightRescaling("unit", every_n_epochs=every), epochs, max_epochs=3)
     assert is_one(epochs.norms) == expected
 
 
@@ -307,9 +307,9 @@ def test_unfrozen_layers_are_rescaled_from_then_on(tmp_path):
                 trainer.optimizers[0].add_param_group(group)
 
     before = norm_of(NormalizedRegression(sgd))
-    once = fit(tmp_path, sgd, WeightRescaling(), module=Frozen, max_epochs=1)
+    once = fit(tmp_path, sgd, WeightRescaling("unit"), module=Frozen, max_epochs=1)
     assert norm_of(once) == pytest.approx(before)
-    later = fit(tmp_path, sgd, WeightRescaling(), Unfreezes(), module=Frozen)
+    later = fit(tmp_path, sgd, WeightRescaling("unit"), Unfreezes(), module=Frozen)
     assert norm_of(later) == pytest.approx(1.0)
 
 
@@ -330,7 +330,7 @@ def test_with_momentum_and_learning_rate_rescaled_nothing_changes(tmp_path, make
 
     make = partial(make, weight_decay=0.0)
     follow = {"momentum": "rescale", "lr_compensation": True}
-    callback = WeightRescaling(every_n_steps=2, **follow)
+    callback = WeightRescaling("unit", every_n_steps=2, **follow)
     ours, theirs = (fit(tmp_path, make, *own, module=Double) for own in ([callback], []))
     x = torch.randn(20, 4, dtype=torch.float64)
     rescaled, plain, at_first = (m.eval().net(x) for m in (ours, theirs, Double(make)))
@@ -392,7 +392,7 @@ STRATEGIES = {
 @pytest.mark.parametrize("name", STRATEGIES)
 @pytest.mark.ranks
 def test_all_ranks_end_with_the_same_weights(tmp_path, name):
-    callbacks = WeightRescaling(), Weights(tmp_path)
+    callbacks = WeightRescaling("unit"), Weights(tmp_path)
     fit(tmp_path, sgd, *callbacks, strategy=STRATEGIES[name](), devices=2)
     (norms, weights), (others, same) = (torch.load(tmp_path / f"{rank}.pt") for rank in (0, 1))
     assert norms == pytest.approx([1.0, 1.0], abs=1e-6)
@@ -407,11 +407,12 @@ def test_all_ranks_end_with_the_same_weights(tmp_path, name):
     "settings",
     [
         {},
+        {"target": "unit"},
         {"target": "equilibrium"},
         {"target": "init", "every_n_steps": 3, "granularity": "filter", "layers": ["net.0"]},
         {"every_n_steps": 3, "lr_compensation": True, "momentum": "rescale"},
     ],
-    ids=["epochs", "equilibrium", "filters", "compensation"],
+    ids=["epochs", "unit", "equilibrium", "filters", "compensation"],
 )
 def test_resume_everywhere(tmp_path, interrupted_at, settings):
     # 7 steps an epoch.
@@ -487,7 +488,7 @@ def test_resume_from_before_the_first_batch(tmp_path):
     def run(resume_from=None):
         saves = Saves(tmp_path, "on_train_start")
         loader = ResumableDataLoader(batches().dataset, batch_size=8)
-        running = trainer(tmp_path, callbacks=[WeightRescaling(every_n_steps=2), saves])
+        running = trainer(tmp_path, callbacks=[WeightRescaling("unit", every_n_steps=2), saves])
         running.fit(module := NormalizedRegression(sgd), loader, ckpt_path=resume_from)
         return module
 
@@ -501,7 +502,7 @@ def test_the_last_line_has_the_norms_of_the_start_and_of_the_end(tmp_path, caplo
     before = NormalizedRegression(sgd)
     norms = [norm_of(before, name) for name in ("net.0", "net.3")]
     with caplog.at_level("INFO", "lightning.pytorch.utilities.rank_zero"):
-        fit(tmp_path, sgd, WeightRescaling(), log_every_n_steps=50)
+        fit(tmp_path, sgd, WeightRescaling("unit"), log_every_n_steps=50)
     begin = (norms[0] * norms[1]) ** 0.5
     assert f"went from {begin:.3g} to 1 and was rescaled 2 times." in caplog.text
 
@@ -637,7 +638,7 @@ def test_what_the_model_computes_stays(tmp_path, target):
 def test_without_its_statistics_the_model_computes_something_else(tmp_path, monkeypatch):
     place = "lightning_sgd.callbacks.weight_rescaling.rescaled_optimizer.scale_with_weights_"
     monkeypatch.setattr(place, lambda *_: None)
-    callback = WeightRescaling(layers=["net.stem", "net.conv", "net.tapped", "net.up"])
+    callback = WeightRescaling("unit", layers=["net.stem", "net.conv", "net.tapped", "net.up"])
     outputs = Outputs(callback)
     fit(tmp_path, partial(sgd, lr=0.01), callback, outputs, module=Images, max_epochs=1)
     assert outputs.changes[0] > 0.1
@@ -757,7 +758,7 @@ def test_anchors_of_other_plugins_are_refused(tmp_path):
     ("settings", "message"),
     [
         ({"target": 0.0}, r"`target` to be a number above 0, got 0\.0"),
-        ({"target": "one"}, "`target` to be one of unit, init, equilibrium, None, got 'one'"),
+        ({"target": "one"}, "`target` to be one of auto, unit, init, equilibrium, None, got 'one'"),
         ({"every_n_steps": 0}, "`every_n_steps` to be at least 1, got 0"),
         ({"every_n_steps": 1, "every_n_epochs": 1}, "`every_n_epochs` to be unset"),
         ({"layers": "net"}, "`layers` to be a list of patterns, got 'net'"),
