@@ -115,6 +115,7 @@ bench: $(VENV)/.dev ## Benchmark every method beside its peers; compression.py o
 	for script in $(filter-out %/compression.py,$(wildcard benchmarks/[!_]*.py)); do $(BIN)/python $$script || exit 1; done
 	for method in ml_bfgs novograd signprox tail_averaging tra; do $(BIN)/python benchmarks/optimizers.py --method $$method || exit 1; done
 	$(BIN)/python -m benchmarks.pretrained
+	if [ -d /usr/share/datasets/fashion-mnist ]; then $(BIN)/python -m benchmarks.pretrained.rescaling; fi
 	if [ -d /usr/share/datasets/fashion-mnist ]; then $(BIN)/python benchmarks/compression.py; fi
 
 netlab: $(VENV)/.dev ## Compare strategies on hosts with slow links, in network namespaces (Linux, root), half an hour
