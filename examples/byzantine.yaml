@@ -20,7 +20,7 @@ data:
 trainer:
   max_epochs: 10
   accelerator: cpu                  # the model is too small to need a GPU
-  devices: 4                        # ranks, of which one may be faulty
+  devices: 5                        # ranks, of which one may be faulty: fewer than a quarter
   strategy:
     class_path: lightning_sgd.ByzantineStrategy
     init_args:

@@ -29,7 +29,7 @@ FilterMode: TypeAlias = Literal["soft", "hard"]
 
 @check_arguments
 class SpectralFilter(GramRule):
-    r"""A mean that down-weights outliers along the top principal component. Its error has no :math:`\sqrt d` factor.
+    r"""A mean that down-weights outliers along the top principal component.
 
     While the top eigenvalue λ of the covariance of the rows is too large, the mass of row i is multiplied by
     :math:`1 - \tau_i/\max_j \tau_j`, where τᵢ is its squared projection on the top eigenvector. By ``stop``, λ is too
@@ -44,6 +44,10 @@ class SpectralFilter(GramRule):
 
     An attack that stays under the noise floor is not seen, and moves the result by no more than about the standard
     error of the honest mean. With f = 0 it is the mean.
+
+    The error is bounded by the spread of the honest rows in their worst direction, without a factor :math:`\sqrt d`.
+    That spread itself grows with d when rows are few: the paper's squared error has a term in d/n. Its theorem requires
+    f/n strictly below 1/4.
 
     Cost: one Gram matrix, n²d multiplications, and usually two to five eigenproblems of size n.
 

@@ -61,7 +61,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
 
     A faulty worker may send anything: gradients from poisoned or mislabelled data or from faulty hardware, NaN,
     infinity, flipped bits, or adversarial vectors. Up to ``num_byzantine`` workers may be faulty in each step, and they
-    may change between steps.
+    may change between steps. The paper's theorem requires strictly fewer than a quarter, so a quarter or more warns.
+    Its probability bound needs thousands of workers; for a few ranks the evidence is empirical.
 
     ``sharded``: rank i receives the i-th shard of every rank's gradient; norms and inner products are summed over the
     ranks; all ranks derive the same weights from them; rank i combines its shard and sends it to all. All replicas stay
@@ -128,7 +129,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
     Example:
         >>> from lightning.pytorch import Trainer
         >>> strategy = ByzantineStrategy("filter", num_byzantine=1, worker_momentum=0.9)
-        >>> trainer = Trainer(strategy=strategy, accelerator="cpu", devices=4, logger=False)
+        >>> trainer = Trainer(strategy=strategy, accelerator="cpu", devices=5, logger=False)
 
     Reference:
         Deepesh Data, Suhas Diggavi. Byzantine-Resilient SGD in High Dimensions on Heterogeneous Data. ISIT 2021.
@@ -278,11 +279,11 @@ class ByzantineStrategy(GradientAggregationStrategy):
             else "micro-batches"
         )
         refuse_too_few(self.rule, self.num_workers, unit)
-        if self.rule.num_byzantine > self.num_workers / 4 and self.is_global_zero:
+        if 4 * self.rule.num_byzantine >= self.num_workers and self.is_global_zero:
             warn_outside_intended_use(
                 f"{self.rule.num_byzantine} of {self.num_workers} workers may be faulty. The guarantees of the "
-                "spectral filter hold up to a third with i.i.d. data, and up to a quarter with heterogeneous "
-                "data."
+                "spectral filter on heterogeneous data require strictly fewer than a quarter: use at least "
+                f"{4 * self.rule.num_byzantine + 1} workers."
             )
         # With a GradScaler a row that is not finite may be an overflow, for which there must be no result: the scaler
         # has to see it and lower its factor.

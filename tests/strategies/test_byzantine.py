@@ -165,3 +165,16 @@ def test_more_than_a_quarter_of_wrong_workers_is_outside_of_the_proofs(tmp_path)
         Exception, match=r"1 of 3 workers may be faulty\. The guarantees of the spectral"
     ):
         Run(tmp_path, byzantine("filter", 1), ranks=3)  # warnings are errors here
+
+
+@pytest.mark.ranks
+@pytest.mark.filterwarnings("error:1 of 4 workers may be faulty")
+def test_the_theorem_needs_strictly_fewer_than_a_quarter(tmp_path):
+    def fit(num_workers):
+        of = byzantine("filter", 1, workers="micro_batch")
+        batches = {"accumulate_grad_batches": num_workers, "limit_train_batches": num_workers}
+        Run(tmp_path, of, ranks=1, **batches, max_epochs=1)
+
+    fit(5)
+    with pytest.raises(Exception, match="strictly fewer than a quarter: use at least 5 workers"):
+        fit(4)

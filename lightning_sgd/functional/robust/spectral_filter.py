@@ -13,7 +13,7 @@ long as faulty rows hold more than half of λ, they lose more mass than the othe
 
 Why a small λ is enough: two distributions whose covariances have top eigenvalues λ and λ', and whose total variation
 distance is δ, have means no farther apart than :math:`(\sqrt\lambda + \sqrt{\lambda'}) \sqrt{\delta/(1 - \delta)}`.
-There is no d in it.
+There is no d in it, but λ of n honest rows grows with d/n.
 """
 
 from __future__ import annotations
