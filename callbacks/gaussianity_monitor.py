@@ -75,7 +75,7 @@ class GaussianityMonitor(GradientMonitor):
         * - ``gaussianity/expected_statistic``
           - baseline of the statistic: its mean for Gaussian noise at the same sample size
         * - ``gaussianity/rejected_anderson_darling``
-          - fraction rejected by the paper's second test
+          - fraction rejected by the Anderson-Darling test
         * - ``gaussianity/norm_kurtosis``
           - variability of the noise norm, as the excess kurtosis of random projections
         * - ``gaussianity/effective_dimension``
