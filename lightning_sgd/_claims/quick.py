@@ -180,10 +180,10 @@ EXPECTED: Mapping[str, tuple[Expected, ...]] = {
         mean(0.49, 0.51, "delay", of="processes", lockstep=True),
         mean(0.55, 0.95, "accuracies", of="processes", num_processes=4),  # they race
     ),
-    "stochastic_sign_digits": (
-        mean(0.75, 0.89, "accuracy", method="stochastic signs", data="sorted"),
-        mean(0.84, 0.95, "accuracy", method="stochastic signs, error feedback", data="sorted"),
-        mean(0.1, 0.45, "accuracy", method="plain signs", data="sorted"),
+    "stochastic_sign_workers": (
+        mean(0.72, 0.85, "accuracy", method="stochastic signs", num_attackers=0),
+        mean(0.85, 0.94, "accuracy", method="+ vote feedback", num_attackers=0),
+        mean(0.05, 0.45, "accuracy", method="plain signs", num_attackers=0),
     ),
     "byzantine_regression": (
         mean(1.2, 2, "distances", -1, of="regression", rule="filter", batch_size=16),

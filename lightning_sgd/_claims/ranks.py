@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from statistics import fmean, median
+from statistics import fmean
 from typing import Any
 
 from lightning_sgd._claims.record import Claim, Finding, Query, at, over, tuned
@@ -31,9 +31,9 @@ def transient(method: str) -> Query:
     return over(fmean, "mean_model", 9, method=method, num_ranks=50)
 
 
-def vote(method: str, data: str, num_attackers: int = 0) -> Query:
-    """Find the test accuracy at the best learning rate."""
-    return tuned(max, median, "accuracy", method=method, data=data, num_attackers=num_attackers)
+def vote(method: str, num_attackers: int = 0) -> Query:
+    """Find the mean test accuracy at the authors' learning rate."""
+    return over(fmean, "accuracy", method=method, num_attackers=num_attackers, lr=0.001)
 
 
 def wrong_rank(dealt: str, attack: str, rule: str) -> Query:
@@ -262,18 +262,18 @@ CLAIMS = (
     Claim(
         "stochastic_sign",
         "On non-IID data, plain signs fail and stochastic signs do not.",
-        "stochastic_sign_digits",
+        "stochastic_sign_workers",
         (
             Finding(
-                "test accuracy {:.1%} with stochastic signs",
-                vote("stochastic signs", "sorted"),
-                low=0.9,
+                "Fashion-MNIST test accuracy {:.1%} with stochastic signs",
+                vote("stochastic signs"),
+                low=0.7,
                 otherwise="they fail, too",
             ),
             Finding(
                 "{:.1%} with plain signs",
-                vote("plain signs", "sorted"),
-                high=0.8,
+                vote("plain signs"),
+                high=0.5,
                 otherwise="plain signs do not fail",
             ),
         ),
@@ -281,32 +281,33 @@ CLAIMS = (
     Claim(
         "stochastic_sign",
         "Error feedback improves stochastic signs.",
-        "stochastic_sign_digits",
+        "stochastic_sign_workers",
         (
             Finding(
-                "test accuracy {:+.1f} points with error feedback",
-                100
-                * (
-                    vote("stochastic signs, error feedback", "sorted")
-                    - vote("stochastic signs", "sorted")
-                ),
+                "test accuracy {:+.1f} points with the authors' rule",
+                100 * (vote("+ vote feedback") - vote("stochastic signs")),
                 low=0.5,
-                otherwise="no gain with our scaled-sign rule, which differs from the code attributed to the authors",
+                otherwise="no gain",
+            ),
+            Finding(
+                "{:+.1f} with our scaled rule, whose steps are shorter at the same learning rate",
+                100 * (vote("+ scaled feedback") - vote("stochastic signs")),
             ),
         ),
     ),
     Claim(
         "stochastic_sign",
         "A majority vote of stochastic signs tolerates Byzantine workers.",
-        "stochastic_sign_digits",
+        "stochastic_sign_workers",
         (
             Finding(
-                "test accuracy {:.1%} with 2 Byzantine and 21 honest workers",
-                vote("stochastic signs", "even", 2),
-                low=0.9,
+                "test accuracy {:.1%} with 4 Byzantine and 31 honest workers of one label each",
+                vote("stochastic signs", 4),
+                low=0.7,
                 otherwise="vote margins are small, so a few attackers can flip them",
             ),
-            Finding("{:.1%} with plain signs", vote("plain signs", "even", 2)),
+            Finding("{:.1%} with error feedback", vote("+ vote feedback", 4)),
+            Finding("{:.1%} with weighted votes", vote("+ coordinate weights", 4)),
         ),
     ),
     Claim(
