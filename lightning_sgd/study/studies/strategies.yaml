@@ -47,6 +47,14 @@ methods:
         init_args: {start_method: fork}
       optimizer: {class_path: SGD, init_args: {momentum: 0.9}}
     tune: {optimizer.lr: [0.0003, 0.001, 0.003]}
+  Stochastic-Sign with feedback:
+    control: DDP
+    overrides:
+      trainer.strategy:
+        class_path: StochasticSignStrategy
+        init_args: {error_feedback: true, feedback_rule: vote, start_method: fork}
+      optimizer: {class_path: SGD, init_args: {momentum: 0.9}}
+    tune: {optimizer.lr: [0.0003, 0.001, 0.003]}
   One-shot averaging:
     control: DDP
     overrides:
@@ -61,4 +69,6 @@ methods:
   Overlap-Local-SGD, skewed: {like: Overlap-Local-SGD, overrides: *skewed, control: "DDP, skewed"}
   Gossip-PGA, skewed: {like: Gossip-PGA, overrides: *skewed, control: "DDP, skewed"}
   Stochastic-Sign, skewed: {like: Stochastic-Sign, overrides: *skewed, control: "DDP, skewed"}
+  Stochastic-Sign with feedback, skewed:
+    {like: Stochastic-Sign with feedback, overrides: *skewed, control: "DDP, skewed"}
   One-shot averaging, skewed: {like: One-shot averaging, overrides: *skewed, control: "DDP, skewed"}
