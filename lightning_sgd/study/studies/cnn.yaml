@@ -1,5 +1,6 @@
 # Optimizers and training callbacks on the CNN.
 config: ../workloads/cnn.yaml
+target: 89
 methods:
   SGD:
     overrides:

@@ -1,5 +1,6 @@
 # Optimizers and training callbacks on the MLP.
 config: ../workloads/mlp.yaml
+target: 86
 methods:
   SGD:
     overrides:
