@@ -6,11 +6,13 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from lightning.pytorch import Callback, LightningModule, Trainer
 from torch import Tensor
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import InputError, expect, expect_whole
+from lightning_sgd.aggregation import LabelFlip
 from lightning_sgd.data._resumable_module import ResumableDataModule
 from lightning_sgd.data.digits import DigitsDataset, ImagesInMemory
 from lightning_sgd.data.resumable import ResumableDataLoader
@@ -69,6 +71,21 @@ class IDXDataModule(ImagesInMemory):
     def test_dataloader(self) -> DataLoader[Any]:
         """Return the test dataloader."""
         return DataLoader(self.test_set, **self._loader_settings() | {"batch_size": 500})
+
+
+class FlipLastWorker(Callback):
+    """Simulate a poisoned worker: flip the labels of the last accumulated batch of each step."""
+
+    def on_train_batch_start(
+        self,
+        trainer: Trainer,
+        pl_module: LightningModule,  # noqa: ARG002  # the signature is Lightning's
+        batch: tuple[Tensor, Tensor],
+        batch_idx: int,
+    ) -> None:
+        """Change the labels in place; the batch is a copy."""
+        if (batch_idx + 1) % trainer.accumulate_grad_batches == 0:
+            batch[1].copy_(LabelFlip(num_classes=10)(batch[1]))
 
 
 @check_arguments

@@ -86,6 +86,5 @@ methods:
     like: Mean
     control: Mean
     overrides: &label_flip
-      trainer.strategy.attack: {class_path: LabelFlip, init_args: {num_classes: 10}}
-      trainer.strategy.byzantine_ranks: [4]
+      trainer.callbacks+: lightning_sgd.study.data.FlipLastWorker
   Filter, label flip: {like: Filter, control: Filter, overrides: *label_flip}

@@ -19,10 +19,10 @@ methods:
     tune: {optimizer.lr: [0.05, 0.1, 0.2]}
   Batch size 128:
     overrides: {data.batch_size: 128, trainer.max_steps: 480, trainer.val_check_interval: 16}
-    tune: &rates {optimizer.lr: [0.1, 0.2, 0.4]}
+    tune: {optimizer.lr: [0.1, 0.2, 0.4]}
   Batch size 512:
     overrides: {data.batch_size: 512, trainer.max_steps: 360, trainer.val_check_interval: 12}
-    tune: *rates
+    tune: {optimizer.lr: [0.2, 0.4, 0.8]}
   Batch size 32, monitored:
     like: Batch size 32
     overrides:

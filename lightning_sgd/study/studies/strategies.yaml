@@ -10,7 +10,7 @@ overrides:
 methods:
   DDP:
     overrides: {trainer.strategy: ddp_fork}
-    tune: &rates {optimizer.lr: [0.003, 0.01, 0.03]}
+    tune: &rates {optimizer.lr: [0.01, 0.03, 0.1]}
   Local SGD:
     control: DDP
     overrides:
