@@ -24,7 +24,7 @@ methods:
       trainer.strategy:
         class_path: LocalSGDStrategy
         init_args: {period: 32, outer_optimizer: nesterov, start_method: fork}
-    tune: *rates
+    tune: &lower {optimizer.lr: [0.003, 0.01, 0.03]}
   Overlap-Local-SGD:
     control: DDP
     overrides:
@@ -53,7 +53,7 @@ methods:
       trainer.strategy:
         class_path: StochasticSignStrategy
         init_args: {error_feedback: true, feedback_rule: vote, start_method: fork}
-      optimizer: {class_path: SGD, init_args: {momentum: 0.9}}
+      optimizer: SGD
     tune: {optimizer.lr: [0.0003, 0.001, 0.003]}
   One-shot averaging:
     control: DDP
@@ -61,7 +61,7 @@ methods:
       trainer.strategy:
         class_path: LocalSGDStrategy
         init_args: {period: 384, start_method: fork}
-    tune: *rates
+    tune: *lower
 
   DDP, skewed: {like: DDP, overrides: &skewed {data.partition_skew: 0.8}}
   Local SGD, skewed: {like: Local SGD, overrides: *skewed, control: "DDP, skewed"}
