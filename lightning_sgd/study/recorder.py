@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
+from torch import Tensor
 
 from lightning_sgd.callbacks.communication_monitor.traffic_source import TrafficSource, find_source
 
@@ -32,6 +33,7 @@ class Recorder(Callback):
         self.seconds = self.resumed_at = self.initial_bytes = 0.0
         self.source: TrafficSource | None = None
         self.sent = math.nan
+        self.loss = torch.zeros(())
 
     def read(self) -> dict[str, Any]:
         """Return the record."""
@@ -44,6 +46,17 @@ class Recorder(Callback):
             self.source = find_source(trainer)
             self.initial_bytes = self.source.read().num_bytes
         self.resumed_at = _now(pl_module.device)
+
+    def on_before_backward(
+        self, trainer: Trainer, pl_module: LightningModule, loss: Tensor
+    ) -> None:
+        """Keep the loss, without waiting for the device."""
+        self.loss = loss.detach()
+
+    def has_diverged(self, module: LightningModule) -> bool:
+        """Return whether the last loss or a weight is not finite."""
+        tensors = [self.loss, *(p for p in module.parameters() if p.requires_grad)]
+        return not all(tensor.isfinite().all() for tensor in tensors)
 
     def on_after_backward(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Count what DDP sent."""
@@ -64,7 +77,7 @@ class Recorder(Callback):
                 (trainer.global_step, self.seconds, _metrics(trainer).get(self.metric))
             )
             # Several ranks would have to agree first.
-            if trainer.world_size == 1 and not _is_finite(pl_module):
+            if trainer.world_size == 1 and self.has_diverged(pl_module):
                 trainer.should_stop = True
             self.resumed_at = _now(pl_module.device)
 
@@ -81,7 +94,7 @@ class Recorder(Callback):
             "steps": trainer.global_step,
             "seconds": self.seconds,
             "bytes": _finite(self.sent),
-            "diverged": not _is_finite(pl_module),
+            "diverged": self.has_diverged(pl_module),
             "curve": self.curve,
             "metrics": _metrics(trainer),
         }
@@ -112,11 +125,6 @@ def _now(device: torch.device) -> float:
         return time.process_time()
     torch.accelerator.synchronize(device)
     return time.perf_counter()
-
-
-def _is_finite(module: LightningModule) -> bool:
-    checks = [p.isfinite().all() for p in module.parameters() if p.requires_grad]
-    return not checks or bool(torch.stack(checks).all())
 
 
 def _metrics(trainer: Trainer) -> dict[str, float | None]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+import traceback
 import warnings
 from pathlib import Path
 from typing import Any
@@ -38,6 +39,17 @@ class Worker(CommandLine):
             if isinstance(callback, ModelCheckpoint):
                 callback.dirpath = str(self.folder / "checkpoints")
         return trainer
+
+    def fit(self, **arguments: Any) -> None:
+        """Train. An error that follows a divergence is a result, which tuning must be able to pass over."""
+        try:
+            self.trainer.fit(**arguments)
+        except (ValueError, ArithmeticError, RuntimeError):
+            if self.trainer.world_size > 1 or not self.recorder.has_diverged(self.model):
+                raise
+            traceback.print_exc()
+            self.recorder.on_train_end(self.trainer, self.model)
+            self.recorder.teardown(self.trainer, self.model, "fit")
 
     def after_fit(self) -> None:
         """Evaluate, and mark the run as finished."""

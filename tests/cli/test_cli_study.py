@@ -38,6 +38,10 @@ class Parabola(LightningModule):
         assert not self.fails, "the model fails"
         return ((self.w - 1) ** 2).sum() / 2
 
+    def on_after_backward(self):
+        if 1e32 < self.w.abs().max() < 1e34:
+            raise ValueError("as a plug-in would after a divergence")
+
     def validation_step(self, batch):
         self.log("val/error", (self.w[0] - 0.9).abs(), batch_size=1, sync_dist=True)
 
@@ -76,8 +80,8 @@ def results():
 @pytest.mark.ranks
 def test_validation_data_tunes_and_finished_runs_are_kept(command, write, capsys):
     methods = {
-        # The test error alone would choose 1.0, and 1e30 overflows.
-        "Tuned": {"tune": {"optimizer.lr": [1e30, 0.25, 0.5, 1.0]}},
+        # The test error alone would choose 1.0, 1e30 overflows, and 1e33 raises.
+        "Tuned": {"tune": {"optimizer.lr": [1e30, 0.25, 0.5, 1.0, 1e33]}},
         "<b>Short|er": {"like": "Tuned", "control": "Tuned", "overrides": {"trainer.max_steps": 1}},
     }
     command("study", write(methods, num_seeds=2, target=0.05), "--jobs", 2)
@@ -93,13 +97,13 @@ def test_validation_data_tunes_and_finished_runs_are_kept(command, write, capsys
     assert shorter.startswith(r"| \<b\>Short\|er |  | 2.000 ± 0.707 | +0.438 (Tuned) | not reached")
 
     folders = sorted(Path("runs/study/runs").iterdir())
-    assert len(folders) == 7, "the first seed of the best setting is not trained twice"
+    assert len(folders) == 8, "the first seed of the best setting is not trained twice"
     interrupted = Path("runs/study/runs", runs[1]["run"])
     (interrupted / "result.json").unlink()
     capsys.readouterr()
     command("study", "mine.yaml")
     printed = capsys.readouterr().out
-    assert "reusing 6 finished runs" in printed
+    assert "reusing 7 finished runs" in printed
     assert printed.count(": val/error") == 1
     assert results()["runs"][1]["test"] == 2.0625
 

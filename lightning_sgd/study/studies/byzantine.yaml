@@ -68,13 +68,12 @@ methods:
       trainer.strategy.attack: {class_path: ConstantAttack, init_args: {value: 0.1}}
       trainer.strategy.byzantine_ranks: [4]
   Filter, constant: {like: Filter, control: Filter, overrides: *constant}
-  Mean, NaN:
-    like: Mean
-    control: Mean
-    overrides: &nan
+  Filter, NaN:  # no mean: the strategy drops NaN under any rule, which DDP does not
+    like: Filter
+    control: Filter
+    overrides:
       trainer.strategy.attack: NonFinite
       trainer.strategy.byzantine_ranks: [4]
-  Filter, NaN: {like: Filter, control: Filter, overrides: *nan}
   Mean, bit flip:
     like: Mean
     control: Mean
