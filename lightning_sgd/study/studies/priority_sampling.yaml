@@ -4,9 +4,10 @@ overrides:
   optimizer: {class_path: SGD, init_args: {momentum: 0.9, nesterov: true}}
   trainer.max_steps: 1720
   lr_scheduler.num_steps: 1720
+target: 90
 methods:
   Shuffling:
-    tune: &rates {optimizer.lr: [0.1, 0.3, 1.0]}
+    tune: &rates {optimizer.lr: [0.03, 0.1, 0.3]}
   Priority:
     control: Shuffling
     overrides:
