@@ -11,7 +11,7 @@ methods:
       optimizer: {class_path: SGD, init_args: {momentum: 0.9, nesterov: true}}
     tune: {optimizer.lr: [0.1, 0.3, 1.0]}
   AdamW:
-    tune: {optimizer.lr: [0.003, 0.01, 0.03]}
+    tune: {optimizer.lr: [0.01, 0.03, 0.1]}
   NovoGrad:
     control: AdamW
     overrides:

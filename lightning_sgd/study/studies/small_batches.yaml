@@ -13,7 +13,7 @@ methods:
   TRSGD:
     control: SGD
     overrides: {optimizer: TRSGD}
-    tune: {optimizer.lr: [0.03, 0.1, 0.3]}
+    tune: {optimizer.lr: [0.01, 0.03, 0.1]}
   Adam:
     overrides:
       optimizer: {class_path: Adam, init_args: {weight_decay: 0.0001}}
