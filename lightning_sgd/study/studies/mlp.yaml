@@ -34,7 +34,7 @@ methods:
     control: SGD
     overrides:
       optimizer: {class_path: SignProx, init_args: {strength: 0.0003, clamp_at_zero: true}}
-    tune: {optimizer.lr: [0.001, 0.003, 0.01]}
+    tune: {optimizer.lr: [0.003, 0.01, 0.03]}
   SGD, constant rate:
     control: SGD
     overrides:
