@@ -156,7 +156,7 @@ def test_the_wheel_holds_real_files_and_nothing_generic(distributions):
         "lightning_sgd/cards/mass.md",
         "lightning_sgd/optimizers/mass.py",
         "lightning_sgd/reproductions/_shared.py",
-        "lightning_sgd/reproductions/mass_digits.py",
+        "lightning_sgd/reproductions/mass_rates.py",
     ):
         assert expected in names
 

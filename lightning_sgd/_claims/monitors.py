@@ -2,17 +2,29 @@
 
 from __future__ import annotations
 
-from statistics import fmean
+import math
+from statistics import fmean, median, pvariance
 from typing import Any
 
-from lightning_sgd._claims.record import Claim, Finding, Query, at, over
+from lightning_sgd._claims.record import Claim, Finding, Query, at, gain, of_study, over
 
-DECAY = {"weight_decay": 0.005}
+BASE = "Batch size 16"
 
 
-def rank(**setting: float) -> Query:
-    """Find the effective rank of the hidden matrices, the mean of all and of the seeds."""
-    return over(fmean, "effective_rank", of="runs", **setting)
+def rank_change(method: str) -> Query:
+    """Compute how much lower the effective rank of the base setting is than that of another."""
+    return gain(BASE, method, "effective rank")
+
+
+def fitted_critical_size(study: dict[str, list[dict[str, Any]]]) -> float:
+    """Fit steps = s·(1 + c/B) to a sweep over batch sizes B, in logarithms, and return c."""
+    sizes = (8, 32, 128, 512)
+    steps = [of_study(f"Batch size {size}", "steps_to_target", median)(study) for size in sizes]
+
+    def misfit(c: float) -> float:
+        return pvariance([math.log(s / (1 + c / b)) for s, b in zip(steps, sizes, strict=True)])
+
+    return min((1.02**k for k in range(500)), key=misfit)
 
 
 def width(field: str, **where: Any) -> Query:
@@ -54,31 +66,29 @@ CLAIMS = (
     Claim(
         "rank_collapse",
         "Smaller batches, higher learning rates and more weight decay lower the rank of the weights.",
-        "rank_collapse_sweep",
+        "study_rank",
         (
             Finding(
-                "effective rank {:+.1f} at batch size 4 vs. 64",
-                rank(batch_size=4, lr=0.05, **DECAY) - rank(batch_size=64, lr=0.05, **DECAY),
+                "effective rank {:+.1f} at batch size 16 vs. 128",
+                rank_change("Batch size 128, same samples"),
                 high=-5,
                 otherwise="batch size has no effect",
             ),
             Finding(
                 "{:+.1f} with four times the learning rate",
-                rank(batch_size=16, lr=0.2, **DECAY) - rank(batch_size=16, lr=0.05, **DECAY),
+                rank_change("Quarter of the learning rate"),
                 high=-5,
                 otherwise="the learning rate does not matter",
             ),
             Finding(
-                "{:+.1f} with 20 times the weight decay",
-                rank(batch_size=16, lr=0.05, weight_decay=0.02)
-                - rank(batch_size=16, lr=0.05, weight_decay=0.001),
+                "{:+.1f} with weight decay",
+                rank_change("No weight decay"),
                 high=-5,
                 otherwise="weight decay has no effect",
             ),
             Finding(
-                "{:+.1f} at batch size 4 vs. 64 for the same number of steps",
-                rank(batch_size=4, lr=0.2, num_steps=2025, **DECAY)
-                - rank(batch_size=64, lr=0.2, num_steps=2025, **DECAY),
+                "{:+.1f} at batch size 16 vs. 128 for the same number of steps",
+                rank_change("Batch size 128, same steps"),
                 high=-5,
                 otherwise="small batches only add steps per epoch",
             ),
@@ -87,24 +97,16 @@ CLAIMS = (
     Claim(
         "rank_collapse",
         "Low rank has only a marginal effect on test accuracy.",
-        "rank_collapse_sweep",
+        "study_rank",
         (
             Finding(
                 "test accuracy {:+.1f} points with weight decay",
-                100
-                * (
-                    over(fmean, "accuracy", of="runs", batch_size=16, lr=0.2, **DECAY)
-                    - over(fmean, "accuracy", of="runs", batch_size=16, lr=0.2, weight_decay=0.0)
-                ),
+                gain(BASE, "No weight decay"),
                 low=-2,
                 high=2,
                 otherwise="the effect is large",
             ),
-            Finding(
-                "effective rank lower by {:.1f}",
-                rank(batch_size=16, lr=0.2, weight_decay=0.0)
-                - rank(batch_size=16, lr=0.2, **DECAY),
-            ),
+            Finding("effective rank {:+.1f}", rank_change("No weight decay")),
         ),
     ),
     Claim(
@@ -148,11 +150,11 @@ CLAIMS = (
     Claim(
         "tail_index",
         "The tail index depends on the width and the depth of the network.",
-        "gradient_noise_sweep",
+        "study_tail_index",
         (
             Finding(
-                "tail index varies by {:.2f} over twelve networks",
-                width("pooled", step=2000),
+                "tail index varies by {:.2f} over four networks and three seeds",
+                width("pooled index", of="runs"),
                 low=0.5,
                 otherwise="it is about 1 for every network",
             ),
@@ -255,6 +257,46 @@ CLAIMS = (
                 low=0.67,
                 high=1.5,
                 otherwise="the noise scale underestimates the critical batch size",
+            ),
+        ),
+    ),
+    Claim(
+        "critical_batch_size",
+        "The gradient noise scale predicts the critical batch size (tested on Fashion-MNIST).",
+        "study_critical_batch_size",
+        (
+            Finding("the sweep gives a critical batch size of {:.0f}", Query(fitted_critical_size)),
+            Finding(
+                "the noise scale is {:.2f} times that",
+                of_study("Batch size 32, monitored", "noise scale") / Query(fitted_critical_size),
+                low=0.5,
+                high=2,
+                otherwise="they differ by more than a factor of two",
+            ),
+        ),
+    ),
+    Claim(
+        "noise_titration",
+        "Input noise reveals backdoors in networks that the screening rule was not chosen on.",
+        "noise_titration_scan",
+        (
+            Finding(
+                "{:.0%} of patch backdoors detected with the correct target",
+                over(fmean, "found", trigger="patch"),
+                low=0.9,
+                otherwise="many patch backdoors are missed",
+            ),
+            Finding(
+                "{:.0%} of blended ones",
+                over(fmean, "found", trigger="blended"),
+                low=0.9,
+                otherwise="many blended backdoors are missed",
+            ),
+            Finding(
+                "{:.0%} false positives",
+                over(fmean, "stands_out", trigger="none"),
+                high=0.1,
+                otherwise="clean models are flagged too",
             ),
         ),
     ),

@@ -2,24 +2,16 @@
 
 from __future__ import annotations
 
-from statistics import fmean, median
+from statistics import median
 from typing import Any
 
-from lightning_sgd._claims.record import Claim, Finding, Query, at, over, tuned
+from lightning_sgd._claims.record import Claim, Finding, Query, at, gain, over, speedup, tuned
 
 
-def spread(method: str, *step_sizes: float) -> Query:
-    """Compute by how many points test accuracy varies over some learning rates, for batches of 64."""
-    setting: dict[str, Any] = {"method": method, "batch_size": 64, "loss_scale": 1.0}
-    accuracies = [over(fmean, "accuracy", lr=lr, **setting) for lr in step_sizes]
-    return 100 * Query(
-        lambda runs: max(x(runs) for x in accuracies) - min(x(runs) for x in accuracies)
-    )
-
-
-def text_loss(method: str) -> Query:
-    """Find the loss of a method at its best learning rate, on the character-level transformer."""
-    return tuned(min, median, "losses", -1, method=method)
+def spread(method: str) -> Query:
+    """Compute by how many points validation accuracy varies over the learning rates that a study tried."""
+    trials: dict[str, Any] = {"of": "trials", "method": method}
+    return over(max, "validation", **trials) - over(min, "validation", **trials)
 
 
 CLAIMS = (
@@ -66,79 +58,59 @@ CLAIMS = (
     Claim(
         "mass",
         "MaSS trains networks faster than SGD and Nesterov SGD.",
-        "mass_digits",
+        "study_mlp",
         (
             Finding(
-                "training loss at learning rate 0.3: {:.2g} times that of Nesterov SGD",
-                over(fmean, "losses", -1, method="MaSS, κ̃ = 2", lr=0.3)
-                / over(fmean, "losses", -1, method="Nesterov", lr=0.3),
-                high=0.5,
-                otherwise="it is not lower",
+                "{:.2f} times fewer steps to the target accuracy than tuned Nesterov SGD",
+                speedup("MaSS", "SGD"),
+                low=1.1,
+                otherwise="Nesterov SGD is as fast",
             ),
-            Finding(
-                "{:.2g} times with both learning rates tuned",
-                tuned(min, fmean, "losses", -1, method="MaSS, κ̃ = 2")
-                / tuned(min, fmean, "losses", -1, method="Nesterov"),
-                high=0.5,
-                otherwise="with a lower learning rate Nesterov SGD is as good",
-            ),
+            Finding("test accuracy {:+.1f} points", gain("MaSS", "SGD")),
         ),
     ),
     Claim(
         "mass",
         "MaSS trains networks faster than Nesterov SGD (tested on a transformer).",
-        "optimizers_text",
+        "study_text",
         (
             Finding(
-                "held-out loss {:+.3f} vs. Nesterov SGD",
-                text_loss("MaSS") - text_loss("SGD, Nesterov"),
+                "test loss {:+.3f} vs. tuned Nesterov SGD",
+                gain("MaSS", "SGD", "test loss"),
                 high=-0.02,
-                otherwise="it is slower and does not tolerate a higher learning rate",
+                otherwise="Nesterov SGD is at least as good",
             ),
         ),
     ),
     Claim(
         "novograd",
         "NovoGrad is invariant to the scale of the gradients.",
-        "novograd_digits",
+        "study_large_batches",
         (
             Finding(
-                "test accuracy {:.1%} with the loss × 10 000",
-                tuned(max, fmean, "accuracy", method="NovoGrad", loss_scale=10000.0),
-            ),
-            Finding(
-                "{:+.2f} points vs. the unscaled loss",
-                100
-                * (
-                    tuned(max, fmean, "accuracy", method="NovoGrad", loss_scale=10000.0)
-                    - tuned(
-                        max, fmean, "accuracy", method="NovoGrad", loss_scale=1.0, batch_size=64
-                    )
-                ),
+                "test accuracy {:+.2f} points with the loss × 1024",
+                gain("NovoGrad, loss × 1024", "NovoGrad"),
                 low=-0.2,
                 high=0.2,
                 otherwise="the scale changes the result",
             ),
-            Finding(
-                "{:.1%} for SGD",
-                tuned(max, fmean, "accuracy", method="SGD, momentum 0.9", loss_scale=10000.0),
-            ),
+            Finding("{:+.1f} points for SGD", gain("SGD, loss × 1024", "SGD")),
         ),
     ),
     Claim(
         "novograd",
         "NovoGrad is robust to the choice of learning rate.",
-        "novograd_digits",
+        "study_mlp",
         (
             Finding(
-                "test accuracy varies by {:.1f} points from learning rate 0.01 to 0.1",
-                spread("NovoGrad", 0.01, 0.03, 0.1),
+                "validation accuracy varies by {:.1f} points over a tenfold range of learning rates",
+                spread("NovoGrad"),
                 high=5,
                 otherwise="accuracy is sensitive to the learning rate",
             ),
             Finding(
-                "that of AdamW by {:.1f} from 0.003 to 0.03",
-                spread("AdamW", 0.003, 0.01, 0.03),
+                "that of AdamW by {:.1f}",
+                spread("AdamW"),
                 low=5,
                 otherwise="AdamW is as robust",
             ),
@@ -147,32 +119,17 @@ CLAIMS = (
     Claim(
         "novograd",
         "NovoGrad is at least as accurate as SGD and AdamW (ResNet-50: 77.0 vs. 76.4 and 76.4 %).",
-        "novograd_digits",
+        "study_cnn",
         (
             Finding(
                 "test accuracy {:+.1f} points vs. SGD",
-                100
-                * (
-                    tuned(max, fmean, "accuracy", method="NovoGrad", batch_size=64, loss_scale=1.0)
-                    - tuned(
-                        max,
-                        fmean,
-                        "accuracy",
-                        method="SGD, momentum 0.9",
-                        batch_size=64,
-                        loss_scale=1.0,
-                    )
-                ),
+                gain("NovoGrad", "SGD"),
                 low=-0.5,
                 otherwise="SGD is better",
             ),
             Finding(
                 "{:+.1f} vs. AdamW, with all learning rates tuned",
-                100
-                * (
-                    tuned(max, fmean, "accuracy", method="NovoGrad", batch_size=64, loss_scale=1.0)
-                    - tuned(max, fmean, "accuracy", method="AdamW", batch_size=64, loss_scale=1.0)
-                ),
+                gain("NovoGrad", "AdamW"),
                 low=-0.5,
                 otherwise="AdamW is better",
             ),
@@ -181,42 +138,34 @@ CLAIMS = (
     Claim(
         "novograd",
         "With very large batches NovoGrad is better than SGD and AdamW.",
-        "novograd_digits",
+        "study_large_batches",
         (
             Finding(
-                "full-batch test accuracy {:+.1f} points vs. SGD",
-                100
-                * (
-                    tuned(max, fmean, "accuracy", method="NovoGrad", batch_size=1297)
-                    - tuned(max, fmean, "accuracy", method="SGD, momentum 0.9", batch_size=1297)
-                ),
+                "test accuracy at batch size 2048 {:+.1f} points vs. SGD",
+                gain("NovoGrad", "SGD"),
                 low=1,
                 otherwise="SGD is as good",
             ),
             Finding(
                 "{:+.1f} points vs. AdamW, with all learning rates tuned",
-                100
-                * (
-                    tuned(max, fmean, "accuracy", method="NovoGrad", batch_size=1297)
-                    - tuned(max, fmean, "accuracy", method="AdamW", batch_size=1297)
-                ),
+                gain("NovoGrad", "AdamW"),
                 low=1,
-                otherwise="AdamW is better once its learning rate is tuned",
+                otherwise="tuned AdamW is at least as good",
             ),
         ),
     ),
     Claim(
         "novograd",
         "NovoGrad trains transformers as well as AdamW, with half the optimizer state.",
-        "optimizers_text",
+        "study_text",
         (
             Finding(
-                "held-out loss {:+.3f} vs. AdamW",
-                text_loss("NovoGrad") - text_loss("AdamW"),
+                "test loss {:+.3f} vs. AdamW",
+                gain("NovoGrad", "AdamW", "test loss"),
                 high=0.02,
                 otherwise="AdamW is better",
             ),
-            Finding("{:+.3f} vs. Nesterov SGD", text_loss("NovoGrad") - text_loss("SGD, Nesterov")),
+            Finding("{:+.3f} vs. Nesterov SGD", gain("NovoGrad", "SGD", "test loss")),
         ),
     ),
     Claim(
@@ -262,40 +211,33 @@ CLAIMS = (
     Claim(
         "ml_bfgs",
         "mL-BFGS trains networks in fewer steps than SGD.",
-        "ml_bfgs_digits",
+        "study_mlp",
         (
             Finding(
-                "loss {:.2f} times that of SGD at learning rate 0.1",
-                over(median, "loss", method="mL-BFGS", lr=0.1)
-                / over(median, "loss", method="SGD, momentum 0.9", lr=0.1),
-                high=0.9,
-                otherwise="SGD is as good",
+                "{:.2f} times fewer steps to the target accuracy than tuned Nesterov SGD",
+                speedup("mL-BFGS", "SGD"),
+                low=1.1,
+                otherwise="SGD is at least as fast",
             ),
-            Finding(
-                "{:.2f} times with both learning rates tuned",
-                tuned(min, median, "loss", method="mL-BFGS")
-                / tuned(min, median, "loss", method="SGD, momentum 0.9"),
-                high=0.9,
-                otherwise="with a higher learning rate SGD is as good",
-            ),
+            Finding("test accuracy {:+.1f} points", gain("mL-BFGS", "SGD")),
         ),
     ),
     Claim(
         "ml_bfgs",
         "mL-BFGS trains networks faster than SGD and Adam (tested on a transformer).",
-        "optimizers_text",
+        "study_text",
         (
             Finding(
-                "held-out loss {:+.3f} vs. Nesterov SGD",
-                text_loss("mL-BFGS") - text_loss("SGD, Nesterov"),
+                "test loss {:+.3f} vs. Nesterov SGD",
+                gain("mL-BFGS", "SGD", "test loss"),
                 high=-0.02,
-                otherwise="SGD is as good",
+                otherwise="SGD is at least as good",
             ),
             Finding(
                 "{:+.3f} vs. AdamW",
-                text_loss("mL-BFGS") - text_loss("AdamW"),
+                gain("mL-BFGS", "AdamW", "test loss"),
                 high=-0.02,
-                otherwise="AdamW is far better",
+                otherwise="AdamW is better",
             ),
         ),
     ),
@@ -331,50 +273,26 @@ CLAIMS = (
     Claim(
         "tra",
         "With small batches TRSGD is better than SGD (ResNet-18, batch size 8: about 95.5 vs. 93.7 %).",
-        "tra_digits",
+        "study_small_batches",
         (
             Finding(
-                "test accuracy {:.1%} with TRSGD",
-                over(fmean, "accuracy", method="TRSGD, lr 0.1"),
-                low=0.95,
-                otherwise="TRSGD fails, too",
-            ),
-            Finding(
-                "{:.1%} with SGD",
-                over(fmean, "accuracy", method="SGD, lr 0.1"),
-                high=0.5,
-                otherwise="SGD does not fail",
-            ),
-            Finding(
-                "{:.1%} with SGD at the average learning rate of TRSGD",
-                over(fmean, "accuracy", method="SGD, lr 0.0293"),
-                high=0.95,
-                otherwise="a lower learning rate does the same",
+                "test accuracy {:+.1f} points vs. SGD at batch size 8, both tuned",
+                gain("TRSGD", "SGD"),
+                low=0.5,
+                otherwise="tuned SGD is at least as good",
             ),
         ),
     ),
     Claim(
         "tra",
         "With small batches TRAdam reaches a better test accuracy than Adam.",
-        "tra_digits",
+        "study_small_batches",
         (
             Finding(
-                "test accuracy {:+.1f} points vs. Adam at learning rate 0.001",
-                100
-                * (
-                    over(fmean, "accuracy", method="TRAdam, lr 0.001")
-                    - over(fmean, "accuracy", method="Adam, lr 0.001")
-                ),
+                "test accuracy {:+.1f} points vs. Adam at batch size 8, both tuned",
+                gain("TRAdam", "Adam"),
                 low=0.5,
-                otherwise="Adam is better",
-            ),
-            Finding(
-                "{:+.1f} points at 0.01",
-                100
-                * (
-                    over(fmean, "accuracy", method="TRAdam, lr 0.01")
-                    - over(fmean, "accuracy", method="Adam, lr 0.01")
-                ),
+                otherwise="tuned Adam is at least as good",
             ),
         ),
     ),

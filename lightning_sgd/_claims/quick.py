@@ -11,10 +11,10 @@ from collections.abc import Mapping
 from statistics import fmean
 from typing import Any
 
-from lightning_sgd._claims.monitors import kernel_error, named, rank
+from lightning_sgd._claims.monitors import kernel_error, named
 from lightning_sgd._claims.ranks import COMPENSATED, delayed
 from lightning_sgd._claims.record import Expected, Query, at, over
-from lightning_sgd._claims.training import DEFAULT, ablation, robust
+from lightning_sgd._claims.training import ablation, robust
 
 
 def mean(
@@ -45,23 +45,6 @@ EXPECTED: Mapping[str, tuple[Expected, ...]] = {
         Expected("convergence rate of MaSS", at("rates", "MaSS, closed form", 0), 0.98812, 0.98813),
         Expected("speedup over SGD", at("speedups", "2^13", 1), 78.8, 79),
     ),
-    "mass_digits": (
-        mean(0.29, 0.34, "losses", 0, method="MaSS, κ̃ = 12"),
-        mean(0.035, 0.058, "losses", -1, method="MaSS, κ̃ = 12"),
-        ratio(0, 0.8, "MaSS, κ̃ = 2", "Nesterov", "losses", -1),
-    ),
-    # The text comes with Python, and differs between its versions. A guess has a loss of 4.6.
-    "optimizers_text": (
-        mean(2.5, 3.1, "losses", -1, method="SGD, Nesterov"),
-        mean(2.5, 3.1, "losses", -1, method="MaSS"),
-        mean(2.8, 3.4, "losses", -1, method="NovoGrad"),
-        mean(2.6, 3.2, "losses", -1, method="mL-BFGS"),
-    ),
-    "novograd_digits": (
-        mean(0.957, 0.977, "accuracy", method="NovoGrad", loss_scale=1),
-        mean(0.957, 0.977, "accuracy", method="NovoGrad", loss_scale=10000),
-        mean(0, 0.2, "accuracy", method="SGD, momentum 0.9", loss_scale=10000),
-    ),
     "ml_bfgs_softmax": (
         mean(0.174, 0.193, "loss", method="mL-BFGS"),
         mean(0.2, 0.212, "loss", method="SGD, momentum 0.9"),
@@ -75,33 +58,16 @@ EXPECTED: Mapping[str, tuple[Expected, ...]] = {
         mean(1e-4, 2.2e-4, "gap", method="SignProx, vote of 11"),
         mean(60, 90, "num_zeros", method="SignProx, clamp_at_zero"),
     ),
-    "tra_digits": (
-        mean(0.93, 0.99, "accuracy", method="TRSGD, lr 0.1"),
-        ratio(0, 0.2, "TRSGD, lr 0.1", "SGD, lr 0.1", "losses", -1),
-    ),
     "tail_averaging_least_squares": (
         Expected("exact risk of the average", at(0, "exact"), 5.662e-4, 5.672e-4),
         Expected("measured minus exact, in standard errors", deviation(""), -4, 4),
         Expected("exact risk of the last iterate", at(0, "exact_last"), 3.206e-4, 3.212e-4),
         Expected("measured minus exact, in standard errors", deviation("_last"), -4, 4),
     ),
-    "tail_averaging_digits": (
-        mean(0.89, 0.96, "losses", weights="mean of the second half"),
-        mean(1.1, 1.2, "losses", weights="anytime"),
-        mean(1.5, 1.63, "losses", weights="exponential, 0.99"),
-    ),
-    "batch_size_doubling_digits": (
-        mean(438, 438, "steps", method="8 to 128"),
-        ratio(0.93, 1.07, "8 to 128", "8, rate halved", "losses"),
-    ),
     "biased_sgd_bits": (
         mean(0.053, 0.06, "error", schedule="planned", bits=8),
         mean(0.13, 0.146, "bound", schedule="planned", bits=8),
         mean(0, 0, "first_step", schedule="planned", bits=4),
-    ),
-    "priority_sampling_digits": (
-        mean(0.015, 0.035, "loss", method=DEFAULT, lr=0.3, noise=0),
-        mean(0.04, 0.065, "loss", method="uniform", lr=0.3, noise=0),
     ),
     "adversarial_training_digits": (
         Expected("robust accuracy", robust("robust", "madry", 64), 0.63, 0.71),
@@ -133,11 +99,6 @@ EXPECTED: Mapping[str, tuple[Expected, ...]] = {
         Expected(
             "risk after one-shot averaging of 8 ranks", at("least_squares", "8"), 7.2e-6, 7.3e-6
         ),
-    ),
-    "outer_optimizers": (
-        mean(0.81, 0.85, "train", task="digits", method="Local SGD"),
-        mean(0.245, 0.267, "train", task="digits", method="Nesterov"),
-        mean(0.28, 0.305, "train", task="digits", method="Nesterov, background"),
     ),
     "overlap_local_sgd_digits": (
         mean(0.335, 0.352, "loss", method=COMPENSATED, shards="alike", period=2),
@@ -198,18 +159,9 @@ EXPECTED: Mapping[str, tuple[Expected, ...]] = {
         mean(0.68, 0.8, "accuracy", rule="filter", attack="NaN"),
         mean(0, 0.2, "accuracy", rule="DDP", attack="NaN"),
     ),
-    "rank_collapse_sweep": (
-        Expected("effective rank without weight decay", rank(weight_decay=0), 45.3, 48.5),
-        Expected("with weight decay 0.01", rank(weight_decay=0.01), 41, 45),
-        Expected("with weight decay 0.03", rank(weight_decay=0.03), 30, 36.5),
-    ),
     "tail_index_digits": (
         Expected("pooled index", over(fmean, "pooled"), 1.07, 1.17),
         Expected("of Gaussian noise, per coordinate", over(fmean, "control_coordinate"), 1.8, 2.1),
-    ),
-    "gradient_noise_sweep": (
-        Expected("pooled index", over(fmean, "pooled"), 0.93, 1.05),
-        mean(0.5, 0.65, "coordinate_rejected"),
     ),
     "gradient_gaussianity_digits": (
         mean(0, 0.02, "p_value", batch_size=4),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from statistics import fmean
 from typing import Any
 
-from lightning_sgd._claims.record import Claim, Finding, Query, at, over, tuned
+from lightning_sgd._claims.record import Claim, Finding, Query, at, gain, over, tuned
 
 COMPENSATED = "Overlap, γ × 1.45"
 """Overlap-Local-SGD with the learning rate that compensates for the pullback."""
@@ -88,22 +88,15 @@ CLAIMS = (
     Claim(
         "local_sgd",
         "An outer optimizer with momentum is better than plain averaging (DiLoCo, Douillard et al., 2023).",
-        "outer_optimizers",
+        "study_strategies",
         (
             Finding(
-                "training loss {:.2f} times that of plain averaging at the smallest learning rate",
-                over(fmean, "train", task="digits", method="Nesterov", factor=1)
-                / over(fmean, "train", task="digits", method="Local SGD", factor=1),
-                high=0.9,
-                otherwise="plain averaging is as good",
+                "test accuracy {:+.1f} points vs. plain averaging with four times the traffic, both tuned",
+                gain("DiLoCo", "Local SGD"),
+                low=0,
+                otherwise="frequent plain averaging is better",
             ),
-            Finding(
-                "test loss {:.2f} times with both learning rates tuned",
-                tuned(min, fmean, "test", by="factor", task="digits", method="Nesterov")
-                / tuned(min, fmean, "test", by="factor", task="digits", method="Local SGD"),
-                high=0.95,
-                otherwise="plain averaging with a higher learning rate is better",
-            ),
+            Finding("{:+.1f} points on skewed data", gain("DiLoCo, skewed", "Local SGD, skewed")),
         ),
     ),
     Claim(

@@ -6,6 +6,7 @@ import json
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from statistics import fmean, median
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 if TYPE_CHECKING:
@@ -85,6 +86,22 @@ def tuned(
         return choose(over(statistic, *path, **(where | {by: x}))(content) for x in values)
 
     return Query(compute)
+
+
+def of_study(method: str, field: str = "test", statistic: Statistic = fmean) -> Query:
+    """Reduce a field of a method's runs in a study, by default to the mean test metric."""
+    return over(statistic, field, of="runs", method=method)
+
+
+def gain(method: str, control: str, field: str = "test") -> Query:
+    """Compute the difference between the means of two methods in a study."""
+    return of_study(method, field) - of_study(control, field)
+
+
+def speedup(method: str, control: str, unit: str = "steps") -> Query:
+    """Compute how many times fewer steps or seconds a method needs to reach a study's target."""
+    field = f"{unit}_to_target"
+    return of_study(control, field, median) / of_study(method, field, median)
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,17 +2,11 @@
 
 from __future__ import annotations
 
-from statistics import fmean, median
+from statistics import fmean
 
-from lightning_sgd._claims.record import Claim, Finding, Query, over, tuned
+from lightning_sgd._claims.record import Claim, Finding, Query, gain, of_study, over, speedup, tuned
 
 CONSTANT = ("0.5/L", "0.05/L", "0.005/L")
-DEFAULT = "λ 0.3, β 0.5 (default)"
-
-
-def steps(draws: str) -> Query:
-    """Find the steps to a training loss of 0.02, at the learning rate that is best for all."""
-    return over(median, "reached", "0.02", method=draws, lr=1.0, noise=0.0)
 
 
 def robust(field: str, objective: str, width: int, part: str = "test") -> Query:
@@ -54,25 +48,17 @@ CLAIMS = (
     Claim(
         "tail_averaging",
         "Tail averaging also outperforms the last iterate in neural networks (Izmailov et al., 2018).",
-        "tail_averaging_digits",
+        "study_mlp",
         (
             Finding(
                 "test accuracy {:+.1f} points vs. the last iterate",
-                100
-                * (
-                    tuned(max, fmean, "accuracies", weights="mean of the second half")
-                    - tuned(max, fmean, "accuracies", weights="last weights")
-                ),
+                gain("Tail averaging", "SGD, constant rate"),
                 low=1,
                 otherwise="the last iterate is as good",
             ),
             Finding(
-                "{:+.1f} points vs. learning rate decay to zero, both tuned",
-                100
-                * (
-                    tuned(max, fmean, "accuracies", weights="mean of the second half")
-                    - tuned(max, fmean, "accuracies", weights="rate falling to zero")
-                ),
+                "{:+.1f} points vs. learning rate decay to zero, all tuned",
+                gain("Tail averaging", "SGD"),
                 low=1,
                 otherwise="learning rate decay is as good",
             ),
@@ -102,32 +88,20 @@ CLAIMS = (
     Claim(
         "batch_size_doubling",
         "In networks, increasing the batch size matches learning rate decay in fewer steps (Smith et al., 2018).",
-        "batch_size_doubling_digits",
+        "study_mlp",
         (
             Finding(
                 "test accuracy {:+.1f} points vs. learning rate decay",
-                100
-                * (
-                    tuned(max, fmean, "accuracies", method="8 to 128")
-                    - tuned(max, fmean, "accuracies", method="8, rate halved")
-                ),
+                gain("Batch doubling", "SGD"),
                 low=-0.5,
                 high=0.5,
                 otherwise="they differ",
             ),
             Finding(
                 "{:.2f} times the steps",
-                over(max, "steps", method="8 to 128") / over(max, "steps", method="8, rate halved"),
+                of_study("Batch doubling", "steps") / of_study("SGD", "steps"),
                 high=0.5,
                 otherwise="few steps are saved",
-            ),
-            Finding(
-                "{:+.1f} points vs. a constant large batch size",
-                100
-                * (
-                    tuned(max, fmean, "accuracies", method="8 to 128")
-                    - tuned(max, fmean, "accuracies", method="128 throughout")
-                ),
             ),
         ),
     ),
@@ -161,30 +135,30 @@ CLAIMS = (
     Claim(
         "priority_sampling",
         "Priority sampling trains up to 1.6 times faster.",
-        "priority_sampling_digits",
+        "study_priority_sampling",
         (
             Finding(
-                "{:.2f} times fewer steps than with uniform sampling",
-                steps("uniform") / steps(DEFAULT),
+                "{:.2f} times fewer steps to the target accuracy than tuned shuffling",
+                speedup("Priority", "Shuffling"),
                 low=1.2,
-                otherwise="it is not faster",
+                otherwise="shuffling is about as fast",
             ),
             Finding(
-                "{:.2f} times fewer than with shuffled data",
-                steps("shuffled") / steps(DEFAULT),
-                low=1.2,
-                otherwise="shuffling is as fast",
+                "test accuracy {:+.1f} points with 1.6 times fewer steps",
+                gain("Priority, short", "Shuffling"),
+                low=-0.2,
+                otherwise="the gain is below 1.6 times",
             ),
         ),
     ),
     Claim(
         "priority_sampling",
         "Unbiased importance sampling trains faster by reducing gradient variance (Katharopoulos and Fleuret, 2018).",
-        "priority_sampling_digits",
+        "study_priority_sampling",
         (
             Finding(
-                "{:.2f} times fewer steps than with shuffled data",
-                steps("shuffled") / steps("λ 0.5, β 1"),
+                "{:.2f} times fewer steps to the target accuracy than tuned shuffling",
+                speedup("Priority, unbiased", "Shuffling"),
                 low=1.1,
                 otherwise="shuffling is as fast",
             ),

@@ -11,6 +11,8 @@ from lightning_sgd import _claims as claims
 from lightning_sgd._claims import record
 from lightning_sgd._claims.quick import EXPECTED
 from lightning_sgd.catalogue import CATALOGUE
+from lightning_sgd.cli.reproduce import experiments_of
+from lightning_sgd.study.design import built_in
 
 CLAIMS = pytest.mark.parametrize("claim", claims.CLAIMS, ids=lambda claim: claim.text[:50])
 RUNS = [
@@ -29,7 +31,9 @@ def test_every_method_has_a_claim_or_a_reason():
 
 def test_every_reproduction_tests_a_claim(root):
     scripts = {path.stem for path in root.glob("examples/reproductions/[!_]*.py")}
-    assert {claim.script for claim in claims.CLAIMS} == scripts
+    tested = {claim.script for claim in claims.CLAIMS}
+    assert {name for name in tested if not name.startswith("study_")} == scripts
+    assert tested - scripts <= {f"study_{name}" for name in built_in()}
 
 
 @CLAIMS
@@ -98,10 +102,18 @@ def test_there_is_no_verdict_without_results(tmp_path):
 
 
 def test_every_quick_run_has_bands_with_two_ends():
-    assert EXPECTED.keys() == {claim.script for claim in claims.CLAIMS}
+    assert EXPECTED.keys() == set(experiments_of(claims.CLAIMS, quick=True))
     for script, numbers in EXPECTED.items():
         assert numbers, script
         for one in numbers:
             assert -math.inf < one.low <= one.high < math.inf
             assert one.holds(inside(one))
             assert not any(map(one.holds, outside(one)))
+
+
+def test_the_fit_finds_the_critical_batch_size_of_exact_steps():
+    runs = [
+        {"method": f"Batch size {size}", "steps_to_target": 50 * (1 + 30 / size)}
+        for size in (8, 32, 128, 512)
+    ]
+    assert claims.monitors.fitted_critical_size({"runs": runs}) == pytest.approx(30, rel=0.02)

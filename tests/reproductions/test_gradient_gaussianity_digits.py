@@ -12,7 +12,6 @@ from support.reproductions import load
 NAMES = (
     "gradient_gaussianity_digits",
     "gradient_gaussianity_calibration",
-    "gradient_noise_sweep",
 )
 
 
@@ -98,16 +97,3 @@ def test_false_alarms_are_as_rare_as_stated(root):
     assert max(row["uncalibrated"] for row in gaussian) > 0.1
     for row in rows[4:]:
         assert row["any"] > 0.95
-
-
-def test_the_pooled_index_does_not_tell_what_the_others_tell(root):
-    rows = rows_of(root, NAMES[2])
-    assert {(row["width"], row["depth"]) for row in rows} == {
-        (width, depth) for width in (8, 32, 128, 512) for depth in (2, 4, 8)
-    }
-    assert all(0.8 < row["pooled"] < 1.2 for row in rows)
-    first = [row for row in rows if row["step"] == 0]
-    assert all(row["coordinate"] > 2 for row in first)
-    assert sum(row["rejected"] <= row["limit"] for row in first) == 11
-    series = ([row[key] for row in rows] for key in ("coordinate", "rejected"))
-    assert stats.spearmanr(*series).statistic == pytest.approx(-0.96, abs=0.01)

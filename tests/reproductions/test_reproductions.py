@@ -6,7 +6,6 @@ import itertools
 import json
 import math
 from pathlib import Path
-from statistics import median
 
 import numpy as np
 import pytest
@@ -16,7 +15,6 @@ ROOT = Path(__file__).parents[2]
 
 
 mass_rates = load("mass_rates")
-mass_digits = load("mass_digits")
 
 STEEP = mass_rates.component_decoupled(1.0, 2.0**-9)
 GAUSSIAN = mass_rates.gaussian([1.0, 1.0, 2.0**-10])
@@ -148,30 +146,6 @@ def test_steps_against_batch_size():
     slopes = -np.diff(np.log(mass)) / np.diff(np.log(mass_rates.BATCH_SIZES))
     # From 1 to 2, from 16 to 32 and from 512 on: linear, diminishing, saturated.
     assert (slopes[0], slopes[4], slopes[-2]) == pytest.approx((0.87, 0.5, 0.08), abs=0.02)
-
-
-@pytest.mark.slow
-def test_nesterov_breaks_where_mass_is_best_on_digits():
-    # The reproduction in small: 8 epochs of the 20, no Adam. At this step size MaSS ends twice as high for one seed in
-    # four or so, and which one depends on how a processor rounds: the median of nine shows the order.
-    def loss(method, num_seeds):
-        return median(
-            mass_digits.train(method, 0.3, seed, num_epochs=8).losses[-1]
-            for seed in range(num_seeds)
-        )
-
-    mass, sgd, nesterov = loss("MaSS, κ̃ = 2", 9), loss("SGD", 3), loss("Nesterov", 3)
-    assert nesterov > 4 * mass
-    assert mass < sgd < nesterov
-
-
-@pytest.mark.slow
-def test_nesterov_is_ahead_of_mass_at_a_small_step_on_digits():
-    nesterov, mass = (
-        mass_digits.train(method, 0.03, 0, num_epochs=8).losses[-1]
-        for method in ("Nesterov", "MaSS, κ̃ = 2")
-    )
-    assert nesterov < 0.8 * mass
 
 
 @pytest.mark.parametrize("name", ["rates", "stable_steps", "speedups", "batch_sizes"])
