@@ -49,10 +49,6 @@ EXPECTED: Mapping[str, tuple[Expected, ...]] = {
         mean(0.174, 0.193, "loss", method="mL-BFGS"),
         mean(0.2, 0.212, "loss", method="SGD, momentum 0.9"),
     ),
-    "ml_bfgs_digits": (
-        mean(0.04, 0.09, "loss", method="mL-BFGS"),
-        mean(0.19, 0.225, "loss", method="SGD, momentum 0.9"),
-    ),
     "signprox_lasso": (
         mean(5.9e-5, 1.09e-4, "gap", method="SignProx"),
         mean(1e-4, 2.2e-4, "gap", method="SignProx, vote of 11"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import multiprocessing
 import os
 import select
+import shutil
 import signal
 import sys
 from pathlib import Path
@@ -58,15 +59,29 @@ def finished():
 
 @pytest.mark.ranks
 def test_the_table_of_published_results(status, script, root, capsys):
-    script("tra_digits")
-    assert status("TRSGD") == 0, "a claim that is not reproduced is no failure"
-    lines = (root / "docs/results/tra_digits.md").read_text().splitlines()
-    accuracy = next(line for line in lines if "TRSGD, lr 0.1" in line).split("|")[4].strip()
+    script("teacher_student")
+    assert status("TeacherAlignmentMonitor") == 0
+    row = next(x for x in (root / "docs/reproductions.md").read_text().splitlines() if "`teacher_" in x)
+    found = row.split("|")[3].partition(" (`")[0].strip()
     for file in ("claims.md", "claims.html"):
-        text = (FOLDER / file).read_text()
-        assert f"{accuracy} % with TRSGD" in text
-        assert "a lower learning rate does the same" in text
-    assert "2 claims: 1 partly, 1 not reproduced." in capsys.readouterr().out
+        assert found in (FOLDER / file).read_text()
+    assert "1 claim: 1 reproduced." in capsys.readouterr().out
+
+
+def test_a_claim_that_is_not_reproduced_is_no_failure(status, root, capsys):
+    FOLDER.mkdir(parents=True)
+    shutil.copy(root / "docs/results/study_small_batches.json", FOLDER)
+    assert status("TRSGD") == 0
+    assert "**not reproduced**" in (FOLDER / "claims.md").read_text()
+
+
+def test_experiments_without_their_data_are_skipped_aloud(status, monkeypatch, capsys):
+    monkeypatch.setattr(reproduce, "DEBIAN_FOLDER", "nowhere")
+    assert status("TRSGD") == 0
+    printed = capsys.readouterr()
+    assert "skipping study_small_batches. The Fashion-MNIST folder 'nowhere'" in printed.err
+    assert "2 no verdict" in printed.out
+    assert status("TRSGD", "--data", "elsewhere") == 2
 
 
 @pytest.mark.ranks
@@ -88,8 +103,8 @@ def test_it_goes_on_after_a_failure_and_later_with_what_is_missing(status, scrip
 @pytest.mark.parametrize("words", [(), ("--quick",)])
 @pytest.mark.parametrize("content", ["[]", "[1]", '[{"meth'])
 def test_a_result_without_its_numbers_fails(status, script, content, words):
-    script("tra_digits", f"open(sys.argv[2] + '/tra_digits.json', 'w').write({content!r})")
-    assert status("tra", *words) == 1
+    script("teacher_student", f"open(sys.argv[2] + '/teacher_student.json', 'w').write({content!r})")
+    assert status("teacher_student", *words) == 1
 
 
 @pytest.mark.ranks
@@ -113,8 +128,8 @@ def test_a_broken_method_fails_and_is_run_again(status, monkeypatch, capsys):
 @pytest.mark.ranks
 def test_a_quick_run_that_hangs_is_stopped(status, script, monkeypatch, capsys):
     monkeypatch.setattr(reproduce, "QUICK_SECONDS", 0)
-    script("tra_digits", "time.sleep(1000)")
-    assert status("tra", "--quick") == 1
+    script("teacher_student", "time.sleep(1000)")
+    assert status("teacher_student", "--quick") == 1
     assert "it took too long" in capsys.readouterr().out
 
 
