@@ -16,7 +16,7 @@ from docutils import nodes
 from docutils.core import publish_doctree
 
 import lightning_sgd
-from lightning_sgd._claims import CLAIMS, WITHOUT_CLAIM
+from lightning_sgd._claims import CLAIMS, WITHOUT_CLAIM, gains
 from lightning_sgd._claims.tables import claims_table
 from lightning_sgd._compat.aliases import METRIC_KEYS
 from lightning_sgd.catalogue import CATALOGUE, GROUPS, Group, Method, find, plugins
@@ -252,6 +252,7 @@ GENERATED: Mapping[str, Callable[[], str]] = {
     "claims": lambda: claims(DOCS / "results"),
     "combinations": lambda: by_plugin(_tested(), COMBINATIONS),
     "compatibility": lambda: compatibility(_tested()),
+    "gains": lambda: table(gains.HEADER, gains.rows(DOCS / "results")),
     "gallery": gallery,
     "metric_keys": metric_keys,
     "overview": overview,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from statistics import fmean
 from typing import Any
 
+from lightning_sgd._claims.gains import worst_attack
 from lightning_sgd._claims.record import Claim, Finding, Query, at, gain, over, tuned
 
 COMPENSATED = "Overlap, γ × 1.45"
@@ -341,6 +342,20 @@ CLAIMS = (
                 high=0.5,
                 otherwise="the mean also tolerates the attack",
             ),
+        ),
+    ),
+    Claim(
+        "byzantine",
+        "With one faulty worker of five, filtered SGD keeps its accuracy (tested on Fashion-MNIST).",
+        "study_byzantine",
+        (
+            Finding(
+                "test accuracy {:+.1f} points under the worst of ten attacks",
+                worst_attack("Filter"),
+                low=-2,
+                otherwise="an attack costs more than two points",
+            ),
+            Finding("{:+.1f} with the mean", worst_attack("Mean")),
         ),
     ),
     Claim(
