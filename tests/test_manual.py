@@ -43,7 +43,9 @@ def test_links_and_commands_name_existing_files(pages, root):
 
 
 def test_every_result_is_shown_or_linked_beside_a_command(pages, root):
-    with_commands = "".join(text for text in pages.values() if re.search(r"(python|lightning-sgd study) \S", text))
+    with_commands = "".join(
+        text for text in pages.values() if re.search(r"(python|lightning-sgd study) \S", text)
+    )
     names = [x.relative_to(root / "docs").as_posix() for x in root.glob("docs/results/**/*.md")]
     assert not [name for name in names if name not in with_commands]
 

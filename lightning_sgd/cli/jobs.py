@@ -15,8 +15,8 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Generator, Sequence
-from contextlib import suppress
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from importlib import import_module
 from multiprocessing.connection import wait
@@ -80,7 +80,8 @@ def run_jobs(
     try:
         while waiting or running:
             while waiting and len(running) < at_a_time:
-                running.append(_Running(waiting.pop(0)))
+                with _interrupts_deferred():
+                    running.append(_Running(waiting.pop(0)))
             wait([one.process.sentinel for one in running], timeout=1)
             over = [x for x in running if not x.process.is_alive() or x.seconds > max_seconds]
             outcomes = [one.end() for one in over]
@@ -89,6 +90,22 @@ def run_jobs(
     finally:
         for one in running:
             one.end()
+
+
+@contextmanager
+def _interrupts_deferred() -> Iterator[None]:
+    """Deliver Ctrl-C after the block: Python discards an exception that is raised in a fork's hooks."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    received: list[int] = []
+    handler = signal.signal(signal.SIGINT, lambda number, _: received.append(number))
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGINT, handler)
+    if received:
+        signal.raise_signal(signal.SIGINT)
 
 
 class _Running:
@@ -127,6 +144,7 @@ class _Running:
 
 def _execute(job: Job, scratch: str) -> None:
     """Do in this process what Python does with the arguments of the job."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     if HAS_PROCESS_GROUPS:
         # A group of its own can be ended with its ranks. And Ctrl-C does not reach it: a training that is
         # interrupted must not go on to write a result.

@@ -125,7 +125,9 @@ def run_study(study: Study, output: Path, at_a_time: int) -> list[str]:
     runs, stem = results["runs"], f"study_{study.name}"
     header, *rows = table = summary.table_of(study, runs)
     columns = (Column(Text(printable(title)), overflow="fold") for title in header)
-    caption = f"Mean ± standard deviation of {study.num_seeds} seeds" * (study.num_seeds > 1)
+    caption = f"{study.num_seeds} seeds: mean ± standard deviation, or median" * (
+        study.num_seeds > 1
+    )
     shown = Table(*columns, title=Text(printable(study.name)), caption=caption)
     for row in rows:
         shown.add_row(*(Text(printable(cell)) for cell in row))

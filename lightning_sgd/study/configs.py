@@ -26,10 +26,10 @@ def read_mapping(path: Path) -> Config:
     """
     try:
         content = get_loader("yaml")(path.read_text(encoding="utf-8-sig"))
-    except (OSError, UnicodeDecodeError, yaml.YAMLError) as error:
-        raise InputError(
-            f"cannot read '{path}' as YAML in UTF-8: {' '.join(str(error).split())}"
-        ) from error
+    except UnicodeDecodeError:
+        raise InputError(f"cannot read '{path}': save it as UTF-8") from None
+    except (OSError, yaml.YAMLError) as error:
+        raise InputError(f"cannot read '{path}' as YAML: {' '.join(str(error).split())}") from error
     if not isinstance(content, dict):
         raise InputError(f"expected keys and values in '{path}', got {type(content).__name__}")
     return content

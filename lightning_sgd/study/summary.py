@@ -106,7 +106,7 @@ def _cells(study: Study, runs: Sequence[Row], name: str) -> dict[str, str]:
     test, num_diverged = values(runs, name, "test"), sum(row["diverged"] for row in own)
     cells = {
         "Method": name,
-        "Tuned": _tuned(study, name, own[0]["settings"]),
+        "Tuned": _tuned(study, runs, name),
         study.test_metric: _spread(test) + (f" ({num_diverged} diverged)" if num_diverged else ""),
         "Against control": "",
     }
@@ -121,20 +121,26 @@ def _cells(study: Study, runs: Sequence[Row], name: str) -> dict[str, str]:
             middle = median(values(runs, name, key, math.inf))
             cells[title] = f"{middle:.{digits}f}" if math.isfinite(middle) else "not reached"
     sent = fmean(values(runs, name, "bytes_per_step"))
-    cells["kB per step and rank"] = "" if math.isnan(sent) else f"{sent / 1e3:.1f}"
+    cells["kB per step and rank"] = (
+        "" if math.isnan(sent) else f"{sent / 1e3:.{_decimals(sent / 1e3) - 1}f}"
+    )
     for title in study.columns:
         found = values(runs, name, title)
         cells[title] = "" if all(map(math.isnan, found)) else _spread(found)
     return cells
 
 
-def _tuned(study: Study, name: str, settings: Row) -> str:
+def _tuned(study: Study, runs: Sequence[Row], name: str) -> str:
     """Name the chosen settings, and say if a better one may lie outside the values that were tried."""
+    method = study.methods[name]
+    if method.like is not None and not method.tune:
+        return f"as {method.like}" if _tuned(study, runs, method.like) else ""
+    settings = next(row["settings"] for row in runs if row["method"] == name)
     at_edge = any(
         len(tried) > 1
         and all(isinstance(value, int | float) and not isinstance(value, bool) for value in tried)
         and settings[key] in {min(tried), max(tried)}
-        for key, tried in study.methods[name].tune.items()
+        for key, tried in method.tune.items()
     )
     return describe(settings) + (" (edge of grid)" if at_edge else "")
 

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.utilities.model_helpers import is_overridden
 
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.training import CommandLine
@@ -39,6 +40,14 @@ class Worker(CommandLine):
             if isinstance(callback, ModelCheckpoint):
                 callback.dirpath = str(self.folder / "checkpoints")
         return trainer
+
+    def before_fit(self) -> None:
+        """Check before training that the run can be evaluated."""
+        for step in ("validation_step", "test_step"):
+            if not is_overridden(step, self.model):
+                raise UsageError(
+                    f"a study needs a {step}, and {type(self.model).__name__} has none"
+                )
 
     def fit(self, **arguments: Any) -> None:
         """Train. An error that follows a divergence is a result, which tuning must be able to pass over."""

@@ -61,7 +61,9 @@ def finished():
 def test_the_table_of_published_results(status, script, root, capsys):
     script("teacher_student")
     assert status("TeacherAlignmentMonitor") == 0
-    row = next(x for x in (root / "docs/reproductions.md").read_text().splitlines() if "`teacher_" in x)
+    row = next(
+        x for x in (root / "docs/reproductions.md").read_text().splitlines() if "`teacher_" in x
+    )
     found = row.split("|")[3].partition(" (`")[0].strip()
     for file in ("claims.md", "claims.html"):
         assert found in (FOLDER / file).read_text()
@@ -103,7 +105,9 @@ def test_it_goes_on_after_a_failure_and_later_with_what_is_missing(status, scrip
 @pytest.mark.parametrize("words", [(), ("--quick",)])
 @pytest.mark.parametrize("content", ["[]", "[1]", '[{"meth'])
 def test_a_result_without_its_numbers_fails(status, script, content, words):
-    script("teacher_student", f"open(sys.argv[2] + '/teacher_student.json', 'w').write({content!r})")
+    script(
+        "teacher_student", f"open(sys.argv[2] + '/teacher_student.json', 'w').write({content!r})"
+    )
     assert status("teacher_student", *words) == 1
 
 

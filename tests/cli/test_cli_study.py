@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+import signal
 import sys
 from pathlib import Path
 
 import pytest
 import yaml
+
+from lightning_sgd.cli import jobs
 
 # The threads are those of pytest.
 pytestmark = pytest.mark.filterwarnings(
@@ -94,7 +98,9 @@ def test_validation_data_tunes_and_finished_runs_are_kept(command, write, capsys
     assert [trial["validation"] for trial in results()["trials"]][:2] == [None, 0.21641]
     *_, tuned, shorter = Path("runs/study/study_mine.md").read_text().splitlines()
     assert tuned.startswith("| Tuned | lr 0.5 | 1.562 ± 0.707 |  | 3 |")
-    assert shorter.startswith(r"| \<b\>Short\|er |  | 2.000 ± 0.707 | +0.438 (Tuned) | not reached")
+    assert shorter.startswith(
+        r"| \<b\>Short\|er | as Tuned | 2.000 ± 0.707 | +0.438 (Tuned) | not reached"
+    )
 
     folders = sorted(Path("runs/study/runs").iterdir())
     assert len(folders) == 8, "the first seed of the best setting is not trained twice"
@@ -182,3 +188,22 @@ def test_a_missing_data_folder_is_named_with_the_remedy(complaint):
 
 def test_a_misspelt_study(complaint):
     assert "did you mean 'byzantine'?" in complaint("study", "bizantine")
+
+
+@pytest.mark.ranks
+def test_ctrl_c_while_a_run_starts_is_not_lost(command, write, monkeypatch):
+    start = jobs._Running.__init__
+
+    def interrupted(self, job):
+        with contextlib.suppress(KeyboardInterrupt):  # as Python does in the hooks of a fork
+            signal.raise_signal(signal.SIGINT)
+        start(self, job)
+
+    monkeypatch.setattr(jobs._Running, "__init__", interrupted)
+    handler = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with pytest.raises(SystemExit, match="130"):
+            command("study", write({"A": None}))
+    finally:
+        signal.signal(signal.SIGINT, handler)
+    assert not list(Path("runs").rglob("result.json"))
