@@ -54,7 +54,7 @@ methods:
         class_path: StochasticSignStrategy
         init_args: {error_feedback: true, feedback_rule: vote, start_method: fork}
       optimizer: SGD
-    tune: {optimizer.lr: [0.0003, 0.001, 0.003]}
+    tune: {optimizer.lr: [0.001, 0.003, 0.01]}
   One-shot averaging:
     control: DDP
     overrides:
