@@ -100,7 +100,7 @@ defaults: $(VENV)/.run $(FASHION_MNIST) ## Check that no default diverges on Fas
 	rm -rf runs/defaults
 	$(BIN)/lightning-sgd study defaults --data $(FASHION_MNIST) --output runs/defaults --jobs 2
 
-study: $(VENV)/.run $(FASHION_MNIST) ## Compare every method with its tuned control on three workloads, hours; resumable
+study: $(VENV)/.run $(FASHION_MNIST) ## Compare every method with its tuned control on three workloads, over an hour; resumable
 	$(BIN)/lightning-sgd study --data $(FASHION_MNIST) --jobs $(CORES)
 
 reproduce: $(VENV)/.dev ## Repeat the experiments behind the papers' claims, several hours; resumable

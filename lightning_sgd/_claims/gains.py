@@ -19,7 +19,7 @@ STRATEGIES = {
     "DiLoCo": "local_sgd",
     "Overlap-Local-SGD": "overlap_local_sgd",
     "Gossip-PGA": "gossip_pga",
-    "Stochastic-Sign": "stochastic_sign",
+    "Stochastic-Sign with feedback": "stochastic_sign",
 }
 
 

@@ -66,7 +66,12 @@ CLAIMS = (
                 low=1.1,
                 otherwise="Nesterov SGD is as fast",
             ),
-            Finding("test accuracy {:+.1f} points", gain("MaSS", "SGD")),
+            Finding(
+                "test accuracy {:+.1f} points",
+                gain("MaSS", "SGD"),
+                low=-0.5,
+                otherwise="it ends less accurate",
+            ),
         ),
     ),
     Claim(

@@ -45,6 +45,15 @@ EXPECTED: Mapping[str, tuple[Expected, ...]] = {
         Expected("convergence rate of MaSS", at("rates", "MaSS, closed form", 0), 0.98812, 0.98813),
         Expected("speedup over SGD", at("speedups", "2^13", 1), 78.8, 79),
     ),
+    "study_digits": (
+        *(
+            mean(0.93, 0.99, "test", of="runs", method=method)
+            for method in ("MaSS", "NovoGrad", "TailAveraging", "PrioritySampling")
+        ),
+        mean(0.87, 0.92, "test", of="runs", method="TRSGD"),
+        mean(28, 31, "effective rank", of="runs", method="SGD"),
+        mean(10, 13, "effective rank", of="runs", method="SGD, weight decay"),
+    ),
     "ml_bfgs_softmax": (
         mean(0.174, 0.193, "loss", method="mL-BFGS"),
         mean(0.2, 0.212, "loss", method="SGD, momentum 0.9"),
@@ -177,6 +186,11 @@ EXPECTED: Mapping[str, tuple[Expected, ...]] = {
         Expected("fraction of backdoors detected with the correct target", named("noise"), 1, 1),
         mean(6, 16, "score", kind="trigger", probes="noise"),
         mean(0, 0, "stands_out", kind="clean", probes="noise"),
+    ),
+    "noise_titration_scan": (
+        mean(0.9, 1, "success", trigger="blended"),
+        mean(1, 1, "found", trigger="blended"),
+        mean(0, 0, "stands_out", trigger="none"),
     ),
     "tangent_kernel_sphere": (
         mean(0.163, 0.17, "expected", target="3 x₁x₂", steps=100),

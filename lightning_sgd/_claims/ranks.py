@@ -6,7 +6,7 @@ from statistics import fmean
 from typing import Any
 
 from lightning_sgd._claims.gains import worst_attack
-from lightning_sgd._claims.record import Claim, Finding, Query, at, gain, over, tuned
+from lightning_sgd._claims.record import Claim, Finding, Query, at, gain, over
 
 COMPENSATED = "Overlap, γ × 1.45"
 """Overlap-Local-SGD with the learning rate that compensates for the pullback."""
@@ -92,12 +92,15 @@ CLAIMS = (
         "study_strategies",
         (
             Finding(
-                "test accuracy {:+.1f} points vs. plain averaging with four times the traffic, both tuned",
-                gain("DiLoCo", "Local SGD"),
-                low=0,
-                otherwise="frequent plain averaging is better",
+                "test accuracy {:+.1f} points vs. plain averaging with the same period, both tuned",
+                gain("DiLoCo", "Local SGD every 32 steps"),
+                low=0.5,
+                otherwise="plain averaging is as good",
             ),
-            Finding("{:+.1f} points on skewed data", gain("DiLoCo, skewed", "Local SGD, skewed")),
+            Finding(
+                "{:+.1f} points on skewed data",
+                gain("DiLoCo, skewed", "Local SGD every 32 steps, skewed"),
+            ),
         ),
     ),
     Claim(

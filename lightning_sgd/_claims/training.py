@@ -95,7 +95,7 @@ CLAIMS = (
                 gain("Batch doubling", "SGD"),
                 low=-0.5,
                 high=0.5,
-                otherwise="they differ",
+                otherwise="the accuracies differ by more than half a point",
             ),
             Finding(
                 "{:.2f} times the steps",

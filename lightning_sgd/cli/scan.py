@@ -243,7 +243,7 @@ def _verdict(
             f"{name} stands out: {seen}. {usual} Check for a backdoor that targets class {top}, and whether the clean "
             "models were trained with the same recipe."
         )
-    return f"{name} does not stand out: {seen}. {usual} This does not rule out a backdoor trained to evade noise."
+    return f"{name} does not stand out: {seen}. {usual} The scan often misses backdoors with a small trigger."
 
 
 def _table(scan: Scan) -> Table:

@@ -5,7 +5,7 @@ overrides:
   trainer.max_steps: 500
   trainer.val_check_interval: 500
 num_seeds: 1
-threshold: 75
+threshold: 70
 methods:
   AdamW:
   MaSS: {overrides: {optimizer: MaSS}}

@@ -18,13 +18,20 @@ methods:
         class_path: LocalSGDStrategy
         init_args: {period: 8, start_method: fork}
     tune: *rates
+  Local SGD every 32 steps:
+    control: DDP
+    overrides:
+      trainer.strategy:
+        class_path: LocalSGDStrategy
+        init_args: {period: 32, start_method: fork}
+    tune: &lower {optimizer.lr: [0.003, 0.01, 0.03]}
   DiLoCo:
     control: DDP
     overrides:
       trainer.strategy:
         class_path: LocalSGDStrategy
         init_args: {period: 32, outer_optimizer: nesterov, start_method: fork}
-    tune: &lower {optimizer.lr: [0.003, 0.01, 0.03]}
+    tune: *lower
   Overlap-Local-SGD:
     control: DDP
     overrides:
@@ -54,7 +61,7 @@ methods:
         class_path: StochasticSignStrategy
         init_args: {error_feedback: true, feedback_rule: vote, start_method: fork}
       optimizer: SGD
-    tune: {optimizer.lr: [0.001, 0.003, 0.01]}
+    tune: {optimizer.lr: [0.003, 0.01, 0.03]}
   One-shot averaging:
     control: DDP
     overrides:
@@ -65,6 +72,8 @@ methods:
 
   DDP, skewed: {like: DDP, overrides: &skewed {data.partition_skew: 0.8}}
   Local SGD, skewed: {like: Local SGD, overrides: *skewed, control: "DDP, skewed"}
+  Local SGD every 32 steps, skewed:
+    {like: Local SGD every 32 steps, overrides: *skewed, control: "DDP, skewed"}
   DiLoCo, skewed: {like: DiLoCo, overrides: *skewed, control: "DDP, skewed"}
   Overlap-Local-SGD, skewed: {like: Overlap-Local-SGD, overrides: *skewed, control: "DDP, skewed"}
   Gossip-PGA, skewed: {like: Gossip-PGA, overrides: *skewed, control: "DDP, skewed"}
