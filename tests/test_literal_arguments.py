@@ -8,6 +8,7 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 import numpy as np
 import pytest
 import torch
+from jsonargparse import ArgumentParser
 
 import lightning_sgd
 from tests.support.settings import SETTINGS
@@ -131,3 +132,15 @@ def test_settings_of_priority_sampling_may_be_text() -> None:
     text: Any = {"beta": "1", "alpha": "0.5"}
     given = lightning_sgd.PrioritySampling(**text)
     assert given.state_key == lightning_sgd.PrioritySampling(beta=1, alpha=0.5).state_key
+
+
+@pytest.mark.parametrize(
+    "name", sorted({name for name, _ in choices() if inspect.isclass(getattr(lightning_sgd, name))})
+)
+def test_configs_accept_every_word_that_python_accepts(name):
+    cls, parser = getattr(lightning_sgd, name), ArgumentParser()
+    parser.add_class_arguments(cls, fail_untyped=False)
+    hints = get_type_hints(cls.__init__)
+    for action in parser._actions:
+        if words := words_of(hints.get(action.dest)):
+            assert words_of(action._typehint) == words, action.dest

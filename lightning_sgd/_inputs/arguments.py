@@ -18,7 +18,8 @@ from torch import Tensor
 
 from lightning_sgd._inputs.validation import Words, expect, expect_switch
 
-Target = TypeVar("Target", bound=Callable[..., Any])
+# Private: jsonargparse looks up the names in a wrapped signature in this module first.
+_Checked = TypeVar("_Checked", bound=Callable[..., Any])
 
 _CONTAINERS = frozenset({list, tuple, dict, Sequence, Mapping})
 _NAMES_IN_GROUPS = frozenset({"params", "param_names", "name", "blocks"})
@@ -64,7 +65,7 @@ def _parse_number(text: str) -> int | float | str:
     return text
 
 
-def check_arguments(target: Target) -> Target:
+def check_arguments(target: _Checked) -> _Checked:
     """Decorate a class or function to convert its arguments to plain data and check them against their annotations.
 
     A list or dict argument accepts any sequence, NumPy array or mapping, and a numeric one accepts numeric strings.
@@ -105,7 +106,7 @@ def check_arguments(target: Target) -> Target:
 
     if is_class:
         cast("Any", target).__init__ = check_and_call
-    return target if is_class else cast("Target", check_and_call)
+    return target if is_class else cast("_Checked", check_and_call)
 
 
 def _call_with_finite_numbers(
