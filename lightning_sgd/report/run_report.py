@@ -23,6 +23,7 @@ from lightning_sgd.report.tables import (
     metrics_table,
     replicas_table,
     results_panel,
+    run_labels,
     settings_table,
 )
 
@@ -83,11 +84,14 @@ def compare(runs: Sequence[str | Path], console: Console | None = None) -> None:
     """
     logs = [choose_run(find_runs(Path(run)))[0] for run in runs]
     console = console or terminal()
-    names = [printable(log.folder) for log in logs]
+    names = run_labels([log.folder for log in logs])
     settings = [describe_settings(log.config) for log in logs]
     for table in (differences(names, settings), comparison(names, [log.metrics for log in logs])):
         if table is not None:
             console.print(table)
+    for name, log in zip(names, logs, strict=True):
+        text = spell(f"{name}: {printable(log.folder)}", console.encoding)
+        console.print(text, markup=False, highlight=False, soft_wrap=True)
 
 
 def renew_page(folder: Path) -> str:

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from os.path import commonprefix
+from pathlib import Path, PurePath
 from typing import TYPE_CHECKING
 
 from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
-from lightning_sgd._system.terminal import Name
+from lightning_sgd._system.terminal import Name, printable
 from lightning_sgd.report.events import event_table
 from lightning_sgd.report.summary import (
     Summary,
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
 MAX_ROWS = 60
 """Maximum number of metrics shown in the terminal."""
 MAX_EVENTS = 20
+VERSION = re.compile(r"version_[0-9]+")
 
 
 def settings_table(settings: Mapping[str, str]) -> Table:
@@ -102,6 +105,26 @@ def replicas_table(logs: Sequence[ReplicaLog]) -> Table | None:
         name = f"{log.folder.parent.name}/{log.folder.name}"
         table.add_row(Name(name), str(log.first_step), str(log.last_step))
     return table if logs else None
+
+
+def run_labels(folders: Sequence[Path]) -> list[str]:
+    """Label runs by the fewest consecutive path components that tell them apart.
+
+    Of equally short choices, names are preferred to Lightning's ``version_<k>``, and then the innermost.
+
+    Example:
+        >>> run_labels([Path("/runs/sgd/version_0"), Path("/runs/adam/version_3")])
+        ['sgd', 'adam']
+    """
+    paths = [folder.resolve().parts[::-1] for folder in folders]
+    depth = max(map(len, paths))
+    for width in range(1, depth + 1):
+        windows = ([path[start : start + width] for path in paths] for start in range(depth))
+        distinct = [each for each in windows if all(each) and len(set(each)) == len(set(paths))]
+        if distinct:
+            break
+    chosen = min(distinct, key=lambda each: all(VERSION.fullmatch(x[-1]) for x in each))
+    return [printable(PurePath(*reversed(parts)).as_posix()) for parts in chosen]
 
 
 def comparison(names: Sequence[str], runs: Sequence[Mapping[str, Series]]) -> Table | None:

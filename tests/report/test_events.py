@@ -156,7 +156,7 @@ def test_the_parent_folder_shows_the_replica_that_ran_throughout(job):
     ]
     page = (job / "replica_2/version_0/report.html").read_text(encoding="utf-8")
     assert "<h1>job/replica_2/version_0</h1>" in page
-    assert "replica_2" in printed([job, job / "replica_1"], compare)
+    assert re.search(r"┃ replica_2 ┃ replica_1 ┃", printed([job, job / "replica_1"], compare))
 
 
 def test_a_longer_log_of_an_earlier_job_is_not_chosen(job):

@@ -25,7 +25,7 @@ from lightning_sgd.report.summary import (
     moving_average,
     summarise,
 )
-from lightning_sgd.report.tables import differences, metrics_table, results_panel
+from lightning_sgd.report.tables import differences, metrics_table, results_panel, run_labels
 
 LOG = """\
 epoch,step,grad/norm,test/accuracy,test/loss,train/loss,val/accuracy,val/loss
@@ -341,6 +341,22 @@ def test_runs_stand_side_by_side(run, tmp_path):
     ):
         assert expected in lines, "\n".join(lines)
     assert not any(line.startswith(("model", "seed")) for line in lines), "what is the same"
+
+
+@pytest.mark.parametrize(
+    ("folders", "labels"),
+    [
+        ("a/version_0 b/version_1", "a b"),
+        ("a/version_0 a/version_1", "version_0 version_1"),
+        ("a/version_0 a/version_1 b/version_0", "a/version_0 a/version_1 b/version_0"),
+        ("a/logs/version_0 b/logs/version_0", "a b"),
+        ("x/a y/z/b", "a b"),
+        ("a a/a", "runs a"),
+        ("a b/../a", "a a"),
+    ],
+)
+def test_runs_are_labelled_by_the_shortest_part_that_differs(folders, labels, tmp_path):
+    assert run_labels([tmp_path / "runs" / name for name in folders.split()]) == labels.split()
 
 
 def test_without_a_direction_there_is_no_best(tmp_path, printed):
