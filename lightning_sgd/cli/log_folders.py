@@ -18,6 +18,7 @@ from lightning_sgd._lightning.modules import logger_prefix
 from lightning_sgd._run.checks import about_folder, default_folder
 
 METRICS = "metrics.csv"
+CONFIG = "config.yaml"
 
 
 class ContinueLog(Callback):
@@ -74,15 +75,24 @@ def log_beside_training(trainer: Trainer, command: str) -> None:
 
 
 class SaveSettings(SaveConfigCallback):
-    """Save the config in the log folder. Only ``fit`` overwrites an existing one."""
+    """Save the config in the log folder. Only ``fit`` overwrites an existing one.
+
+    Without a logger, the log folder may be the working directory, whose ``config.yaml`` is usually the user's. The
+    config then goes to ``lightning_logs``.
+    """
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Save the config."""
+        if trainer.logger is None and trainer.default_root_dir == str(Path.cwd()):
+            self.config_filename = f"lightning_logs/{CONFIG}"
         if stage != "fit" and not self.already_saved:
             folder = trainer.log_dir or ""  # on every rank, because it is broadcast
-            is_there = trainer.is_global_zero and _has(folder, self.config_filename)
+            names = {CONFIG, self.config_filename}
+            is_there = trainer.is_global_zero and any(_has(folder, name) for name in names)
             if trainer.strategy.broadcast(is_there):
                 return
+        if trainer.is_global_zero:
+            Path(self.config_filename).parent.mkdir(exist_ok=True)
         super().setup(trainer, pl_module, stage)
 
 
@@ -91,7 +101,7 @@ def about_config_folder(trainer: Trainer, command: str) -> str:
     if not trainer.is_global_zero or getattr(trainer, "fast_dev_run", False):
         return ""
     folder = default_folder(trainer)
-    if folder is None or (command != "fit" and _has(folder, "config.yaml")):
+    if folder is None or (command != "fit" and _has(folder, CONFIG)):
         return ""
     return about_folder("save_dir" if trainer.loggers else "default_root_dir", folder)
 

@@ -116,6 +116,14 @@ def test_an_error_while_training_keeps_its_traceback(fit):
         fit("--model.failing_step", "1", "--trainer.max_epochs", "1", "--trainer.logger", "false")
 
 
+def test_a_run_without_a_logger_keeps_the_config_in_the_working_directory(fit):
+    text = "trainer: {max_epochs: 1, logger: false}  # the user's own\n"
+    Path("config.yaml").write_text(text)
+    fit("--config", "config.yaml")
+    assert Path("config.yaml").read_text() == text
+    assert config("lightning_logs")["trainer"]["max_epochs"] == 1
+
+
 @pytest.mark.filterwarnings("ignore:.*exists and is not empty:UserWarning")
 def test_a_saved_config_can_be_fed_back_and_overwritten(fit, command):
     # A run with a fixed log folder is repeated by the same command.
