@@ -108,6 +108,7 @@ def test_the_card_has_its_sections_and_names_only_real_symbols(method, root):
     assert {"When to use it", "When not to", "Settings", "Cost", "Results"} <= set(headings)
     assert {"Differences from the paper", "Checked against"} <= set(headings)
     assert card.index("```yaml") < card.index("\n## "), "the YAML lines come first"
+    assert f"<!-- include: source/{method.key} -->" in card
     for name in re.findall(r"lightning_sgd\.(\w+)", card):
         assert name in lightning_sgd.__all__, name
     for path in re.findall(r"\]\((?!https?:|#)([^)#]+)", card):

@@ -10,7 +10,10 @@ import inspect
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from importlib import import_module
 from pathlib import Path
+from typing import Any
 
 from docutils import nodes
 from docutils.core import publish_doctree
@@ -75,6 +78,24 @@ def _kind(method: Method) -> str:
     if method.topic == "insight":
         return "monitor"
     return "strategy" if "strategy" in kinds else kinds[0]
+
+
+def contents() -> str:
+    """Copy the manual's table of pages, with links that start from the README."""
+    rows = re.findall(r"^\|.*\n", (DOCS / "index.md").read_text(encoding="utf-8"), re.M)
+    return "".join(rows).replace("](", "](docs/")
+
+
+def source_links(method: Method) -> str:
+    """Make the line of a card that links to the functional core and to the adapters."""
+    core = _source_file(import_module(f"lightning_sgd.functional.{method.core}"))
+    adapters = (_source_file(getattr(lightning_sgd, plugin.name)) for plugin in method.plugins)
+    first, *others = (f"[`{path}`](../../{path})" for path in dict.fromkeys([core, *adapters]))
+    return f"Functional core: {first}. Adapter{'s' * (len(others) > 1)}: {', '.join(others)}."
+
+
+def _source_file(value: Any) -> str:
+    return Path(inspect.getfile(value)).resolve().relative_to(DOCS.parent).as_posix()
 
 
 def gallery() -> str:
@@ -222,11 +243,10 @@ def api() -> str:
 
 def _api_row(name: str) -> list[str]:
     public = inspect.unwrap(getattr(lightning_sgd, name))
-    source = Path(inspect.getfile(public)).resolve().relative_to(DOCS.parent).as_posix()
     summary = " ".join((inspect.getdoc(public) or "").partition("\n\n")[0].split())
     summary = re.sub(r":math:`(.+?)`", r"$\1$", summary)
     summary = re.sub(r":\w+:`(?:~[\w.]+\.)?", "`", summary).replace("``", "`")
-    return [f"[`{name}`](../{source})", summary.replace("|", r"\|")]
+    return [f"[`{name}`](../{_source_file(public)})", summary.replace("|", r"\|")]
 
 
 def reference() -> str:
@@ -252,12 +272,14 @@ GENERATED: Mapping[str, Callable[[], str]] = {
     "claims": lambda: claims(DOCS / "results"),
     "combinations": lambda: by_plugin(_tested(), COMBINATIONS),
     "compatibility": lambda: compatibility(_tested()),
+    "contents": contents,
     "gains": lambda: table(gains.HEADER, gains.rows(DOCS / "results")),
     "gallery": gallery,
     "metric_keys": metric_keys,
     "overview": overview,
     "sharding": lambda: by_plugin(_tested(), SHARDING),
     "strategies": lambda: by_plugin(_tested(), PAIRS),
+    **{f"source/{method.key}": partial(source_links, method) for method in CATALOGUE},
 }
 
 

@@ -152,12 +152,14 @@ class Claim:
         text: The claim in one sentence.
         script: Name of the reproduction.
         findings: The first with a band is what the paper reports; the others say how far it generalizes.
+        untestable: Why the findings cannot decide on the claim; empty if they can.
     """
 
     method: str
     text: str
     script: str
     findings: tuple[Finding, ...]
+    untestable: str = ""
 
     def judge(self, values: Sequence[float]) -> Judgement:
         """Compare the numbers with their bands.
@@ -186,9 +188,12 @@ class Claim:
     def judge_results(self, folder: Path) -> Judgement:
         """Judge by the files in a folder; without the numbers there is no verdict."""
         try:
-            return self.judge(self.values(folder))
+            judgement = self.judge(self.values(folder))
         except NO_NUMBER:
             return Judgement("no verdict", reason="the numbers are missing")
+        if self.untestable:
+            return Judgement("no verdict", judgement.found, self.untestable)
+        return judgement
 
 
 @dataclass(frozen=True, slots=True)

@@ -150,6 +150,7 @@ CLAIMS = (
                 otherwise="the gain is below 1.6 times",
             ),
         ),
+        untestable="Zhou and Gao's priority rule is unknown, so these figures are for another one",
     ),
     Claim(
         "priority_sampling",

@@ -101,6 +101,13 @@ def test_there_is_no_verdict_without_results(tmp_path):
     assert claims.CLAIMS[0].judge_results(tmp_path).verdict == "no verdict"
 
 
+def test_an_untestable_claim_keeps_its_figures_and_gets_no_verdict(root):
+    (claim,) = (claim for claim in claims.CLAIMS if claim.untestable)
+    judgement = claim.judge_results(root / "docs/results")
+    assert (judgement.verdict, judgement.reason) == ("no verdict", claim.untestable)
+    assert "times fewer steps" in judgement.found
+
+
 def test_every_quick_run_has_bands_with_two_ends():
     assert EXPECTED.keys() == set(experiments_of(claims.CLAIMS, quick=True))
     for script, numbers in EXPECTED.items():
