@@ -15,7 +15,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr $(CORES) + 1)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo elastic finetune tables check test test-devices test-gpu matrix lint docs oldest bench netlab netlab-transformer bench-elastic examples defaults study reproduce build installs clean
+.PHONY: help demo elastic finetune tables check test test-rest test-all test-devices test-gpu matrix lint docs oldest bench netlab netlab-transformer bench-elastic examples defaults study reproduce build installs clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -59,22 +59,35 @@ finetune: $(VENV)/.huggingface ## Fine-tune distilgpt2 with LoRA on 2 ranks and 
 	$(BIN)/lightning-sgd fit --config examples/finetune/config.yaml $(if $(TEXT),--data.path "$$TEXT")
 	$(BIN)/lightning-sgd report runs/finetune
 
-check: lint ## Check style and types, and run the quick tests
-	$(BIN)/python -m pytest -n $(CORES) -m "not slow and not ranks"
+# With METHOD, a run may find no case, for which pytest exits with 5.
+PYTEST = $(BIN)/python -m pytest $(MATRIX) $(if $(METHOD),--method '$(METHOD)')
+MAYBE_NONE = $(if $(METHOD),|| test $$? = 5)
 
-test: test-devices ## Run every test, with a covering subset of each matrix
-	$(BIN)/python -m pytest --durations=30
+check: lint ## Check style and types, and run the quick tests
+	$(PYTEST) -n $(CORES) -m "not slow and not ranks"
+
+ifdef METHOD
+test: test-all
+else
+test: $(VENV)/.dev ## Run the core tests; METHOD=local_sgd runs every test of one method instead
+	$(PYTEST) -n $(CORES) -m core
+endif
+
+test-rest: test-devices ## Run what test-all adds to test
+	$(PYTEST) -m "not core" --durations=30
+
+test-all: test-devices ## Run every test, with a covering subset of each matrix
+	$(PYTEST) --durations=30
 
 test-devices: $(VENV)/.dev ## Run the device tests for CUDA and MPS, in simulation where the hardware is absent
-	TEST_DEVICE=cuda $(BIN)/python -m pytest -n $(CORES) tests/devices $(MATRIX)
-	TEST_DEVICE=mps $(BIN)/python -m pytest -n $(CORES) tests/devices $(MATRIX)
+	TEST_DEVICE=cuda $(PYTEST) -n $(CORES) tests/devices $(MAYBE_NONE)
+	TEST_DEVICE=mps $(PYTEST) -n $(CORES) tests/devices $(MAYBE_NONE)
 
 test-gpu: $(VENV)/.dev ## Run the device tests and benchmarks on real GPUs, over NCCL where there are two
 	PYTHON=$(BIN)/python bash .ci/test_gpu
 
 matrix: MATRIX = --full-matrix
-matrix: test-devices ## Run every combination in the compatibility tables, and the example configs at full length
-	$(BIN)/python -m pytest --full-matrix
+matrix: test-all ## Run every combination in the compatibility tables, and the example configs at full length
 	$(BIN)/python examples/run_all.py
 
 lint: $(VENV)/.dev ## Check style, types and the direction of imports

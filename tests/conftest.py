@@ -7,7 +7,7 @@ import importlib.util
 import json
 import os
 import signal
-from contextlib import nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import cache
 from pathlib import Path
 
@@ -27,9 +27,12 @@ from support import devices  # before Lightning
 from lightning.fabric.utilities import data as lightning_data
 from lightning.fabric.utilities import registry
 from lightning_utilities.core.inheritance import get_all_subclasses
+from support import persistent_ranks, tiers
 from support.compatibility import COMPLETE, FILE, PAIRS
 from support.markers import forbid_processes, limit_separate_jobs, only_in_full_matrix
 from support.warm_up import release_free_memory, warm_up_training
+
+from lightning_sgd.catalogue import CATALOGUE, find
 
 # How long an example takes depends on what else the machine does.
 hypothesis.settings.register_profile("no deadline", deadline=None)
@@ -44,6 +47,12 @@ collect_ignore = [] if devices.KIND else ["devices"]
 
 
 def pytest_addoption(parser):
+    parser.addoption("--method", help="run only the cases of one method of the catalogue")
+    parser.addoption(
+        "--write-durations",
+        action="store_true",
+        help="update tests/slow.txt from the CPU time of the tests that run",
+    )
     parser.addoption(
         "--full-matrix",
         action="store_true",
@@ -67,6 +76,12 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
+    name = config.getoption("--method")
+    if name is not None and find(name) is None:
+        keys = ", ".join(sorted(method.key for method in CATALOGUE))
+        raise pytest.UsageError(f"Expected the method to be one of {keys}; got {name!r}.")
+    if config.getoption("--write-durations"):
+        config.pluginmanager.register(tiers.DurationWriter())
     # A shell starts background jobs with SIGINT ignored, which the Ctrl-C drills would inherit.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     # With more ranks than cores, gloo's I/O thread preempts the holder of a lock and then spins on it.
@@ -85,10 +100,13 @@ def pytest_configure(config):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
-    """Record what the suites test, before any selection; then reduce the matrices."""
-    left_out = limit_separate_jobs(items)
-    config.hook.pytest_deselected(items=list(left_out))
-    items[:] = [item for item in items if item not in left_out]
+    """Record what the suites test, before any selection; then reduce the matrices, and assign the tiers."""
+
+    def deselect(omitted):
+        config.hook.pytest_deselected(items=list(omitted))
+        items[:] = [item for item in items if item not in omitted]
+
+    deselect(limit_separate_jobs(items))
     table: dict[str, dict[str, str]] = {}
     for item in items:
         mark = item.get_closest_marker("compatible")
@@ -104,9 +122,10 @@ def pytest_collection_modifyitems(config, items):
             json.dumps(config.stash[PAIRS], indent=2, ensure_ascii=False) + "\n"
         )
     if not config.getoption("--full-matrix"):
-        omitted = only_in_full_matrix(items)
-        config.hook.pytest_deselected(items=list(omitted))
-        items[:] = [item for item in items if item not in omitted]
+        deselect(only_in_full_matrix(items))
+    tiers.mark_tiers(items)
+    if name := config.getoption("--method"):
+        deselect({item for item in items if find(name).key not in tiers.methods_of(item)})
 
 
 @pytest.hookimpl(wrapper=True)
@@ -124,26 +143,51 @@ def pytest_collection():
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
-    """Allow processes only in tests marked ``ranks``, and in their fixtures; then free what the test left."""
-    with nullcontext() if item.get_closest_marker("ranks") else forbid_processes():
+    """Allow processes only in tests marked ``ranks``; then undo and free what the test left.
+
+    This hook surrounds the fixtures of every scope. A fixture could not undo what one of a wider scope has set.
+    """
+    with _processes(item), _clean_environment():
         result = yield
     # Trainers are reference cycles. Left to a rare full collection, they would pile up and slow every fork.
     gc.collect(1)
     return result
 
 
+def _processes(item):
+    if not item.get_closest_marker("ranks"):
+        return forbid_processes()
+    return nullcontext() if _needs_fresh_ranks(item) else persistent_ranks.serving()
+
+
+def _needs_fresh_ranks(item):
+    """Only a fork inherits what these fixtures change."""
+    fixtures = {"monkeypatch", "capfd", "capsys", "caplog"}
+    return item.get_closest_marker("drill") or fixtures.intersection(item.fixturenames)
+
+
 def pytest_runtest_setup(item):
     if item.get_closest_marker("ranks"):
-        warm_up_training()
+        with _clean_environment():
+            warm_up_training()
         release_free_memory()
+        if not _needs_fresh_ranks(item):
+            persistent_ranks.fill()  # here, output is captured and no fixture has run
 
 
-@pytest.fixture(autouse=True)
+def pytest_sessionfinish():
+    persistent_ranks.close()
+
+
+@contextmanager
 def _clean_environment():
-    """Launchers leave MASTER_PORT and the like behind; threads and default types may be changed too."""
+    """Hide the terminal's settings; afterwards undo MASTER_PORT and whatever else a launcher has left."""
     environment, threads = dict(os.environ), torch.get_num_threads()
+    os.environ |= {"COLUMNS": "80", "LINES": "25"}
+    for name in ("FORCE_COLOR", "NO_COLOR", "TTY_COMPATIBLE", "TTY_INTERACTIVE", "TERM"):
+        os.environ.pop(name, None)
     yield
-    # A strategy on one rank makes a process group in this process, and later trainings would take it for theirs.
+    # A strategy on one rank makes a process group in this process, and later runs would take it for theirs.
     if torch.distributed.is_initialized():
         torch.distributed.destroy_process_group()
     _unwrap_loaders()

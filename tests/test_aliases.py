@@ -220,7 +220,6 @@ def test_old_hooks_of_a_strategy_are_called(tmp_path):
 # Metric keys.
 
 
-@pytest.mark.slow
 def test_loggers_get_both_keys_and_reports_show_one(tmp_path):
     monitor = CommunicationMonitor(every_n_steps=2, max_overhead=None)
     fit(tmp_path, callbacks=[monitor])

@@ -138,7 +138,6 @@ def test_a_model_that_raises_names_the_cause_and_the_remedy(forward, kind):
         call(forward)(X)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("labels", [TOKENS, TOKENS[:, :2] + 1], ids=["copy", "translation"])
 def test_outputs_and_targets_of_an_encoder_decoder_give_its_own_loss(labels):
     from transformers import T5Config, T5ForConditionalGeneration

@@ -104,7 +104,6 @@ class KeepsGradients(NormalizedRegression):
 
 @each("strategy")
 @pytest.mark.ranks
-@pytest.mark.slow
 def test_strategies(tmp_path, name):
     callbacks = [Freezer({0: ["net.3"], 4: ["net.0", "net.1"]}), build("TailAveraging")]
     Run(tmp_path, build(name, **FORK), KeepsGradients(sgd), val=loader(2), callbacks=callbacks)

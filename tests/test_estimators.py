@@ -37,7 +37,6 @@ TINY = {
 """Hundreds of trainings within seconds."""
 
 
-@pytest.mark.slow
 @parametrize_with_checks(
     [GrowNetClassifier(**TINY), GrowNetRegressor(**TINY), GrowNetRanker(**TINY)]
 )
@@ -55,7 +54,6 @@ def test_weights_of_classes_change_the_balance():
     assert plain < 0.2 < equal[:, 1].mean()
 
 
-@pytest.mark.slow
 def test_the_best_stage_is_that_of_the_validation_set():
     X, y = make_friedman1(300, noise=1.0, random_state=0)
     model = GrowNetRegressor(**{**SMALL, "num_learners": 8, "lr": 0.02, "patience": 2})
@@ -66,7 +64,6 @@ def test_the_best_stage_is_that_of_the_validation_set():
     assert model.num_learners_ == model.module_.num_fitted
 
 
-@pytest.mark.slow
 def test_another_fit_adds_learners():
     X, y = make_friedman1(200, random_state=0)
     model = GrowNetRegressor(warm_start=True, early_stopping=False, **SMALL).fit(X, y)
@@ -108,7 +105,6 @@ def test_stages_end_with_the_prediction():
     assert model.embed(X).shape == (150, 16)
 
 
-@pytest.mark.slow
 def test_a_seed_gives_the_same_bits_in_search_and_pipeline():
     X, y = load_iris(return_X_y=True)
     pipeline = make_pipeline(StandardScaler(), GrowNetClassifier(**SMALL))
@@ -169,7 +165,6 @@ def test_groups_are_ranked_by_relevance():
         model.fit(X, relevance, group=np.full(30, 10))
 
 
-@pytest.mark.slow
 def test_a_search_ranks_within_groups():
     X, query = np.random.default_rng(0).normal(size=(200, 3)), np.arange(200) // 10
     relevance = (X[:, 0] > 0) + 2 * (query % 5)

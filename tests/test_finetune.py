@@ -13,8 +13,6 @@ from support.pretrained import MAX_LENGTH, VOCABULARY, tiny_gpt2, token_sequence
 
 from lightning_sgd.cli import main
 
-pytestmark = pytest.mark.slow
-
 LINES = sorted({" ".join(map(str, tokens.tolist())) for tokens in token_sequences(64)})
 
 

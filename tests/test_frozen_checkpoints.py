@@ -1,4 +1,8 @@
-"""Checkpoints that users have keep working: those of earlier versions are resumed, bit by bit."""
+"""Checkpoints of earlier versions load exactly, and the run continues as it did there.
+
+Kernels differ between processors, so continued runs are compared up to rounding. Bitwise resume on one machine is
+tested in the conformance suites.
+"""
 
 from __future__ import annotations
 
@@ -6,16 +10,18 @@ import shutil
 
 import pytest
 import torch
-from support.frozen_checkpoints import COMPARED, STEPS, as_earlier, content, plain_sgd, train
+from support.frozen_checkpoints import STEPS, SaveLoaded, as_earlier, content, plain_sgd, train
 from support.settings import SETTINGS
 from support.watching import assert_equal
-from torch.utils._pytree import tree_flatten
+from torch.utils._pytree import keystr, tree_flatten_with_path
 
 from lightning_sgd.catalogue import plugins
 
+KEY = "lightning_sgd"
 PLUGINS = [plugin for plugin in plugins() if plugin.kind not in ("model", "data")]
 
 pytestmark = [
+    pytest.mark.core,
     # The resumed run keeps its files apart on purpose.
     pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning"),
     # `make oldest` reads them with an earlier Lightning than they were written with.
@@ -35,39 +41,58 @@ def folder(root, request, tmp_path_factory):
                 (files / plugin.name).mkdir(parents=True)
                 for file in written.glob("*.ckpt"):  # not the figures
                     shutil.copy(file, files / plugin.name)
-        torch.save(plain_sgd(), files / "plain_sgd.pt")
     return files
 
 
-@pytest.fixture(scope="module")
-def exact(folder):
-    """Whether this machine rounds as the one that wrote the files: another order of additions shows in plain SGD."""
-    return torch.equal(plain_sgd(), torch.load(folder / "plain_sgd.pt", weights_only=True))
-
-
 def assert_nearly_equal(ours, expected):
-    """Compare numbers up to rounding, and all else exactly."""
-    (ours, structure), (expected, expected_structure) = map(tree_flatten, (ours, expected))
-    assert structure == expected_structure
-    for value, expected_value in zip(ours, expected, strict=True):
-        if isinstance(value, str):
-            assert value == expected_value
+    """Compare floating-point numbers up to rounding, and all else exactly."""
+    ours, expected = (
+        {keystr(path): value for path, value in tree_flatten_with_path(each)[0]}
+        for each in (ours, expected)
+    )
+    assert ours.keys() == expected.keys()
+    for place, value in expected.items():
+        if isinstance(value, float) or (torch.is_tensor(value) and value.is_floating_point()):
+            torch.testing.assert_close(
+                ours[place],
+                value,
+                rtol=1e-4,
+                atol=1e-5,
+                equal_nan=True,
+                msg=f"{place}: {{}}".format,
+            )
         else:
-            torch.testing.assert_close(value, expected_value, rtol=1e-4, atol=1e-6)
+            assert_equal(ours[place], value, place)
+
+
+def test_plain_sgd_differs_between_machines_by_no_more_than_rounding(folder):
+    assert_nearly_equal(plain_sgd(), torch.load(folder / "plain_sgd.pt", weights_only=True))
 
 
 @pytest.mark.ranks
 @pytest.mark.parametrize("plugin", PLUGINS, ids=lambda plugin: plugin.name)
-def test_a_checkpoint_of_an_earlier_version_resumes(plugin, folder, exact, tmp_path):
+def test_a_checkpoint_of_an_earlier_version_loads_exactly(plugin, folder, tmp_path):
+    file = folder / plugin.name / "middle.ckpt"
+    train(plugin, SETTINGS, tmp_path, resume=file, saver=SaveLoaded)
+    expected = content(file)
+    ranks = expected.get(KEY, {}).get("ranks", [])
+    # The next test covers these two.
+    for rank in ranks:
+        del rank[KEY]["random"]  # applied only at the first batch
+    for part in (expected, *ranks):
+        for state in part.get("callbacks", {}).values():
+            state.pop("pending", None)  # CommunicationMonitor also counts the traffic of this save
+    assert_equal(as_earlier(content(tmp_path / "loaded.ckpt"), expected), expected, "the state")
+
+
+@pytest.mark.ranks
+@pytest.mark.parametrize("plugin", PLUGINS, ids=lambda plugin: plugin.name)
+def test_a_checkpoint_of_an_earlier_version_resumes(plugin, folder, tmp_path):
     middle = folder / plugin.name / "middle.ckpt"
     train(plugin, SETTINGS, tmp_path, resume=middle)
     ours, expected = (content(place / "end.ckpt") for place in (tmp_path, folder / plugin.name))
     assert torch.load(tmp_path / "end.ckpt", weights_only=True)["global_step"] == STEPS
     assert set(ours) == set(expected)
-    if exact:
-        assert_equal(as_earlier(ours, expected), expected, "the end")
-    else:
-        for key in COMPARED[:2]:
-            assert_nearly_equal(ours[key], expected[key])
+    assert_nearly_equal(as_earlier(ours, expected), expected)
     with pytest.raises(AssertionError):  # the comparison can fail
-        assert_equal(as_earlier(content(middle), expected), expected, "the middle")
+        assert_nearly_equal(content(middle)["state_dict"], expected["state_dict"])

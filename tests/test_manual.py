@@ -15,7 +15,6 @@ def pages(tables):
     return {page: page.read_text(encoding="utf-8") for page in tables.pages()}
 
 
-@pytest.mark.slow
 def test_included_tables_are_up_to_date(pages, tables):
     stale = [str(page) for page, text in pages.items() if text != tables.refreshed(page)]
     assert not stale, "run `make tables`"
@@ -63,6 +62,14 @@ def test_excerpts_of_results_are_faithful(pages, root):
     results = rows_by_header(x.read_text("utf-8") for x in root.glob("docs/results/**/*.md"))
     for header, rows in rows_by_header(pages.values()).items():
         assert rows <= results.get(header, rows), header
+
+
+def test_the_changelog_is_short_and_has_this_version(root):
+    text = (root / "CHANGELOG.md").read_text(encoding="utf-8")
+    (version,) = re.findall(r'^version = "(.+)"', (root / "pyproject.toml").read_text(), re.M)
+    assert re.findall(r"^## (.+)", text, re.M)[:2] == ["Upgrading", version]
+    assert f"\nversion: {version}\n" in (root / "CITATION.cff").read_text(encoding="utf-8")
+    assert len(text.split()) <= 700
 
 
 def test_the_readme_counts_the_claims(pages, root):

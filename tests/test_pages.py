@@ -58,7 +58,6 @@ def folder(tmp_path, monkeypatch):
     return tmp_path
 
 
-@pytest.mark.slow
 @pages_with(configs)
 def test_the_configs_on_a_page_are_accepted(page, folder, capsys):
     example = ROOT / EXAMPLES.get(page.replace("/experiments/", "/methods/"), "examples/mass.yaml")
@@ -115,7 +114,6 @@ def test_a_metric_key_without_an_explanation_is_refused(tables, monkeypatch):
 
 
 @pytest.mark.ranks
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:`Digits.configure_optimizers` will be overridden:UserWarning")
 def test_the_tutorials_run_as_they_are_written(folder, monkeypatch):
     page = "docs/start.md"

@@ -106,6 +106,7 @@ def test_a_pipe_as_on_windows_takes_any_text(monkeypatch):
     assert pipe.buffer.getvalue().decode("cp1252") == "epsilon <= 2 × 3"
 
 
+@pytest.mark.drill
 @pytest.mark.ranks
 def test_a_job_can_be_spawned(tmp_path, monkeypatch):
     monkeypatch.setattr(jobs, "START_METHOD", "spawn")
@@ -116,6 +117,7 @@ def test_a_job_can_be_spawned(tmp_path, monkeypatch):
     assert outcome.problem.endswith("False μ\nexit status 3")
 
 
+@pytest.mark.drill
 @pytest.mark.ranks
 def test_ranks_can_restart_a_launcher_that_is_a_zip_archive(tmp_path):
     # As pip builds it on Windows. Training is left out, and with it the import of torch.

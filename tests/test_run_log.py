@@ -44,7 +44,6 @@ def fit(folder, logger, **settings):
     return trainer
 
 
-@pytest.mark.slow
 def test_first_and_last_line_and_figures_are_kept(tmp_path, caplog):
     fit(tmp_path, CSVLogger(tmp_path, name="run", version=""))
     record = json.loads((tmp_path / "run" / "findings.json").read_text())
@@ -66,7 +65,6 @@ def test_nothing_is_kept_where_no_metrics_are(tmp_path, settings):
     assert list(tmp_path.rglob("findings.json")) == []
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Experiment logs directory")
 def test_another_run_in_the_folder_replaces_what_was_said(tmp_path):
     folder = tmp_path / "run"
@@ -111,7 +109,6 @@ def test_a_folder_that_cannot_be_written_costs_the_files_and_not_the_training(tm
     assert "No heat map: see the warning." in caplog.text
 
 
-@pytest.mark.slow
 def test_findings_that_cannot_be_written_warn_once(tmp_path):
     (tmp_path / "run" / "findings.json" / "folder").mkdir(parents=True)
     logger = CSVLogger(tmp_path, name="run", version="")
@@ -120,7 +117,6 @@ def test_findings_that_cannot_be_written_warn_once(tmp_path):
     assert list(tmp_path.rglob("*.part")) == []
 
 
-@pytest.mark.slow
 def test_files_go_to_a_remote_root(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     root = f"memory://{tmp_path.name}/run"

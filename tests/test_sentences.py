@@ -33,8 +33,8 @@ def runs():
     """Short and long runs; the monitors need the longest to reach their default intervals."""
     for names, settings in trainings().items():
         marks = [pytest.mark.ranks] if "devices" in settings else []
-        longest = pytest.mark.slow if "RankMonitor" in names else pytest.mark.full_matrix
-        for num_steps, more in {1: [], 10: [], 120: [pytest.mark.slow], 1000: [longest]}.items():
+        longest = [] if "RankMonitor" in names else [pytest.mark.full_matrix]
+        for num_steps, more in {1: [], 10: [], 120: [], 1000: longest}.items():
             yield pytest.param(names, num_steps, id=f"{names[0]}-{num_steps}", marks=marks + more)
 
 

@@ -48,7 +48,6 @@ class Values(Callback):
         (lambda: [GradientAccumulationScheduler({1: 3})], 1, [7, 3, 3]),
     ],
 )
-@pytest.mark.slow
 def test_schedules_are_the_same_under_every_limit(tmp_path, others, accumulate, lengths):
     def read(run):
         pressure = run.callbacks[0].run.sampler.table.pressure

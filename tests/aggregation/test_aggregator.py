@@ -263,7 +263,6 @@ def test_gradients_are_not_tracked():
 
 
 @pytest.mark.ranks
-@pytest.mark.slow
 def test_memory_stays_below_a_copy_of_the_rows():
     # n × (n − f) × d would be 16 times the rows here; even one copy of them is too much for a large model.
     code = """

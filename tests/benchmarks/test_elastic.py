@@ -100,6 +100,7 @@ def test_a_round_is_told_from_the_local_steps(load):
     assert meter.result() == {"step": [3.0], "local": [1.0], "round": [4.0], "bytes": 100.0}
 
 
+@pytest.mark.drill
 @pytest.mark.ranks
 @pytest.mark.full_matrix
 def test_a_kill_during_an_exchange_is_survived(load, root, tmp_path):

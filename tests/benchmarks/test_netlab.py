@@ -213,6 +213,7 @@ def test_real_links_are_as_slow_as_asked_for_and_nothing_stays_behind():
     assert not set(lab.namespaces) & set(network.existing())
 
 
+@pytest.mark.drill
 @pytest.mark.ranks
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_lab_cleans_up(root, number, monkeypatch):

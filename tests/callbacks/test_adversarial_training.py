@@ -185,7 +185,6 @@ def test_half_precision_and_a_scaled_loss_change_nothing_of_the_attack(tmp_path)
     torch.testing.assert_close(module.layer.weight.detach(), by_hand(epochs=1), atol=0.01, rtol=0)
 
 
-@pytest.mark.slow
 def test_a_compiled_layer_is_attacked(tmp_path):
     module = Linear()
     module.layer = torch.compile(module.layer, backend="eager")
@@ -225,7 +224,6 @@ def test_the_curve_comes_back_from_another_process(tmp_path):
     assert callback.curve.num_samples == B
 
 
-@pytest.mark.slow
 def test_without_perturbed_samples_training_is_plain_bit_by_bit(tmp_path):
     # Evaluations attack all the same: they must leave no trace either.
     attack = LpAttack("linf", 0.1, steps=2)
@@ -235,7 +233,6 @@ def test_without_perturbed_samples_training_is_plain_bit_by_bit(tmp_path):
     assert_same_trace(ours.record.trace, plain.record.trace)
 
 
-@pytest.mark.slow
 def test_a_share_of_the_samples_is_perturbed(tmp_path):
     module = fit(tmp_path, adversarial(ratio=0.3), max_epochs=50)
     originals = [x for _ in range(50) for x, _ in data()]
@@ -246,7 +243,6 @@ def test_a_share_of_the_samples_is_perturbed(tmp_path):
     assert sum(changed) / (50 * N) == pytest.approx(0.3, abs=0.02)
 
 
-@pytest.mark.slow
 def test_one_long_step_from_a_random_start(tmp_path):
     # Towards the worst corner, s = ±1, a start δ₀ ends at min(δ₀·s + 1.25 ε, ε): on the boundary in 5 of 8 cases.
     module = fit(tmp_path, adversarial(objective="fast"), module=Linear(lr=0.0), max_epochs=40)

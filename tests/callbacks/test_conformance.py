@@ -6,8 +6,6 @@ import pytest
 from support import callback_checks as checks
 from support import callback_interruptions as interruptions
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.compatible("training stays bitwise identical")
 def test_training_is_unchanged(observer, tmp_path):

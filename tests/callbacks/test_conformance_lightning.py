@@ -20,9 +20,6 @@ def name_of(plugin):
     return plugin.name
 
 
-pytestmark = pytest.mark.slow
-
-
 @pytest.mark.compatible("no logger, CSV, TensorBoard")
 def test_no_logger(subject, tmp_path):
     checks.check_no_logger(subject, tmp_path)

@@ -14,11 +14,13 @@ def test_two_ranks(subject, tmp_path):
     checks.check_two_ranks(subject, tmp_path)
 
 
+@pytest.mark.drill
 @pytest.mark.compatible("2 ranks (DDP)")
 def test_a_measurement_that_fails_on_one_rank_does_not_hang_the_other(subject, tmp_path):
     interruptions.check_failure_inside_on_one_of_two_ranks(subject, tmp_path)
 
 
+@pytest.mark.drill
 @pytest.mark.compatible("2 ranks (DDP)")
 def test_a_module_that_fails_on_one_rank_does_not_hang_the_other(subject, tmp_path):
     interruptions.check_failure_outside_on_one_of_two_ranks(subject, tmp_path)

@@ -98,7 +98,6 @@ def test_the_noise_scale_of_known_gradients(tmp_path, settings, of_trainer):
 
 @pytest.mark.ranks
 @pytest.mark.parametrize("strategy", [ddp, lambda: LocalSGDStrategy(period=2, **FORK)])
-@pytest.mark.slow
 def test_two_gradients_of_two_ranks_are_enough_over_many_steps(tmp_path, caplog, strategy):
     # The whole point: the answer for no cost at all, where data is trained on in parallel anyway.
     x, monitor = data(strength=1.0), watch(source="ranks", window=100)
@@ -117,7 +116,6 @@ def test_layers_are_measured_on_their_own(tmp_path):
         assert value == pytest.approx(exact(x[:, part]), rel=0.3)
 
 
-@pytest.mark.slow
 def test_a_sketch_tells_the_same(tmp_path):
     x = data()
     values = [
@@ -177,7 +175,6 @@ def lines_of(tmp_path, caplog, monitor, module=None, loader=None, **settings):
     return [text for text in caplog.messages if text.startswith("CriticalBatchSizeMonitor")]
 
 
-@pytest.mark.slow
 def test_lines_and_figure(tmp_path, caplog):
     first, last = lines_of(tmp_path, caplog, watch(save_figure=True, every_n_steps=3))
     assert "noise scale from up to 16 gradients of extra batches, 49 sketch dimensions" in first

@@ -56,7 +56,6 @@ class TrainsFirstLayer(Callback):
         assert torch.equal(weight, self.before) != weight.requires_grad
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rank", [1, 4, 24])
 def test_adapters_are_measured_from_their_factors(tmp_path, caplog, monkeypatch, rank):
     for kind in (WeightMatrix, LoRAUpdate):  # neither frozen weights nor dense updates are read
@@ -78,7 +77,6 @@ def test_adapters_are_measured_from_their_factors(tmp_path, caplog, monkeypatch,
     assert f"h.0 {used[0]:.1f}/{available}, h.1 {used[1]:.1f}/{available}" in caplog.text
 
 
-@pytest.mark.slow
 def test_the_heat_map_is_readable_with_long_names_and_ends_with_the_run(tmp_path):
     monitor = rank_monitor(include_frozen=True)
     trainer(tmp_path, callbacks=[monitor], max_steps=3).fit(CausalLM())
@@ -120,7 +118,7 @@ def test_a_matrix_is_read_only_while_it_is_trained(tmp_path, monkeypatch):
     assert run.callback_metrics["rank/effective_rank"] == pytest.approx(expected, rel=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.core
 @pytest.mark.filterwarnings("ignore:The loaded checkpoint was produced with Lightning")
 def test_a_history_of_factors_and_frozen_matrices_is_continued(root, tmp_path):
     path = root / "tests/checkpoints/RankMonitor/lora_factors.ckpt"
@@ -163,7 +161,6 @@ def test_frozen_batch_statistics_are_not_rescaled(tmp_path):
     assert torch.equal(module.net[1].running_var, torch.ones(8))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("teacher", [None, "net.0.weight"])
 def test_conv1d_is_treated_like_the_equivalent_linear_layer(tmp_path, teacher):
     from transformers.pytorch_utils import Conv1D

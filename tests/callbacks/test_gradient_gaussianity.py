@@ -67,7 +67,6 @@ def fit_noise(tmp_path, monitor, law, batch_size=1, **settings):
 
 
 @pytest.mark.parametrize("law", LAWS)
-@pytest.mark.slow
 def test_noise_of_a_known_law_is_recognised(tmp_path, law):
     monitor = watch(num_batches=128, num_directions=100, log_layers=True)
     found = fit_noise(tmp_path, monitor, law)
@@ -86,7 +85,6 @@ def test_noise_of_a_known_law_is_recognised(tmp_path, law):
     assert (gap > 0.01) == heavy
 
 
-@pytest.mark.slow
 def test_averaging_over_a_batch_makes_noise_gaussian(tmp_path):
     # The reason why the answer holds for one batch size only.
     verdicts = []
@@ -168,7 +166,6 @@ def test_a_step_with_too_few_gradients_is_not_tested(tmp_path, caplog):
         ),
     ],
 )
-@pytest.mark.slow
 def test_the_verdict_comes_with_its_reason(tmp_path, caplog, law, words):
     monitor = watch(num_batches=128, save_figure=True, num_directions=50)
     with caplog.at_level(logging.INFO, "lightning.pytorch.utilities.rank_zero"):

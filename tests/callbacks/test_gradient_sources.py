@@ -372,7 +372,6 @@ MICRO = Subject(lambda **settings: monitor("microbatches", **settings), KEYS)
 RANKS = Subject(lambda **settings: monitor("ranks", **settings), KEYS)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [
@@ -458,6 +457,7 @@ def test_failures_leave_no_hooks(tmp_path):
     assert_equal(num_hooks(training.module), num_hooks(Classifier()), "the number of hooks")
 
 
+@pytest.mark.drill
 @pytest.mark.ranks
 @pytest.mark.parametrize("subject", [MICRO, RANKS], ids=["microbatches", "ranks"])
 def test_a_failure_on_one_rank_does_not_hang_the_other(tmp_path, subject):

@@ -225,7 +225,6 @@ def test_layers_with_fewer_samples_than_inputs_are_skipped(tmp_path):
     assert series["input_span/rank"][0] == 3
 
 
-@pytest.mark.slow
 def test_max_cost_bounds_the_operations_and_keeps_the_span(tmp_path, monkeypatch):
     monkeypatch.setattr(input_span_plan, "FREE_OPERATIONS", 0)
     module = Net(partial(nn.Conv2d, 3, 16, 3), nn.ReLU, partial(nn.Conv2d, 16, 4, 3))
@@ -252,7 +251,6 @@ def test_gram_matrices_take_no_more_memory_than_the_model():
     assert plan.fractions == {1: 1.0, 2: 1.0}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("lora_rank", "name", "num"), [(None, "", 9), (2, "lora_A.default.", 4)])
 def test_the_trainable_layers_of_gpt2_are_measured(tmp_path, lora_rank, name, num):
     monitor = InputSpanMonitor(tol=1e-10)

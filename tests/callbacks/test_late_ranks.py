@@ -27,6 +27,8 @@ from lightning_sgd.report.sections import panels
 from lightning_sgd.report.sources import read_run
 from lightning_sgd.strategies._comm.stopwatch import Stopwatch
 
+pytestmark = pytest.mark.drill
+
 EVERY = 3
 """Steps of an interval."""
 

@@ -19,8 +19,6 @@ from lightning_sgd import (
 from lightning_sgd.callbacks.tangent_kernel_monitor import cost, samples
 from lightning_sgd.cli.scan import scan
 
-pytestmark = pytest.mark.slow
-
 FULL = {"save_figure": False, "max_overhead": None}
 
 

@@ -69,7 +69,6 @@ def stop_at(step):
     return LambdaCallback(on_train_batch_end=stop)
 
 
-@pytest.mark.slow
 def test_noise_monitors_give_five_points_in_1000_steps_for_five_percent_together(fit):
     tails, scale = tail_index(), noise_scale()
     run = fit(tails, scale, max_steps=1000)
@@ -84,7 +83,6 @@ def test_noise_monitors_give_five_points_in_1000_steps_for_five_percent_together
     assert "over steps 500 to 1000" in scale.describe_end(run, run.lightning_module)
 
 
-@pytest.mark.slow
 def test_rank_monitor_gives_five_points_in_one_epoch_of_1000_steps(fit):
     class Slow(RankMonitor):
         def look(self, *args):

@@ -59,7 +59,6 @@ def tokens(container=dict):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [TailIndexMonitor, CriticalBatchSizeMonitor, partial(GaussianityMonitor, num_directions=8)],
@@ -113,7 +112,6 @@ def test_a_write_that_bypasses_the_dispatcher_is_undone_or_reported():
     assert torch.equal(layer.weight, before)
 
 
-@pytest.mark.slow
 def test_higher_order_operators_work_beside_frozen_weights():
     x = torch.ones(2, requires_grad=True)
     with module_state_kept(nn.Linear(2, 2).requires_grad_(False)):
@@ -177,7 +175,6 @@ class CauchyEmbedding(LightningModule):
         return SGD(self.parameters())
 
 
-@pytest.mark.slow
 def test_sparse_cauchy_noise_is_recognized_and_flagged(tmp_path):
     tails, tests = (
         TailIndexMonitor(**UNLIMITED),

@@ -48,7 +48,6 @@ def content(figure):
 
 
 @pytest.mark.ranks
-@pytest.mark.slow
 def test_every_monitor_plots_the_same_after_a_fit_in_another_process(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     here = [content(monitor.plot()) for monitor in trained(tmp_path)]

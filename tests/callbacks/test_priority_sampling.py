@@ -86,7 +86,6 @@ def test_without_weights_the_loss_is_untouched(tmp_path):
 @pytest.mark.parametrize("num_ranks", [2, 4])
 @pytest.mark.parametrize("num_workers", [0, 1])
 @pytest.mark.matrix
-@pytest.mark.slow
 def test_ranks_draw_and_train_like_one_process(tmp_path, num_ranks, num_workers):
     def data(num):
         return loader(num=48, batch_size=B // num, num_workers=num_workers)
@@ -103,7 +102,6 @@ def test_ranks_draw_and_train_like_one_process(tmp_path, num_ranks, num_workers)
 
 @pytest.mark.ranks
 @pytest.mark.parametrize("name", ["LocalSGDStrategy", "GossipPGAStrategy", "ByzantineStrategy"])
-@pytest.mark.slow
 def test_our_strategies_keep_priorities_alike(tmp_path, name):
     given = {"aggregator": "median"} if name.startswith("Byz") else {"period": 2}
     strategy = getattr(lightning_sgd, name)(**given, start_method="fork")
@@ -113,7 +111,6 @@ def test_our_strategies_keep_priorities_alike(tmp_path, name):
 
 
 @pytest.mark.ranks
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("interrupted_at", "num_workers"), [(3, 0), (7, 0), (9, 0), (14, 0), (16, 0), (9, 2)]
 )

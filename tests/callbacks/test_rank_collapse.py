@@ -336,7 +336,6 @@ def test_no_hook_is_left_behind(tmp_path, fails):
     assert not any(child._forward_hooks for child in module.modules())
 
 
-@pytest.mark.slow
 def test_the_heat_map_goes_to_the_folder_and_to_tensorboard(tmp_path, caplog):
     logger = TensorBoardLogger(tmp_path, name="", version="")
     monitor = watch(save_figure=True)
@@ -370,7 +369,6 @@ def test_a_heat_map_of_many_matrices_names_some_of_them(num, labels):
     assert axes.get_ylabel() == said
 
 
-@pytest.mark.slow
 def test_a_heat_map_of_ten_thousand_matrices_stays_small():
     # One label per matrix took 1062 s, one path per cell in the SVG 84 s and 39 MB.
     names = [f"encoder.layers.{index}.weight" for index in range(10_000)]

@@ -20,7 +20,6 @@ from lightning.pytorch.strategies import ModelParallelStrategy
 from support.callback_training import stopped_clock
 from support.once import once
 from support.processes import run_ranks
-from support.rank_processes import free_port
 from support.settings import SETTINGS
 from support.sharding import ShardedRegression, fsdp1, network, torchrun
 from support.training import Regression, batches, loss_of, trainer
@@ -138,9 +137,9 @@ def refusal(function):
     return "not refused"
 
 
-def everything(folder, port, rank):
+def everything(folder, rank):
     found = {}
-    with warnings.catch_warnings(), torchrun(rank, 2, port):
+    with warnings.catch_warnings(), torchrun(rank, 2):
         warnings.simplefilter("ignore")
         for name in CALLBACKS:
             if name in REFUSED:
@@ -183,7 +182,7 @@ def start(folder):
         warnings.simplefilter("ignore")
         for module in ("checkpoint.state_dict", "fsdp", "tensor"):
             import_module(f"torch.distributed.{module}")
-    return run_ranks(partial(everything, folder, free_port()), 2, folder)
+    return run_ranks(partial(everything, folder), 2, folder)
 
 
 def chosen(names):

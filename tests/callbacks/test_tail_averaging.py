@@ -494,7 +494,6 @@ def test_a_checkpoint_without_an_average_is_refused():
         average_of({"state_dict": {}})
 
 
-@pytest.mark.slow
 def test_the_loss_of_the_average_is_lower_on_a_plateau(tmp_path):
     # What it is for: at a constant step the last weights wander about the minimum.
     module, *_ = fit(tmp_path, callback := TailAveraging(), max_epochs=60)

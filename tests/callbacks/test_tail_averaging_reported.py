@@ -46,7 +46,6 @@ def recording(points):
 
 
 @pytest.mark.ranks
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Using `DistributedSampler`")
 def test_after_a_fit_in_other_processes(tmp_path):
     module, average = Validated(), TailAveraging(2)

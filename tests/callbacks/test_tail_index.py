@@ -334,7 +334,6 @@ def test_steps_without_loss_are_left_out(tmp_path, caplog):
     assert caplog.messages[-1].endswith(f"no gradient noise was measured. At step 2 {reason}")
 
 
-@pytest.mark.slow
 def test_gradients_that_are_not_finite_at_the_end_are_told(tmp_path, caplog):
     class Diverges(Regression):
         def training_step(self, batch, batch_idx):
@@ -382,7 +381,6 @@ def test_checkpoints_of_either_kind_give_the_same_gradients(tmp_path, source):
     torch.testing.assert_close(weights, same_weights)
 
 
-@pytest.mark.slow
 def test_lines_and_figure(tmp_path, caplog):
     monitor = watch(num_batches=64, save_figure=True)
     with caplog.at_level(logging.INFO, "lightning.pytorch.utilities.rank_zero"):

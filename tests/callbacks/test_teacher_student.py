@@ -45,7 +45,6 @@ def regression(tmp_path, monitor, **settings):
     return model, {key: float(value) for key, value in run.callback_metrics.items()}
 
 
-@pytest.mark.slow
 def test_students_turn_towards_the_teacher_of_the_module(tmp_path, caplog):
     model, monitor = Trained(), watch(every_n_steps=100)
     run = trainer(tmp_path, callbacks=[monitor], max_epochs=5)

@@ -291,7 +291,6 @@ def test_clipping_clips_the_pull_too(tmp_path):
 @pytest.mark.filterwarnings("ignore:You're resuming from a checkpoint that ended before the epoch")
 @pytest.mark.parametrize("reset_each_epoch", [False, True])
 @pytest.mark.parametrize("interrupted_at", [7, 8, 9, 10])
-@pytest.mark.slow
 def test_resume_at_every_position_of_a_stage(tmp_path, interrupted_at, reset_each_epoch):
     # 7 steps an epoch: at its end, and at positions 1, 2 and 0 of stages of three steps in the second one.
     settings = {**STAGES, "reset_each_epoch": reset_each_epoch}

@@ -585,7 +585,6 @@ def test_a_layer_whose_output_is_used_elsewhere_is_left_out(tmp_path):
     assert layers_of(callback) == [name for name in NORMALIZED if name != "net.tapped"]
 
 
-@pytest.mark.slow
 def test_compiled_layers_keep_their_names(tmp_path):
     compiled = partial(Images, wrap=partial(torch.compile, backend="eager"))
     callback = WeightRescaling(every_n_steps=3)

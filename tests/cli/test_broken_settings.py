@@ -257,7 +257,6 @@ def parsers():
     return {}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("num_cases", [100, pytest.param(300, marks=pytest.mark.full_matrix)])
 def test_broken_settings_are_answered_in_a_few_lines(
     num_cases, parsers, command, tmp_path, capsys, monkeypatch

@@ -80,7 +80,6 @@ def test_only_a_usable_checkpoint_is_suggested(complaint, given):
     assert " test.ckpt" in complaint("test", *RUN, "--ckpt_path", given)
 
 
-@pytest.mark.slow
 def test_last_and_remote_paths_are_accepted(command, capsys):
     command("fit", *RUN, "--ckpt_path=last")  # the first run has none
     with get_filesystem("memory://").open("cli/a.ckpt", "wb") as file:
@@ -100,8 +99,8 @@ def test_tensors_are_read_once(command, monkeypatch):
     assert read == ["data/0"]
 
 
+@pytest.mark.drill
 @pytest.mark.ranks
-@pytest.mark.slow
 def test_forked_ranks_give_one_message(complaint):
     Path("checkpoints").mkdir()
     Path("checkpoints/last.ckpt").touch()

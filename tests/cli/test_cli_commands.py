@@ -116,7 +116,6 @@ def in_a_terminal(*words, encoding="utf-8", columns=80):
 
 
 @pytest.mark.ranks
-@pytest.mark.slow
 @pytest.mark.parametrize("columns", [80, 40])
 @pytest.mark.parametrize("encoding", ["ascii", "cp1252"])
 def test_the_list_is_whole_in_terminals_of_other_encodings_and_widths(encoding, columns):
@@ -134,7 +133,6 @@ def test_the_list_is_whole_in_terminals_of_other_encodings_and_widths(encoding, 
 
 
 @pytest.mark.ranks
-@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["ascii", "cp1252"])
 def test_a_card_is_spelt_in_other_encodings(encoding):
     text = in_a_terminal("explain", "tail_index", encoding=encoding)

@@ -22,7 +22,6 @@ def said(caplog):
     return lambda: "\n".join(record.getMessage() for record in caplog.records)
 
 
-@pytest.mark.slow
 def test_the_lines_of_all_plugins_are_one_block_at_the_start_and_one_at_the_end(fit, said):
     fit("--trainer.max_epochs=1", *PLUGINS)
     lines = said().splitlines()
@@ -34,7 +33,6 @@ def test_the_lines_of_all_plugins_are_one_block_at_the_start_and_one_at_the_end(
         assert names[:2] == ["  CommunicationMonitor", "  TailAveraging"]
 
 
-@pytest.mark.slow
 def test_verbose_shows_all(fit, said):
     fit("--trainer.max_epochs=1", "--verbose", *PLUGINS)
     assert not [word for word in NOISE if word not in said()]

@@ -146,7 +146,6 @@ class Model(LightningModule):
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "settings", "said"),
     [
@@ -177,7 +176,6 @@ def test_the_dry_run_finds_what_only_several_ranks_reject(doctor, config):
 
 
 @pytest.mark.ranks
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="torchft has only Linux wheels")
 @pytest.mark.parametrize(
     "source", ["arguments", pytest.param("environment", marks=pytest.mark.full_matrix)]
@@ -237,7 +235,6 @@ def test_a_loader_that_forgets_its_position_is_a_warning(doctor, config):
     assert code == 0
 
 
-@pytest.mark.slow
 def test_random_states_are_kept_unless_they_are_not_wanted(doctor, config):
     found, _ = doctor("--config", config())
     assert found["random states"] == ("ok", "RandomStates keeps them in checkpoints")

@@ -20,7 +20,6 @@ RUN = (
 FIRST, SECOND = (f"checkpoints/epoch=0-step={step}.ckpt" for step in (2, 4))
 
 
-@pytest.mark.slow
 def test_a_folder_resumes_with_its_hyperparameters_and_is_exported(command, complaint, capsys):
     command("fit", *RUN, "--optimizer=SGD", "--trainer.max_steps=2", "--model.hidden_sizes=[7]")
     assert Path(FIRST).is_dir()

@@ -36,7 +36,6 @@ def stable_rank(matrix):
     return f"{sigma.square().sum() / sigma[0] ** 2:.1f}"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("shard_size", ["1GB", "5KB"])
 def test_every_matrix_of_a_folder_is_measured_once(tmp_path, inspect, shard_size):
     model = tiny_gpt2(lora_rank=None)
@@ -47,7 +46,6 @@ def test_every_matrix_of_a_folder_is_measured_once(tmp_path, inspect, shard_size
     assert {name: row[3] for name, row in table.items()} == expected
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("safe", [True, False])
 def test_adapters_are_measured_as_their_updates(tmp_path, inspect, safe):
     model = tiny_gpt2(lora_rank=4)

@@ -129,6 +129,7 @@ def test_a_broken_method_fails_and_is_run_again(status, monkeypatch, capsys):
     assert "3 numbers: 3 as expected." in capsys.readouterr().out
 
 
+@pytest.mark.drill
 @pytest.mark.ranks
 def test_a_quick_run_that_hangs_is_stopped(status, script, monkeypatch, capsys):
     monkeypatch.setattr(reproduce, "QUICK_SECONDS", 0)
@@ -137,6 +138,7 @@ def test_a_quick_run_that_hangs_is_stopped(status, script, monkeypatch, capsys):
     assert "it took too long" in capsys.readouterr().out
 
 
+@pytest.mark.drill
 @pytest.mark.ranks
 @pytest.mark.parametrize(("name", "expected"), [("SIGINT", 130), ("SIGKILL", -9)])
 def test_a_signal_leaves_no_process_and_no_half_result(command, status, script, name, expected):

@@ -53,7 +53,6 @@ def folder(tmp_path, monkeypatch):
     return tmp_path
 
 
-@pytest.mark.slow
 def test_a_model_that_sees_one_class_in_noise_stands_out(folder, command, capsys):
     file = "run/checkpoints/best.ckpt"
     command("scan", "--config", "model.yaml", "--ckpt_path", file, "--reference", "clean")
@@ -73,7 +72,6 @@ def test_a_model_that_sees_one_class_in_noise_stands_out(folder, command, capsys
     assert "All ranks are full." in page
 
 
-@pytest.mark.slow
 def test_without_clean_models_there_is_no_verdict(folder, command, capsys):
     address = f"file://{folder}/run/checkpoints/best.ckpt"
     command("scan", "--config", "model.yaml", "--ckpt_path", address)
@@ -83,7 +81,6 @@ def test_without_clean_models_there_is_no_verdict(folder, command, capsys):
     assert "<h1>Scan of best.ckpt</h1>" in (folder / "scan.html").read_text()
 
 
-@pytest.mark.slow
 def test_a_monitor_in_the_config_says_what_the_logits_are(folder, command, capsys):
     # Probabilities instead of logits, so that the model is never sure.
     monitor = "{class_path: TitrationMonitor, init_args: {logits_fn: lightning_sgd.DigitsClassifier.predict_step}}"
@@ -113,7 +110,6 @@ class OneLogitPerPixel(OneLogit):
         return super().forward(images).reshape(-1, 1, 1, 1).expand(-1, 1, 2, 2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("model", ["OneLogit", "OneLogitPerPixel"])
 def test_a_single_logit_is_two_classes(folder, command, capsys, model):
     config = CONFIG.replace("lightning_sgd.DigitsClassifier", f"{__name__}.{model}")

@@ -190,6 +190,7 @@ def test_a_misspelt_study(complaint):
     assert "did you mean 'byzantine'?" in complaint("study", "bizantine")
 
 
+@pytest.mark.drill
 @pytest.mark.ranks
 def test_ctrl_c_while_a_run_starts_is_not_lost(command, write, monkeypatch):
     start = jobs._Running.__init__

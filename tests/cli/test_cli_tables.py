@@ -12,8 +12,6 @@ from sklearn.datasets import load_iris
 from lightning_sgd import GrowNet, TableDataModule
 from lightning_sgd.cli.tables import PredictionFile
 
-pytestmark = pytest.mark.slow
-
 CONFIG = """
 seed_everything: 0
 model:

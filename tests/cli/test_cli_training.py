@@ -10,9 +10,6 @@ import torch
 import yaml
 from support.descent import BATCHES_PER_EPOCH, Witness
 
-pytestmark = pytest.mark.slow
-
-
 KEEP_BEST = (
     "--trainer.callbacks+=ModelCheckpoint",
     "--trainer.callbacks.monitor=val/loss",

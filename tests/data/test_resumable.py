@@ -178,7 +178,6 @@ def test_resumes_after_a_crash(tmp_path, recorded):
 @pytest.mark.parametrize(("first", "second"), [(10, 14), (10, 20), (10, 13), (13, 20), (20, 23)])
 @pytest.mark.filterwarnings("ignore:Checkpoint directory .* exists and is not empty:UserWarning")
 @pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning")
-@pytest.mark.slow
 def test_resumes_twice(tmp_path, recorded, first, second):
     # A run that is resumed at the last batch of an epoch writes checkpoints that can be resumed, too.
     def fit(name, **settings):

@@ -11,7 +11,10 @@ from lightning_sgd.data.tables.coding import FeatureCoding
 from lightning_sgd.estimators import GrowNetRegressor
 
 # `make oldest` reads them with an earlier Lightning than they were written with.
-pytestmark = pytest.mark.filterwarnings("ignore:The loaded checkpoint was produced with Lightning")
+pytestmark = [
+    pytest.mark.core,
+    pytest.mark.filterwarnings("ignore:The loaded checkpoint was produced with Lightning"),
+]
 
 
 @pytest.fixture

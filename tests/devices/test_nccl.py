@@ -16,6 +16,7 @@ from support.devices.training import build, make_module, make_trainer, on_ranks,
 from support.waiting import HANG_TIMEOUT, short_timeout, wait_until
 
 pytestmark = [
+    pytest.mark.drill,
     pytest.mark.ranks,
     pytest.mark.needs("cuda"),
     pytest.mark.filterwarnings("ignore::UserWarning"),

@@ -100,6 +100,7 @@ def with_gloo_then_on_the_device(bug, seconds, folder):
         (folder / f"passed with {backend}").touch()
 
 
+@pytest.mark.drill
 @pytest.mark.ranks
 @pytest.mark.needs("cuda")
 @pytest.mark.parametrize("bug", TOGETHER)

@@ -131,7 +131,6 @@ def sources():
     return {path: text for path, text in texts.items() if "/_lightning/" not in path}
 
 
-@pytest.mark.slow
 def test_no_private_name_or_patch_outside_the_package():
     found = [
         f"{path}:{line}: {what}"
@@ -157,7 +156,6 @@ def members(cls, *operations):
     return set(filter(is_private, {*vars(cls), *names})) - {"_abc_impl"}
 
 
-@pytest.mark.slow
 def test_subclasses_use_only_the_listed_protected_members():
     import_module("lightning_sgd.cli.training")
     ours = [

@@ -338,7 +338,6 @@ def test_the_trainer_of_a_module_is_none_until_it_is_attached():
     assert modules.attached_trainer(model) is trainer
 
 
-@pytest.mark.slow
 def test_a_compiled_module_is_recognized():
     model = BoringModel()
     assert not modules.is_compiled(model)
@@ -481,7 +480,6 @@ def test_the_launcher_unshares_weights_and_brings_back_the_progress(model, monke
 # LightningCLI.
 
 
-@pytest.mark.slow
 def test_the_hooks_of_the_command_line_run_in_order(patches, monkeypatch):
     class Own(cli.OptimizerHookMixin, cli.HookedCLI):
         @staticmethod

@@ -107,7 +107,6 @@ def test_a_search_is_made_once_for_a_while(monkeypatch):
         assert U <= 1e5
 
 
-@pytest.mark.slow
 def test_resume_within_a_search_is_bit_exact():
     # The step size that was kept for a while is part of the state.
     slow = BiasedSGDProblem(m=0.01, L=10.0, G2=1.0)
@@ -141,7 +140,6 @@ def test_no_certain_step_is_told_once_with_floor_and_budget(min_lr, rest):
     assert (schedule.U > 0.02) == (min_lr > 0)
 
 
-@pytest.mark.slow
 def test_a_bound_that_explodes_does_not_end_the_training():
     # Somebody forces steps that are much too long: the bound says nothing any more, and the schedule goes on.
     schedule = BiasedSGDLR(sgd(0.1), STRONG, U0=1.0, delta=0.01, min_lr=3.0, max_lr=3.0)
@@ -150,7 +148,6 @@ def test_a_bound_that_explodes_does_not_end_the_training():
     assert 1e100 < schedule.U < math.inf
 
 
-@pytest.mark.slow
 def test_it_stops_above_the_floor_and_not_before():
     floor = (0.02**2 + 2 * 0.02**2) / (1 - 0.02**2)
     schedule = BiasedSGDLR(sgd(0.1), SHIFTED, U0=1.0, delta=0.02, c=0.02)

@@ -145,7 +145,6 @@ def fit(make, folder, resume_from=None):
 # The resumed run keeps its files apart on purpose.
 @pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning")
 @pytest.mark.compatible("exact resume in mid-epoch (1 rank)")
-@pytest.mark.slow
 def test_resume_in_the_middle_of_an_epoch_is_bit_exact(make, tmp_path):
     through = fit(make, tmp_path / "through")
     middle = tmp_path / "through" / f"step={INTERRUPTED_AT}.ckpt"

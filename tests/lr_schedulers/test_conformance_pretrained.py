@@ -10,7 +10,6 @@ from support.training import trainer
 from torch.utils.data import DataLoader
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lora_rank", [2, None], ids=["frozen base", "tied weights"])
 def test_training_equals_a_plain_loop_over_the_trainable_parameters(make, tmp_path, lora_rank):
     def configure(params):

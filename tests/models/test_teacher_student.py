@@ -37,7 +37,6 @@ def test_steps_are_those_of_gradient_descent(tmp_path):
     torch.testing.assert_close(model.weight.detach(), weight, rtol=1e-6, atol=1e-7)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("activation", ["abs", "relu"])
 def test_samples_lead_to_the_teacher_too(tmp_path, activation):
     model = Trained(dim=4, loss="sampled", activation=activation)

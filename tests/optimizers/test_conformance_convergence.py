@@ -10,7 +10,6 @@ import lightning_sgd
 from lightning_sgd.catalogue import plugins
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.filterwarnings("ignore:.fused=True. has no effect for some"),
 ]
 

@@ -231,7 +231,6 @@ def test_keys_of_users_and_schedulers_in_a_group_are_none_of_our_business(make):
     assert make([{**group, **keys}]).param_groups[0]["layer_depth"] == 3
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Dynamo detected a call to a `functools.lru_cache`")
 @pytest.mark.parametrize("plugin", ONE_GRAPH, ids=lambda plugin: plugin.name)
 def test_a_compiled_step_is_one_graph_and_is_not_compiled_for_ever(make):

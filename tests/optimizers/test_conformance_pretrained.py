@@ -10,8 +10,6 @@ from support.pretrained import CausalLM, tiny_gpt2
 from support.strategy_training import Run, flat
 from support.training import trainer
 
-pytestmark = pytest.mark.slow
-
 
 def fit(tmp_path, make, lora_rank):
     seed_everything(0, verbose=False)

@@ -268,7 +268,6 @@ def test_the_catalogue_has_no_other_optimizers():
     reason="torch 2.11 breaks the graph at variables of an inner function",
 )
 @pytest.mark.filterwarnings("ignore:Dynamo detected a call to a `functools.lru_cache`")
-@pytest.mark.slow
 @pytest.mark.parametrize("plugin", ONE_GRAPH, ids=lambda plugin: plugin.name)
 def test_a_compiled_step_is_not_broken_by_the_choice_of_the_kernel(make):
     # The probe compares numbers, which a graph cannot; its answer enters the graph as a constant.

@@ -483,7 +483,6 @@ def test_a_layer_that_is_unfrozen_joins():
 
 
 @pytest.mark.filterwarnings("ignore:Dynamo detected a call to a `functools.lru_cache`")
-@pytest.mark.slow
 def test_a_compiled_step_is_the_same():
     # What is decided on the host runs uncompiled.
     params, eager = parameters(), parameters()

@@ -17,7 +17,6 @@ from lightning.pytorch.callbacks import Callback
 from lightning.pytorch.strategies import ModelParallelStrategy
 from support.once import once
 from support.processes import run_ranks
-from support.rank_processes import free_port
 from support.settings import SETTINGS
 from support.sharding import (
     EXACT,
@@ -332,7 +331,7 @@ def trainer_by_hand(make):
     return {name: param.detach() for name, param in zip(names, params, strict=True)}
 
 
-def everything(folder, port, rank):
+def everything(folder, rank):
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.tensor import Replicate, Shard
 
@@ -366,7 +365,7 @@ def everything(folder, port, rank):
             if name in LAYERWISE:
                 found[name, "broken"] = with_shard_norms(make, mesh)
             found[name, "collectives"] = num_collectives(make, mesh)
-            with torchrun(rank, num_ranks, port):
+            with torchrun(rank, num_ranks):
                 for distributed in (False, True):
                     found[name, "trainer", distributed] = under_the_trainer(
                         make, folder, distributed
@@ -405,7 +404,7 @@ def found_by(num_ranks, tmp_path_factory):
     """What so many ranks found; the trainings of all tests of this file are made once."""
     folder = tmp_path_factory.mktemp(f"{num_ranks}_ranks")
     name = f"sharded_optimizers_{num_ranks}"
-    work = partial(everything, folder, free_port())
+    work = partial(everything, folder)
     return once(tmp_path_factory, name, lambda: start(work, num_ranks, folder))
 
 

@@ -107,7 +107,6 @@ def test_columns_of_the_same_name_are_numbered(run):
     assert any("were numbered" in line for line in printed(run))
 
 
-@pytest.mark.slow
 def test_step_0_is_shown_as_step_0(run):
     # A validation before the first step, in the third row of the table.
     (run / "metrics.csv").write_text("step,a,val/loss\n0,1,\n0,2,\n0,,7\n5,,9\n")
@@ -164,7 +163,6 @@ def test_malformed_findings(run, text):
 # Size.
 
 
-@pytest.mark.slow
 def test_many_metrics_and_steps_are_thinned(run):
     # 2,000 metrics at 500 of 25,000 steps; before, one chart was drawn for each.
     names = [f"layer/{i}/x_{i}" for i in range(1999)]
@@ -304,7 +302,6 @@ BOMBS = {
 
 
 @pytest.mark.parametrize(("text", "said"), BOMBS.values(), ids=BOMBS)
-@pytest.mark.slow
 def test_yaml_that_explodes_is_left_out(run, text, said):
     (run / "config.yaml").write_text(text)
     if said:
@@ -346,7 +343,6 @@ def test_the_umask_decides_who_may_read_the_report(tmp_path, umask, mode):
     assert (tmp_path / "report.html").stat().st_mode & 0o777 == mode
 
 
-@pytest.mark.slow
 def test_a_folder_that_cannot_be_written_is_one_sentence(run):
     (run / "report.html").mkdir()  # as root no folder is read-only
     with pytest.raises(ReportError, match=r"'.*report\.html' cannot be written: .*; copy the run"):

@@ -110,7 +110,6 @@ def decoded(address):
     return base64.b64decode(address.partition("base64,")[2])
 
 
-@pytest.mark.slow
 def test_every_monitor_has_a_section_with_what_it_found(page):
     anchors = [section["id"] for section in Elements(page).all("section")]
     assert anchors == ["results", "course", *MONITORS, "SomebodysMonitor", "more", "settings"]
@@ -124,7 +123,6 @@ def test_every_monitor_has_a_section_with_what_it_found(page):
     assert {link.removeprefix("#") for link in links} <= {*anchors}
 
 
-@pytest.mark.slow
 def test_the_page_needs_nothing_but_itself(page):
     elements = Elements(page)
     assert not elements.all("script")
@@ -135,12 +133,10 @@ def test_the_page_needs_nothing_but_itself(page):
     assert "&lt;script&gt;" in page, "the configuration is shown, not run"
 
 
-@pytest.mark.slow
 def test_settings_may_break_after_a_parenthesis_so_that_words_need_not(page):
     assert "name(<wbr>width=8)</dd>" in page
 
 
-@pytest.mark.slow
 def test_pictures_are_whole_and_have_a_text(page):
     pictures = Elements(page).all("img")
     for picture in pictures:
@@ -154,7 +150,6 @@ def test_pictures_are_whole_and_have_a_text(page):
     assert "rank/num_dead <b>0</b>" in page
 
 
-@pytest.mark.slow
 def test_equal_runs_give_equal_pages(run, page):
     report(run, Console(file=io.StringIO()))
     assert (run / "report.html").read_text(encoding="utf-8") == page
@@ -197,7 +192,6 @@ def test_a_bare_log_gives_a_page(tmp_path):
     assert "grad/norm <b>0.5</b>" in text
 
 
-@pytest.mark.slow
 def test_files_are_links_not_paths(run):
     findings = json.loads((run / "findings.json").read_text())
     said = findings["plugins"]
@@ -220,7 +214,6 @@ def test_files_are_links_not_paths(run):
     assert "No closing message" not in text, "what only begins has no end to miss"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("text", ["", "[]", "{broken"])
 def test_a_record_that_cannot_be_read_is_done_without(run, text):
     (run / "findings.json").write_text(text)

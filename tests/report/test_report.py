@@ -113,7 +113,6 @@ def test_a_run_that_only_diverged(tmp_path, printed):
     assert (tmp_path / "report.png").stat().st_size > 1000
 
 
-@pytest.mark.slow
 def test_the_report_in_the_terminal(run, printed):
     lines = printed(run)
     for expected in (
@@ -138,7 +137,6 @@ def test_the_report_in_the_terminal(run, printed):
     assert not any("auto" in line for line in lines), "what Lightning chose itself is left out"
 
 
-@pytest.mark.slow
 def test_the_plot_is_a_picture(run, printed):
     printed(run)
     assert (run / "report.png").read_bytes().startswith(b"\x89PNG")
@@ -171,7 +169,6 @@ def test_without_matplotlib_the_table_still_comes(run, printed, monkeypatch):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("config", ["", "- a list", "{broken", "!!python/object:os.x {}", None])
 def test_a_config_that_cannot_be_read_is_done_without(tmp_path, printed, config):
     (tmp_path / "metrics.csv").write_text(LOG)

@@ -54,7 +54,6 @@ def test_the_results_page_says_how_far_apart_the_images_are(root, digits):
     assert f"different classes are {separation_margin(x, y):.2f} apart" in card
 
 
-@pytest.mark.slow
 def test_it_does_so_in_small(digits):
     ours, control = (
         digits.train("linf", 64, way, 0, num_epochs=10) for way in ("madry", "standard")

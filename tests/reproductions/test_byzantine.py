@@ -98,7 +98,6 @@ def test_robustness_ends_where_every_worker_has_a_class_of_its_own():
     assert max(flipped.values()) < 0.7
 
 
-@pytest.mark.slow
 def test_the_published_numbers_are_those_of_the_code():
     for rule in ("filter", "trmean"):
         curve = regression.regress(rule, 16, 3)

@@ -49,7 +49,6 @@ def test_gradients_of_samples_are_sparse_and_have_the_mean_of_the_objective():
     assert ((gradients != 0).sum(dim=1) == delays.NUM_NONZERO).all()
 
 
-@pytest.mark.slow
 def test_published_numbers_are_those_of_the_code():
     rows = json.loads((ROOT / "docs/results/hogwild_delays.json").read_text())
     (row,) = (row for row in rows if (row["delay"], row["share"]) == (10, 1.0))

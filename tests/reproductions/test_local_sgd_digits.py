@@ -21,7 +21,6 @@ def test_one_shot_averaging_loses_nothing_in_least_squares(digits, num_ranks, ri
     assert digits.one_shot_risk(num_ranks) == pytest.approx(risk, abs=5e-10)
 
 
-@pytest.mark.slow
 def test_the_risk_is_that_of_a_simulation(digits):
     # Drawn: the mean of 4 tail averages of 400 runs each, with its standard error.
     torch.manual_seed(0)
@@ -42,7 +41,6 @@ def test_the_risk_is_that_of_a_simulation(digits):
     assert abs(float(risks.mean()) - exact) < 4 * error
 
 
-@pytest.mark.slow
 def test_sharing_beats_not_sharing_and_skew_costs_more_the_rarer_it_is(digits):
     results = digits.compare(num_epochs=6, num_seeds=1)
     for dealt in digits.SKEWS:

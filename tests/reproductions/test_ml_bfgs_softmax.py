@@ -43,7 +43,6 @@ def test_the_loss_is_lower_than_that_of_sgd_and_adam_is_ahead(softmax, saved):
     assert best(softmax, saved, "Adam") < 0.6 * ours
 
 
-@pytest.mark.slow
 def test_a_run_is_repeated(softmax, saved):
     run = softmax.train("mL-BFGS", 1.0, 0)
     (expected,) = [r for r in saved if (r.method, r.lr, r.seed) == ("mL-BFGS", 1.0, 0)]

@@ -45,7 +45,6 @@ def test_own_models_are_ahead_of_those_of_cocod_in_long_rounds_on_sorted_shards(
         assert ahead > 0.05
 
 
-@pytest.mark.slow
 def test_the_published_numbers_are_those_of_the_code():
     for method in digits.METHODS:
         ours = digits.train(method, "sorted", 8, seed=1)

@@ -56,7 +56,6 @@ def test_on_sorted_shards_local_sgd_learns_more(period):
 
 @pytest.mark.ranks
 @pytest.mark.parametrize("method", [COMPENSATED, "CoCoD-SGD", "EASGD"])
-@pytest.mark.slow
 def test_ranks_and_one_process_agree(method):
     strategy = ranks.STRATEGIES[method](8)
     models, _ = ranks.train(strategy, 0.64, seed=1, num_epochs=1)

@@ -46,7 +46,6 @@ def test_the_norm_of_the_equilibrium_is_as_good_as_the_decay_that_it_replaces(sa
         assert saved[ours][0] == pytest.approx(saved[theirs][0], abs=0.5)
 
 
-@pytest.mark.slow
 def test_the_trap_shows_in_a_few_epochs(digits):
     # The reproduction in small: six epochs of the thirty, one seed.
     names = "SGD 0.2, unit", "SGD 0.2 / 5.96², unit"

@@ -260,7 +260,6 @@ def test_looking_through_a_running_loader_draws_nothing():
 @pytest.mark.ranks
 @pytest.mark.parametrize("num_workers", [0, 2])
 @pytest.mark.parametrize("stop", [1, 2, 5, 6, 8, 10])
-@pytest.mark.slow
 def test_going_on_is_exact_at_every_position(num_workers, stop):
     def train(sampler, loader, start, end):
         seen = []

@@ -104,7 +104,6 @@ def test_stratified_draws_have_one_in_every_part():
     assert drawn.tolist() == list(range(64))
 
 
-@pytest.mark.slow
 def test_more_than_2_to_the_24_samples():
     # torch.multinomial and WeightedRandomSampler raise there, and float32 sums never draw the upper half.
     num = 2**24 + 3

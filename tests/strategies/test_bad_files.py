@@ -46,7 +46,6 @@ def error_of(run, command="fit", module=BoringModel, **given):
 
 
 @pytest.mark.ranks
-@pytest.mark.slow
 @pytest.mark.parametrize("num_ranks", [1, 2])
 def test_every_rank_gets_the_same_error(tmp_path, num_ranks):
     write_bad_checkpoints()
@@ -87,7 +86,6 @@ class Optimized(Descent):
 
 
 @pytest.mark.ranks
-@pytest.mark.slow
 def test_hogwild_explains_a_bad_checkpoint(tmp_path):
     write_bad_checkpoints()
     strategy = lightning_sgd.HogwildStrategy(num_processes=2, start_method="fork")

@@ -58,6 +58,12 @@ SPLIT_BY_RANK = ("ByzantineStrategy", "GossipPGAStrategy", "ShardedStepStrategy"
 """Their peers or shards depend on the number of ranks. For the others, four ranks repeat what two show."""
 
 
+def marks_of(plugin, size):
+    if size == 2:
+        return pytest.mark.core
+    return () if size == 1 or plugin.name in SPLIT_BY_RANK else pytest.mark.full_matrix
+
+
 @pytest.mark.parametrize(
     ("plugin", "world_size"),
     [
@@ -65,7 +71,7 @@ SPLIT_BY_RANK = ("ByzantineStrategy", "GossipPGAStrategy", "ShardedStepStrategy"
             plugin,
             size,
             id=f"{plugin.name}-{size}",
-            marks=() if size < 4 or plugin.name in SPLIT_BY_RANK else pytest.mark.full_matrix,
+            marks=marks_of(plugin, size),
         )
         for plugin in plugins("strategy")
         for size in (1, 2, 4)

@@ -89,7 +89,6 @@ def test_ranks_at_different_places_are_told_where_each_is(tmp_path, purposes, st
         assert expected in message
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("num_ranks", [2, 5, 64, 1000])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_tags_are_equal_exactly_when_their_sums_say_so(num_ranks, dtype):
@@ -154,6 +153,7 @@ WAYS = {
 }
 
 
+@pytest.mark.drill
 @pytest.mark.ranks
 @pytest.mark.parametrize("way", WAYS)
 def test_the_rank_that_waits_gives_up_in_time_and_names_place_and_rank(tmp_path, way):

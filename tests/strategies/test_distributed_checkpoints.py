@@ -58,6 +58,7 @@ def frozen(root, request, tmp_path):
     return shutil.copytree(kept, tmp_path / "frozen") / "4.ckpt"
 
 
+@pytest.mark.core
 @pytest.mark.ranks
 def test_the_frozen_folder_resumes(frozen, tmp_path):
     strategy = partial(FILE, ranks_per_replica=2)
@@ -88,6 +89,7 @@ class Terminates(Callback):
             signal.raise_signal(signal.SIGTERM)
 
 
+@pytest.mark.drill
 @pytest.mark.ranks
 def test_lightnings_callbacks_keep_find_and_remove_folders(tmp_path):
     def work(rank):
@@ -153,6 +155,7 @@ def saved_step(path):
     return torch.load(path.parent.parent / "export.ckpt", weights_only=True)["global_step"]
 
 
+@pytest.mark.drill
 @pytest.mark.ranks
 def test_a_crash_while_saving_leaves_the_previous_checkpoint_and_no_lasting_debris(tmp_path):
     folder = tmp_path / "run"

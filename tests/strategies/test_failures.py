@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from lightning_sgd import LocalSGDStrategy
 from lightning_sgd.strategies._base.checkpoint_format import KEY
 
-pytestmark = pytest.mark.ranks
+pytestmark = [pytest.mark.drill, pytest.mark.ranks]
 
 
 def train(make, folder, module, data=None, ranks=2, timeout=HANG_SECONDS, every=1, **settings):

@@ -15,7 +15,7 @@ from support.training import NormalizedRegression, Regression, network, trainer
 
 from lightning_sgd import MLBFGS, ByzantineStrategy, LocalSGDStrategy, ShardedStepStrategy
 
-pytestmark = [pytest.mark.ranks, pytest.mark.slow]
+pytestmark = pytest.mark.ranks
 
 # The checkpoint after step 5 follows an unfreezing in mid-round and precedes a freezing.
 SCHEDULE = {0: [0], 4: [], 5: [2], 7: [0], 9: [0, 2], 12: [2]}
@@ -146,6 +146,7 @@ def test_ranks_that_disagree_get_an_error(tmp_path, variant, layers, message):
         assert message in outcome.error
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_state_that_covers_frozen_parameters_is_migrated(root, tmp_path, variant):
     stored, file = root / "tests" / "checkpoints" / "frozen_in_optimizer", tmp_path / "old.ckpt"

@@ -546,6 +546,7 @@ class Killed(Regression):
         return super().training_step(batch, batch_idx)
 
 
+@pytest.mark.drill
 @pytest.mark.ranks
 def test_a_rank_that_is_killed_with_messages_in_flight_is_named(tmp_path):
     def work(rank):

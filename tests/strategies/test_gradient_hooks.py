@@ -11,7 +11,6 @@ from lightning.pytorch.callbacks import LambdaCallback
 from lightning.pytorch.utilities import grad_norm
 from support.once import once
 from support.processes import run_ranks
-from support.rank_processes import free_port
 from support.sharded_step_training import (
     EXACT,
     NUM_STEPS,
@@ -107,7 +106,7 @@ class ClippedOverflow(BeforeStep, Overflowing):
     pass
 
 
-def everything(folder, port, rank):
+def everything(folder, rank):
     def run(module, strategy=ShardedStepStrategy, max_steps=NUM_STEPS, **settings):
         settings |= {"max_steps": max_steps, "max_epochs": -1, "use_distributed_sampler": False}
         running = trainer(folder, devices=2, strategy=strategy(), **settings)
@@ -121,7 +120,7 @@ def everything(folder, port, rank):
         found["read"].append(module.scale.grad.clone())
 
     found = {"read": []}
-    with torchrun(rank, 2, port):
+    with torchrun(rank, 2):
         for name, strategy in STRATEGIES.items():
             for module in (BeforeStep, ByOptimizer, Manual):
                 found[name, module.__name__] = run(module(sgd), strategy)
@@ -151,7 +150,7 @@ def everything(folder, port, rank):
 @pytest.fixture(scope="module")
 def found(tmp_path_factory):
     folder = tmp_path_factory.mktemp("hooks")
-    start = partial(everything, folder, free_port())
+    start = partial(everything, folder)
     return once(tmp_path_factory, "gradient_hooks", lambda: run_ranks(start, 2, folder))
 
 

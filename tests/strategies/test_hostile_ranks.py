@@ -24,6 +24,8 @@ from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.objects import UnreadableError, from_bytes, to_bytes
 
+pytestmark = pytest.mark.drill
+
 LIMIT = 2**20
 
 

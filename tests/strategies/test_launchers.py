@@ -9,13 +9,14 @@ import re
 import subprocess
 import sys
 import warnings
+from functools import partial
 from itertools import chain
 from pathlib import Path
 
 import pytest
 import torch
 from support.once import once, shared_folder
-from support.rank_processes import free_port
+from support.rank_processes import reserved_port
 from support.settings import REFUSED, SETTINGS
 from support.strategy_training import Run, spread
 from support.training import trainer
@@ -23,6 +24,8 @@ from support.waiting import PROCESS_SECONDS
 
 from lightning_sgd.catalogue import plugins
 from lightning_sgd.cli.jobs import Job, run_jobs
+
+pytestmark = pytest.mark.drill
 
 SCRIPT = Path(__file__).resolve().parent.parent / "support" / "train_script.py"
 
@@ -95,9 +98,8 @@ def test_a_script_that_fits_twice(plugin, one_script):
     assert_trained(plugin.name, *one_script)
 
 
-def trained_on_two_nodes(folder):
+def trained_on_two_nodes(folder, port):
     """Train by ``torchrun`` on two nodes of one rank each; what they print."""
-    port = free_port()
     nodes = [
         start(
             "-m",
@@ -122,7 +124,9 @@ def trained_on_two_nodes(folder):
 def two_nodes(tmp_path_factory):
     """The output of that training, and its folder."""
     folder = shared_folder(tmp_path_factory) / "two_nodes"
-    return once(tmp_path_factory, "two_nodes.output", lambda: trained_on_two_nodes(folder)), folder
+    with reserved_port() as port:
+        train = partial(trained_on_two_nodes, folder, port)
+        return once(tmp_path_factory, "two_nodes.output", train), folder
 
 
 @pytest.mark.ranks

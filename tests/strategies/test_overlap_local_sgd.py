@@ -511,6 +511,7 @@ def fail(tmp_path, failures, ranks, every, meanwhile=None):
     return run_as_torchrun(work, ranks, tmp_path, meanwhile=meanwhile)
 
 
+@pytest.mark.drill
 @pytest.mark.ranks
 @pytest.mark.parametrize("every", [0, 1])
 @pytest.mark.parametrize("step", [3, 5])
@@ -528,6 +529,7 @@ def bury(processes):
     os.kill(processes[2].pid, signal.SIGKILL)
 
 
+@pytest.mark.drill
 @pytest.mark.ranks
 def test_a_rank_that_raises_does_not_wait_for_a_mean_that_never_arrives(tmp_path):
     # Rank 2 stands still before the boundary, rank 1 raises after it: what it has in flight stays there.

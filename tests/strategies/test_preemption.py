@@ -20,6 +20,7 @@ from support.waiting import HANG_TIMEOUT
 from lightning_sgd.strategies._base.checkpoint_format import KEY
 
 pytestmark = [
+    pytest.mark.drill,
     pytest.mark.ranks,
     # Lightning looks for an earlier checkpoint of this kind.
     pytest.mark.filterwarnings("ignore:.*was called without a model:UserWarning"),

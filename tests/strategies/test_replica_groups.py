@@ -282,6 +282,7 @@ def test_a_module_on_the_meta_device_trains_and_validates(tmp_path):
             )
 
 
+@pytest.mark.drill
 @pytest.mark.ranks
 def test_forked_ranks_return_the_full_weights(tmp_path):
     module = Sharded()
@@ -347,6 +348,7 @@ class Happens(Callback):
             self.event(trainer)
 
 
+@pytest.mark.drill
 @pytest.mark.ranks
 @pytest.mark.parametrize("module", [Whole, Sharded])
 def test_sigterm_to_one_rank_stops_all_after_the_same_step(module, tmp_path):
@@ -449,6 +451,7 @@ def test_agreement_is_between_single_ranks():
         ByzantineStrategy(exchange="gathered", ranks_per_replica=2)
 
 
+@pytest.mark.drill
 @pytest.mark.ranks
 def test_forked_ranks_return_weights_to_a_module_on_the_meta_device(tmp_path):
     class Constant(Sharded):

@@ -7,7 +7,6 @@ from functools import partial
 
 import pytest
 from support.processes import run_ranks
-from support.rank_processes import free_port
 from support.replica_training import Sharded, assert_same_run, train
 from support.sharding import torchrun
 from support.strategy_training import sgd
@@ -16,9 +15,9 @@ from support.training import Regression, batches, trainer
 from lightning_sgd.catalogue import plugins
 
 
-def refusal(make, folder, port, rank):
+def refusal(make, folder, rank):
     """What a training says in a process group of one rank, which suffices: what part it has makes no difference."""
-    with warnings.catch_warnings(), torchrun(rank, 1, port):
+    with warnings.catch_warnings(), torchrun(rank, 1):
         warnings.simplefilter("ignore")  # torch uses what it has deprecated
         from torch.distributed.device_mesh import init_device_mesh
         from torch.distributed.fsdp import fully_shard
@@ -47,7 +46,7 @@ def strategies(*, averaging):
 @pytest.mark.compatible("sharded parameters: FSDP2", "refused")
 @strategies(averaging=False)
 def test_sharded_parameters_are_refused(plugin, make, tmp_path):
-    (said,) = run_ranks(partial(refusal, make, tmp_path, free_port()), 1, tmp_path)
+    (said,) = run_ranks(partial(refusal, make, tmp_path), 1, tmp_path)
     assert said.startswith("Expected `model` to be made of plain tensors, got ['DTensor', ")
     assert "needs every rank to hold the whole module, unwrapped." in said
 
@@ -55,7 +54,7 @@ def test_sharded_parameters_are_refused(plugin, make, tmp_path):
 @pytest.mark.ranks
 @strategies(averaging=True)
 def test_shards_on_a_mesh_of_the_user_are_refused(plugin, make, tmp_path):
-    (said,) = run_ranks(partial(refusal, make, tmp_path, free_port()), 1, tmp_path)
+    (said,) = run_ranks(partial(refusal, make, tmp_path), 1, tmp_path)
     assert said.startswith("Expected `model` to be sharded along dimension 0 over the ranks of one")
     assert 'mesh=self.device_mesh["data_parallel"])` in `configure_model`' in said
 

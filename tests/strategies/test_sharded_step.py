@@ -14,7 +14,7 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import OnExceptionCheckpoint
 from support.once import once
 from support.processes import run_ranks
-from support.rank_processes import free_port, run_as_torchrun
+from support.rank_processes import run_as_torchrun
 from support.settings import SETTINGS
 from support.sharded_step_training import (
     CLIPPING,
@@ -52,7 +52,7 @@ def found(request, tmp_path_factory):
     """What was found, by rank."""
     num_ranks = request.param
     folder = tmp_path_factory.mktemp(f"{num_ranks}_ranks")
-    start = partial(everything, folder, free_port())
+    start = partial(everything, folder)
     name = f"sharded_step_{num_ranks}"
     return once(tmp_path_factory, name, lambda: run_ranks(start, num_ranks, folder))
 
@@ -240,6 +240,7 @@ class Failing(Regression):
         return super().training_step(batch, batch_idx)
 
 
+@pytest.mark.drill
 @pytest.mark.ranks
 @pytest.mark.filterwarnings("ignore:.*was called without a model:UserWarning")
 @pytest.mark.filterwarnings("ignore:.*there is no last checkpoint available:UserWarning")

@@ -6,6 +6,7 @@ import multiprocessing
 import random
 import time
 from datetime import timedelta
+from functools import partial
 from unittest import mock
 
 import torch
@@ -14,6 +15,7 @@ from lightning.pytorch import seed_everything
 from lightning.pytorch.strategies import DDPStrategy
 
 from lightning_sgd import DigitsClassifier, DigitsDataModule
+from support.persistent_ranks import on_every_rank
 from support.training import trainer
 from support.waiting import HANG_SECONDS
 from support.watching import Journal, Lines, Record, Watcher, read
@@ -81,6 +83,11 @@ def stopped_clock():
     return 0.0
 
 
+def using_clock(clock):
+    """Replace ``time.perf_counter`` on every rank."""
+    return on_every_rank(partial(mock.patch.object, time, "perf_counter", clock))
+
+
 class UnevenClock:
     """Every rank has its own idea of how long things take."""
 
@@ -141,7 +148,7 @@ class Training:
         """Train, or what ``entry`` says, from the same random state every time; returns itself."""
         seed_everything(0, verbose=False)
         data = kwargs.pop("data", None) or digits(self.ranks)
-        with Lines(self.record), mock.patch.object(time, "perf_counter", self.clock):
+        with Lines(self.record), using_clock(self.clock):
             try:
                 getattr(self.trainer, entry)(self.module, datamodule=data, **kwargs)
             finally:

@@ -6,9 +6,7 @@ plug-in, ``end.ckpt`` by the same training at its end. Later versions must resum
 
 from __future__ import annotations
 
-import time
 from functools import partial
-from unittest import mock
 
 import torch
 from lightning.pytorch import Callback, LightningDataModule, seed_everything
@@ -16,7 +14,7 @@ from torch.nn.functional import mse_loss
 
 import lightning_sgd
 from lightning_sgd import LpAttack, ResumableDataLoader
-from support.callback_training import end_children, stopped_clock
+from support.callback_training import end_children, stopped_clock, using_clock
 from support.strategy_training import FORK, samples, sgd
 from support.training import NormalizedRegression, Regression, trainer
 
@@ -74,7 +72,15 @@ class Save(Callback):
             trainer.save_checkpoint(file)
 
 
-def train(plugin, settings, folder, resume=None):
+class SaveLoaded(Save):
+    """Writes ``loaded.ckpt`` before the first step, and stops."""
+
+    def on_train_start(self, trainer, pl_module):
+        trainer.save_checkpoint(self.folder / "loaded.ckpt")
+        trainer.should_stop = True
+
+
+def train(plugin, settings, folder, resume=None, saver=Save):
     """Train with the plug-in for fourteen steps, or for what is left of them, and write checkpoints to ``folder``.
 
     Args:
@@ -82,6 +88,7 @@ def train(plugin, settings, folder, resume=None):
         settings: With which it is built, by name of the plug-in.
         folder: Where the checkpoints go.
         resume: The checkpoint to go on from.
+        saver: The class of the callback that writes checkpoints.
     """
 
     def build(name, **more):
@@ -100,13 +107,13 @@ def train(plugin, settings, folder, resume=None):
     if plugin.kind == "strategy" or plugin.name in NEEDS_STRATEGY:
         strategy, num_ranks = build(strategy_name, **FORK)(), 2
     seed_everything(0, verbose=False)
-    with mock.patch.object(time, "perf_counter", stopped_clock):
+    with using_clock(stopped_clock):
         try:
             trainer(
                 folder,
                 devices=num_ranks,
                 strategy=strategy,
-                callbacks=[*callbacks, Save(folder)],
+                callbacks=[*callbacks, saver(folder)],
                 max_epochs=-1,
                 max_steps=STEPS,
             ).fit(module, datamodule=Samples(num_ranks), ckpt_path=resume)
@@ -136,7 +143,7 @@ def as_earlier(ours, expected):
 
 
 def plain_sgd():
-    """Weights after plain SGD on the same data: equal bits mean that this machine adds up as the one that wrote."""
+    """Weights after plain SGD on the same data, which show how differently two machines round."""
     seed_everything(0, verbose=False)
     module = Regression(sgd)
     optimizer = sgd(module.parameters())

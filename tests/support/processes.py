@@ -3,24 +3,30 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 
 import pytest
 import torch
 import torch.distributed as dist
 import torch.multiprocessing as mp
 
+from support import persistent_ranks
 from support.waiting import HANG_TIMEOUT, PROCESS_SECONDS
 
 
 def run_ranks(function, num_ranks, folder, seconds=PROCESS_SECONDS):
-    """Call ``function(rank)`` in forked processes that form a gloo group; what it returns, by rank."""
+    """Call ``function(rank)`` in processes that form a gloo group; what it returns, by rank."""
+    work = partial(_work, function=function, num_ranks=num_ranks, folder=folder)
+    if replies := persistent_ranks.call(work, num_ranks):
+        persistent_ranks.raise_failure(replies)
+    else:
+        _fork(work, num_ranks, seconds)
+    return [torch.load(folder / f"{rank}.pt", weights_only=True) for rank in range(num_ranks)]
+
+
+def _fork(work, num_ranks, seconds):
     context = mp.start_processes(
-        _work,
-        args=(function, num_ranks, folder),
-        nprocs=num_ranks,
-        join=False,
-        daemon=True,
-        start_method="fork",
+        work, nprocs=num_ranks, join=False, daemon=True, start_method="fork"
     )
     end = time.monotonic() + seconds
     while not context.join(timeout=0.1):
@@ -28,7 +34,6 @@ def run_ranks(function, num_ranks, folder, seconds=PROCESS_SECONDS):
             for process in context.processes:
                 process.kill()
             pytest.fail(f"{num_ranks} processes were not done after {seconds} s")
-    return [torch.load(folder / f"{rank}.pt", weights_only=True) for rank in range(num_ranks)]
 
 
 def _work(rank, function, num_ranks, folder):

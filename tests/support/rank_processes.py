@@ -10,9 +10,11 @@ import time
 import traceback
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 
+from support.persistent_ranks import call
 from support.waiting import PROCESS_SECONDS
 
 
@@ -36,7 +38,7 @@ class Outcome:
 def run_as_torchrun(
     function, num_ranks, folder, *, seconds=PROCESS_SECONDS, meanwhile=None, start_method="fork"
 ):
-    """Call ``function(rank)`` in forked processes with the environment of ``torchrun``; the outcome of every rank.
+    """Call ``function(rank)`` in processes with the environment of ``torchrun``; the outcome of every rank.
 
     Args:
         function: Trains.
@@ -47,12 +49,14 @@ def run_as_torchrun(
         start_method: ``spawn`` where this process has initialized CUDA.
     """
     with reserved_port() as port:
+        work = partial(_work, function, num_ranks=num_ranks, port=port, folder=folder)
+        is_undisturbed = (meanwhile, seconds, start_method) == (None, PROCESS_SECONDS, "fork")
+        if is_undisturbed and (replies := call(work, num_ranks, end_on_error=False)):
+            return [_outcome(folder, rank, reply.exit_code) for rank, reply in replies.items()]
         context = multiprocessing.get_context(start_method)
         ready = context.Barrier(num_ranks)
         processes = [
-            context.Process(
-                target=_work, args=(function, rank, num_ranks, port, folder, ready), daemon=True
-            )
+            context.Process(target=_process, args=(work, rank, ready), daemon=True)
             for rank in range(num_ranks)
         ]
         begin = time.monotonic()
@@ -65,16 +69,22 @@ def run_as_torchrun(
             if process.is_alive():
                 os.kill(process.pid, signal.SIGKILL)
                 process.join()
-    return [_outcome(folder, rank, process) for rank, process in enumerate(processes)]
+    return [_outcome(folder, rank, process.exitcode) for rank, process in enumerate(processes)]
 
 
-def _outcome(folder, rank, process):
+def _outcome(folder, rank, exit_code):
     file = folder / f"outcome.{rank}"
     saved = torch.load(file, weights_only=False) if file.exists() else ("", float("nan"), None)
-    return Outcome(*saved, process.exitcode)
+    return Outcome(*saved, exit_code)
 
 
-def _work(function, rank, num_ranks, port, folder, ready):
+def _process(work, rank, ready):
+    ready.wait()  # or slow forks would count against the short timeout of a drill
+    work(rank)
+    os._exit(0)
+
+
+def _work(function, rank, num_ranks, port, folder):
     os.environ |= {
         "RANK": str(rank),
         "LOCAL_RANK": str(rank),
@@ -87,7 +97,6 @@ def _work(function, rank, num_ranks, port, folder, ready):
         "TORCHELASTIC_RESTART_COUNT": "0",
         "TORCHELASTIC_MAX_RESTARTS": "0",
     }
-    ready.wait()  # or slow forks would count against the short timeout of a drill
     begin, error, result = time.monotonic(), "", None
     try:
         result = function(rank)
@@ -95,7 +104,8 @@ def _work(function, rank, num_ranks, port, folder, ready):
         traceback.print_exc()
         error = f"{type(failure).__name__}: {failure}"
     torch.save((error, time.monotonic() - begin, result), folder / f"outcome.{rank}")
-    os._exit(1 if error else 0)  # without waiting for the threads of gloo, as a crash does
+    if error:
+        os._exit(1)  # without waiting for the threads of gloo, as a crash does
 
 
 @contextmanager
@@ -105,10 +115,3 @@ def reserved_port():
         holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         holder.bind(("127.0.0.1", 0))
         yield holder.getsockname()[1]
-
-
-def free_port():
-    """A port that nobody listens on."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]

@@ -226,10 +226,10 @@ def resumed(make, folder):
     return {"weights": found["weights"], "saved": saved}
 
 
-def everything(folder, port, rank):
+def everything(folder, rank):
     """Make all trainings on this rank."""
     run, found = partial(train, folder=folder), {}
-    with torchrun(rank, dist.get_world_size(), port), warnings.catch_warnings():
+    with torchrun(rank, dist.get_world_size()), warnings.catch_warnings():
         warnings.simplefilter("ignore")
         warnings.filterwarnings("error", module="lightning_sgd")
         for name, make in OPTIMIZERS.items():

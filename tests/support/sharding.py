@@ -135,10 +135,10 @@ class ShardedRegression(Regression):
 
 
 @contextmanager
-def torchrun(rank, num_ranks, port):
-    """The environment that Lightning takes for torchrun's; the process group is there already."""
+def torchrun(rank, num_ranks):
+    """The environment that Lightning takes for torchrun's; the process group exists, so no port is opened."""
     own = {"RANK": rank, "LOCAL_RANK": rank, "GROUP_RANK": 0, "WORLD_SIZE": num_ranks}
-    own |= {"LOCAL_WORLD_SIZE": num_ranks, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
+    own |= {"LOCAL_WORLD_SIZE": num_ranks, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": 0}
     own |= {"TORCHELASTIC_RUN_ID": "test", "TORCHELASTIC_RESTART_COUNT": 0}
     own |= {"TORCHELASTIC_MAX_RESTARTS": 0}
     with mock.patch.dict(os.environ, {key: str(value) for key, value in own.items()}):

@@ -6,6 +6,7 @@ import copyreg
 import logging
 import pickle
 import random
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,8 @@ from lightning.pytorch import Callback
 from lightning.pytorch.loggers.logger import Logger
 from lightning.pytorch.utilities.rank_zero import rank_zero_only
 from torch.utils._pytree import tree_leaves
+
+from support.persistent_ranks import on_every_rank
 
 NOT_WATCHED = {"on_exception", "on_save_checkpoint", "on_load_checkpoint"}
 HOOKS = [name for name in vars(Callback) if name.startswith("on_") and name not in NOT_WATCHED]
@@ -198,11 +201,23 @@ class Lines(logging.Handler):
         num_batches = sum(hook == "on_train_batch_end" for hook, _ in self.record.trace)
         self.record.lines.append((num_batches, record.getMessage()))
 
-    def __enter__(self):
-        self.logger.addHandler(self)
+    def __reduce__(self):
+        return type(self), (self.record,)
 
-    def __exit__(self, *_):
-        self.logger.removeHandler(self)
+    @contextmanager
+    def _attached(self):
+        self.logger.addHandler(self)
+        try:
+            yield
+        finally:
+            self.logger.removeHandler(self)
+
+    def __enter__(self):
+        self._context = on_every_rank(self._attached)
+        self._context.__enter__()
+
+    def __exit__(self, *error):
+        self._context.__exit__(*error)
 
 
 def differences(a, b, place=""):

@@ -69,7 +69,6 @@ def run_beta(trainer):
 @pytest.mark.parametrize("num_workers", [0, 2])
 @pytest.mark.parametrize("batch_format", ["tuple", "dict"])
 @pytest.mark.parametrize("collate", [by_norm, without_class_two])
-@pytest.mark.slow
 def test_every_sample_has_its_own_score_and_weight(tmp_path, collate, batch_format, num_workers):
     callback = quiet(score="loss", beta=1.0, uniform_mix=0.5, half_life=None, stratified=False)
     data = loader(batch_format, collate_fn=collate, num_workers=num_workers)

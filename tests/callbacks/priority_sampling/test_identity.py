@@ -18,7 +18,6 @@ from support.priority_training import (
     quiet,
 )
 from support.processes import run_ranks
-from support.rank_processes import free_port
 from support.sharding import torchrun
 from support.training import trainer
 from torch.overrides import _get_current_function_mode
@@ -147,7 +146,6 @@ def test_random_augmentation_is_not_other_data(tmp_path, generator):
 
 
 @pytest.mark.ranks
-@pytest.mark.slow
 def test_refresh_and_monitors_on_data_that_only_workers_can_read(tmp_path):
     def trained(*others):
         callback, data = scoring(refresh_every_n_epochs=1), OpenedInWorkers(Clusters()).loader(B)
@@ -211,9 +209,9 @@ def reload(folder, module, callback, **settings):
     return callback.run.sampler.table
 
 
-def reload_on_a_rank(folder, port, rank):
+def reload_on_a_rank(folder, rank):
     run, tables = partial(reload, folder, devices=2, strategy="ddp"), []
-    with torchrun(rank, 2, port), warnings.catch_warnings():
+    with torchrun(rank, 2), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "PrioritySampling starts with new scores")
         for shifts in [(0, 0), (1, 1), (1, 0), (0, 1)]:
             table = run(module := Reloading(shifts[rank]), callback := scoring())
@@ -227,9 +225,8 @@ def reload_on_a_rank(folder, port, rank):
 
 
 @pytest.mark.ranks
-@pytest.mark.slow
 def test_ranks_trace_their_own_rows_and_reset_together(tmp_path):
-    tables = run_ranks(partial(reload_on_a_rank, tmp_path, free_port()), 2, tmp_path)
+    tables = run_ranks(partial(reload_on_a_rank, tmp_path), 2, tmp_path)
     torch.testing.assert_close(*tables, rtol=0, atol=0, equal_nan=True)
 
 

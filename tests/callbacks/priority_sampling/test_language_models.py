@@ -15,8 +15,6 @@ from torch.utils.data import DataLoader
 
 from lightning_sgd import LocalSGDStrategy, Presampling
 
-pytestmark = pytest.mark.slow
-
 SEQUENCES = token_sequences(8)
 fit = partial(priority_training.fit, watch=False)
 

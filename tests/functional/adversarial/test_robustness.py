@@ -71,7 +71,6 @@ def test_separation_by_hand(norm, expected):
     assert separation_margin(x, norm=norm) == pytest.approx(0.1)
 
 
-@pytest.mark.slow
 def test_separation_of_the_digits():
     from lightning_sgd.data.digits import _load_digits
 

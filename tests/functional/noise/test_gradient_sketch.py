@@ -20,7 +20,6 @@ def vectors(kind, size=333):
     return x, x + 0.5 * y
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["random", "parallel blocks"])
 def test_norms_and_inner_products_have_no_bias_and_the_variance_of_the_formula(kind):
     # Over seeds, because a bias of one sketch cannot be seen in it.
@@ -87,7 +86,6 @@ def test_small_parameters_are_kept_and_narrow_types_are_added_up_in_float32():
     assert row.dtype == torch.float32
 
 
-@pytest.mark.slow
 def test_there_is_no_bias_where_signs_repeat_themselves():
     # Signs of one piece are used again sixteen pieces later at the same place of a block; they must not add up.
     size, num_seeds = 40 * 2**17, 40

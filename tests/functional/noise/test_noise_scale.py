@@ -51,7 +51,6 @@ def test_it_is_the_estimate_from_a_small_and_a_large_batch():
 
 
 @pytest.mark.parametrize("m", [2, 3, 16])
-@pytest.mark.slow
 def test_estimates_have_no_bias(m):
     generator, num = torch.Generator().manual_seed(0), 3000
     looks = [gradient_noise(draw(m, generator, MEAN, DEVIATIONS, 8), 8) for _ in range(num)]
@@ -64,7 +63,6 @@ def test_estimates_have_no_bias(m):
             assert values.var() * 0.9 < claimed < values.var() * {3: 2.5, 16: 1.25}[m]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("m", "num_looks"), [(32, 1), (16, 8), (4, 30), (2, 60)])
 def test_the_interval_holds_the_truth_as_often_as_it_says(m, num_looks):
     generator, num, hits = torch.Generator().manual_seed(1), 300, 0

@@ -32,7 +32,6 @@ def normal(*shape, seed=0):
 
 
 @pytest.mark.parametrize("alpha", [0.8, 1.0, 1.2, 1.5, 1.8, 2.0])
-@pytest.mark.slow
 def test_quantiles_and_characteristic_function(alpha):
     x = stable(alpha, 2**20, seed=3)
     assert ecf_tail_index(x) == pytest.approx(alpha, abs=0.01)

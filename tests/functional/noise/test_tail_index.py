@@ -127,7 +127,6 @@ def test_products_of_magnitudes_may_leave_the_range(scale):
 
 
 @pytest.mark.parametrize("alpha", [0.8, 1.2, 1.5, 1.8, 2.0])
-@pytest.mark.slow
 def test_the_stated_error_covers_the_truth(alpha):
     # 200 seeds: 95 % within 1.96 standard errors, give or take.
     rows = stable(alpha, (200, 2**14), seed=7)
@@ -139,7 +138,6 @@ def test_the_stated_error_covers_the_truth(alpha):
         assert 0.85 < ratio < 1.15
 
 
-@pytest.mark.slow
 def test_the_error_allows_for_dependence_within_blocks():
     # Every sample sixteen times over: sixteen times fewer samples, whatever their number says.
     x = normal(200, 2**10)
@@ -148,7 +146,6 @@ def test_the_error_allows_for_dependence_within_blocks():
     assert np.mean([r.standard_error for r in errors]) == pytest.approx(spread, rel=0.15)
 
 
-@pytest.mark.slow
 def test_every_column_is_a_sequence_of_its_own():
     # Scales between columns differ by thousands, and half of the columns are dead.
     x = stable(1.5, (64, 4000)) * normal(4000, seed=1).mul(3).exp()

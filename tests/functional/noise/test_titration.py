@@ -173,7 +173,6 @@ def test_intervals_by_class_are_those_of_a_binomial_where_every_probe_is_drawn_o
     assert found.curve(settings).class_shares == pytest.approx(shares.mean(dim=0).tolist())
 
 
-@pytest.mark.slow
 def test_the_interval_covers_the_share_of_many_probes():
     def share(probes, seed):
         return titration_curve(lambda x: 3 * x + torch.tensor([1.0, 0, 0]), probes, seed=seed)

@@ -91,7 +91,6 @@ def test_blocks_make_no_difference(monkeypatch, kind):
             found.parts[-1].state_dict()
 
 
-@pytest.mark.slow
 def test_a_long_training_in_float32_is_followed_to_its_end():
     # One by one, the last hundred thousand models of a million would leave no trace.
     num, mean, exact = 400_000, RunningMean([torch.ones(8)]), torch.zeros(8, dtype=torch.float64)

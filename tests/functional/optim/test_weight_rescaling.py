@@ -146,7 +146,6 @@ def test_after_a_reset_the_next_step_is_the_first(name):
     torch.testing.assert_close(*params)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("momentum", "norm", "angle"), [(0.0, 1.4953, 0.04472), (0.9, 2.6591, 0.03244)]
 )

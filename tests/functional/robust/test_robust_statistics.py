@@ -20,7 +20,6 @@ from lightning_sgd.functional.robust.robust_statistics import (
 NUMBERS = st.floats(-1e6, 1e6) | st.sampled_from([float("nan"), float("inf"), -float("inf")])
 
 
-@pytest.mark.slow
 @given(st.lists(st.lists(NUMBERS, min_size=3, max_size=3), min_size=1, max_size=6))
 def test_the_median_is_numpys_of_the_finite_numbers(rows):
     ours = finite_median(torch.tensor(rows, dtype=torch.float64))

@@ -49,7 +49,6 @@ def test_factors_are_paired_by_name_and_shape(shapes, expected):
     assert [(pair.shape, pair.rank) for pair in pair_factors(shapes)] == expected
 
 
-@pytest.mark.slow
 def test_updates_are_those_that_peft_merges():
     import peft
 
@@ -88,7 +87,6 @@ def test_a_parametrization_leaves_its_base_frozen():
     assert torch.equal(update.read(), torch.full((9, 8), 2.0))
 
 
-@pytest.mark.slow
 def test_rows_of_conv1d_are_outputs_and_tied_weights_count_once():
     model = tiny_gpt2(lora_rank=None)
     found = find_weight_matrices(model, include=["*"])

@@ -47,7 +47,6 @@ def test_of_random_matrices(rows, columns, exponent, seed):
     check(matrix, extreme_norms([matrix])[0])
 
 
-@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(
     gap=st.sampled_from([0.0, 1e-6, 1e-4, 1e-3, 1e-2, 0.1]),

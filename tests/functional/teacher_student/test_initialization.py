@@ -27,7 +27,6 @@ def test_teachers_are_unit_vectors_at_a_distance():
     assert cosines.fill_diagonal_(0).max() <= math.cos(0.9)
 
 
-@pytest.mark.slow
 def test_too_many_teachers_are_refused():
     with pytest.raises(ValueError, match="`separation` to be an angle achievable for 4 vec"):
         make_teacher(2, 4, 1.0, seeded())

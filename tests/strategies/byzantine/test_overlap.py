@@ -299,6 +299,7 @@ def test_only_a_changed_bucket_costs_more_bytes(ranks):
             assert seen[name]["bytes"] == seen[name]["counted"] == expected
 
 
+@pytest.mark.drill
 @pytest.mark.parametrize("fault", ["raises", "stands still", "announces what it never sends"])
 def test_a_rank_that_fails_between_buckets_ends_the_others_in_time(tmp_path, fault):
     def fail(_):

@@ -143,7 +143,6 @@ def test_the_mean_fails_under_attack(tmp_path, name):
     assert train_under(DRILLS[name], Mean(0), tmp_path) < 0.5
 
 
-@pytest.mark.slow
 def test_64_workers_on_one_device(tmp_path):
     # A quarter of the micro-batches of every step sends five times the mean of the others, backwards.
     def reached(rule, folder):

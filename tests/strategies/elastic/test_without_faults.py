@@ -138,6 +138,7 @@ def test_early_stopping_agrees(job):
     assert_identical(first, second)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("stop", [14, 30])
 def test_resumes_exactly(job, stop):
     """Also from the checkpoint of a last step, whose final average must not enter the longer run."""

@@ -27,6 +27,7 @@ from lightning_sgd.strategies._base.checkpoint_format import KEY
 from lightning_sgd.strategies.hogwild import shared_memory
 
 pytestmark = [
+    pytest.mark.drill,
     pytest.mark.ranks,
     # Lightning looks for an earlier checkpoint of this kind.
     pytest.mark.filterwarnings("ignore:.*was called without a model:UserWarning"),

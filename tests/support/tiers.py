@@ -1,0 +1,156 @@
+"""Which cases are ``slow``, which are ``core``, and which belong to a method."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import re
+from collections import defaultdict
+from functools import cache
+from pathlib import Path
+from statistics import fmean
+
+import pytest
+
+import lightning_sgd
+from lightning_sgd.catalogue import CATALOGUE
+from support.persistent_ranks import pool
+
+ROOT = Path(__file__).resolve().parents[2]
+SLOW = ROOT / "tests" / "slow.txt"
+SLOW_SECONDS = 0.2
+"""Mean CPU time per case from which a test is slow."""
+NAME_EVERY_METHOD = {"devices", "sentences", "settings"}
+"""Support modules whose import says nothing about a test's subject."""
+
+
+def function_id(nodeid):
+    return nodeid.partition("[")[0]
+
+
+def oracles(method):
+    """The tests that a method's results page lists beside the paper's equations."""
+    page = (ROOT / f"docs/experiments/{method.key}.md").read_text(encoding="utf-8")
+    for path, names in re.findall(r"\| `(tests/\S+)`, (.+) \|$", page, re.MULTILINE):
+        yield from (f"{path}::{name}" for name in re.findall(r"`(\w+)`", names))
+
+
+def mark_tiers(items):
+    """Mark the recorded tests ``slow``, and the quick tests and the oracles ``core``."""
+    slow = {line.split()[1] for line in SLOW.read_text(encoding="utf-8").splitlines()}
+    core = {test for method in CATALOGUE for test in oracles(method)}
+    for item in items:
+        test = function_id(item.nodeid)
+        if test in slow:
+            item.add_marker(pytest.mark.slow)
+        if test in core or not (test in slow or item.get_closest_marker("ranks")):
+            item.add_marker(pytest.mark.core)
+
+
+def cpu_seconds():
+    """CPU time of this process, of its finished children and of its persistent ranks."""
+    return sum(os.times()[:4]) + pool.cpu_seconds
+
+
+class DurationWriter:
+    """The plug-in behind ``--write-durations``. Tests that did not run keep their line."""
+
+    def __init__(self):
+        self.seconds = defaultdict(list)
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_makereport(self, call):
+        if call.when == "teardown":
+            report = yield
+            report.cpu_seconds = cpu_seconds() - self.start
+            return report
+        return (yield)
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_protocol(self):
+        self.start = cpu_seconds()
+        return (yield)
+
+    def pytest_runtest_logreport(self, report):
+        if report.when == "teardown" and "ranks" not in report.keywords:
+            self.seconds[function_id(report.nodeid)].append(report.cpu_seconds)
+
+    def pytest_sessionfinish(self, session):
+        if hasattr(session.config, "workerinput"):
+            return
+        lines = map(str.split, SLOW.read_text(encoding="utf-8").splitlines())
+        means = {test: float(seconds) for seconds, test in lines}
+        means |= {test: fmean(seconds) for test, seconds in self.seconds.items()}
+        slow = (f"{x:.1f} {test}\n" for test, x in sorted(means.items()) if x >= SLOW_SECONDS)
+        SLOW.write_text("".join(slow), encoding="utf-8")
+
+
+def methods_of(item):
+    """The keys of the methods that a case tests.
+
+    A case whose parameters name plug-ins tests those, and the methods in its function and file name. Any other case
+    tests whatever its file, or a support module that the file imports, names.
+    """
+    own = _named_in(item.path.relative_to(ROOT).as_posix(), _keys())
+    parameters = item.callspec.id if hasattr(item, "callspec") else ""
+    if chosen := _named_in(parameters, _keys()) | _named_in(parameters, _symbols()):
+        return own | chosen | _methods_of_function(item.function)
+    return own | _methods_of_file(item.path)
+
+
+def _named_in(text, patterns):
+    return {key for key, pattern in patterns.items() if pattern.search(text)}
+
+
+@cache
+def _keys():
+    """``local_sgd`` is no part of ``overlap_local_sgd``."""
+    keys = [method.key for method in CATALOGUE]
+
+    def pattern(key):
+        prefixes = (x.removesuffix(key) for x in keys if x != key and x.endswith(key))
+        return re.compile("".join(f"(?<!{x})" for x in ("[a-z]", *prefixes)) + f"{key}(?![a-z])")
+
+    return {key: pattern(key) for key in keys}
+
+
+@cache
+def _symbols():
+    """Each method's public names, and the modules of its adapters and functional core."""
+
+    def pattern(method):
+        adapters = (getattr(lightning_sgd, plugin.name).__module__ for plugin in method.plugins)
+        modules = {".".join(module.split(".")[:3]) for module in adapters}
+        names = (*method.symbols, *modules, f"lightning_sgd.functional.{method.core}")
+        return re.compile(rf"\b(?:{'|'.join(map(re.escape, names))})\b")
+
+    return {method.key: pattern(method) for method in CATALOGUE}
+
+
+@cache
+def _functional_imports():
+    """The modules of ``functional`` that each method's adapters import."""
+
+    def pattern(method):
+        files = {Path(inspect.getfile(getattr(lightning_sgd, x.name))) for x in method.plugins}
+        files |= {each for x in files if x.stem == x.parent.name for each in x.parent.glob("*.py")}
+        text = "".join(file.read_text(encoding="utf-8") for file in files)
+        modules = {method.core, *re.findall(r"lightning_sgd\.functional\.(\w+\.\w+)", text)}
+        return re.compile(rf"functional\.(?:{'|'.join(modules)})\b")
+
+    return {method.key: pattern(method) for method in CATALOGUE}
+
+
+@cache
+def _methods_of_function(function):
+    return _named_in(inspect.getsource(function), _symbols())
+
+
+@cache
+def _methods_of_file(path):
+    text = path.read_text(encoding="utf-8")
+    is_functional = path.is_relative_to(ROOT / "tests" / "functional")
+    found = _named_in(text, _functional_imports()) if is_functional else set()
+    for name in set(re.findall(r"from support\.(\w+) import", text)) - NAME_EVERY_METHOD:
+        text += (ROOT / "tests" / "support" / f"{name}.py").read_text(encoding="utf-8")
+    return found | _named_in(text, _symbols())

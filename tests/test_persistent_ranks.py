@@ -1,0 +1,58 @@
+"""Persistent ranks are reused only where a test cannot tell them from forks."""
+
+from __future__ import annotations
+
+import os
+from unittest import mock
+
+import pytest
+import torch
+from support import training
+from support.processes import run_ranks
+from support.rank_processes import run_as_torchrun
+
+pytestmark = pytest.mark.ranks
+
+
+@pytest.fixture
+def run(tmp_path_factory):
+    return lambda function: run_ranks(function, 2, tmp_path_factory.mktemp("ranks"))
+
+
+def process_id(rank):
+    return os.getpid()
+
+
+def test_ranks_are_reused_with_the_present_environment_and_rng_state(run):
+    first = run(process_id)
+    os.environ["SUBJECT"] = "new"
+    torch.manual_seed(7)
+    found = run(lambda _: (os.getpid(), os.environ["SUBJECT"], float(torch.rand(()))))
+    expected = float(torch.rand(()))
+    assert found == [(pid, "new", expected) for pid in first]
+
+
+@pytest.mark.drill
+def test_a_drill_has_fresh_ranks(run):
+    assert not set(run(process_id)) & set(run(process_id))
+
+
+def test_a_patch_in_the_test_reaches_the_ranks(run):
+    with mock.patch.object(training, "NUM_BATCHES", 3):
+        assert run(lambda _: training.NUM_BATCHES) == [3, 3]
+
+
+def test_a_patch_on_a_rank_does_not_reach_the_next_run(run):
+    run(lambda _: setattr(training.Regression, "forward", None))
+    assert run(lambda _: callable(training.Regression.forward)) == [True, True]
+
+
+def test_failures_are_reported_as_from_forks(run):
+    with pytest.raises(torch.multiprocessing.ProcessRaisedException, match="ZeroDivisionError"):
+        run(lambda rank: 1 / rank)
+
+
+def test_exit_codes_are_reported_as_from_forks(tmp_path):
+    failed, passed = run_as_torchrun(lambda rank: 1 / rank, 2, tmp_path)
+    assert (failed.exit_code, failed.error) == (1, "ZeroDivisionError: division by zero")
+    assert (passed.exit_code, passed.result) == (0, 1.0)
