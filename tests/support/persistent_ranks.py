@@ -2,8 +2,8 @@
 
 A job reaches them pickled, with the environment, working directory, warning filters and RNG states that a fork would
 inherit. Whenever that could differ from a fork, :func:`call` declines and the caller forks: in a test marked ``drill``,
-while anything in ``WATCHED`` is patched or warnings are recorded, or if the job cannot be pickled. A rank that fails, or
-leaves a patch behind, is replaced.
+while anything in ``WATCHED`` is patched or warnings are recorded, or if the job cannot be pickled. A rank that fails,
+or leaves a patch behind, is replaced.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from importlib import import_module
 from multiprocessing.connection import Pipe, wait
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from unittest import mock
 
 import cloudpickle
@@ -61,7 +61,7 @@ class Namespaces:
         self.saved = [(owner, dict(vars(owner))) for owner in (*modules, *classes)]
 
     def changes(self):
-        """The attributes that were set or deleted since, apart from imports of submodules."""
+        """The attributes that were set or deleted since."""
         found = set()
         for owner, saved in self.saved:
             now = vars(owner)
@@ -69,10 +69,17 @@ class Namespaces:
                 if now == saved:
                     continue
             for name in (now.keys() | saved.keys()) - CACHES:
-                is_import = name not in saved and isinstance(now[name], type(sys))
-                if now.get(name, self) is not saved.get(name, self) and not is_import:
+                value = now.get(name, self)
+                if value is not saved.get(name, self) and not _is_lazy_setup(name, value):
                     found.add((owner, name))
         return found
+
+
+def _is_lazy_setup(name, value):
+    """An import of a submodule, or the wrapper that torch puts around ``step`` with the first optimizer of a class."""
+    return isinstance(value, ModuleType) or (
+        name == "step" and getattr(value, "hooked", None) is True
+    )
 
 
 @dataclass

@@ -44,5 +44,6 @@ def _work(rank, function, num_ranks, folder):
         world_size=num_ranks,
         timeout=HANG_TIMEOUT,
     )
+    dist.barrier()  # or a rank could be done while another still connects to it
     torch.save(function(rank), folder / f"{rank}.pt")
     dist.destroy_process_group()
