@@ -13,10 +13,11 @@ from torch import Tensor
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
+from lightning_sgd._tensors.batches import has_plain_batches, loader_batch_size
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector, GradientSource
 from lightning_sgd.callbacks._monitoring.gradient_monitor import GradientMonitor
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
-from lightning_sgd.data.effective_batch import effective_batch_size
+from lightning_sgd.data.effective_batch import samples_per_step
 from lightning_sgd.functional.noise.gradient_sample import GradientSample
 from lightning_sgd.functional.noise.noise_scale import (
     GradientNoise,
@@ -27,12 +28,16 @@ from lightning_sgd.functional.noise.noise_scale import (
     steps_ratio,
     weighted_noise,
 )
+from lightning_sgd.sampling.priority_loader import PriorityDataLoader
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
 BLUE, ORANGE, GREY = "#0072B2", "#D55E00", "#555555"
+CLOSE = 3.0
+"""Largest ratio between a noise scale and a batch size that are called close."""
+UNCERTAIN = ". That is too uncertain to recommend a batch size."
 
 
 @check_arguments
@@ -164,7 +169,7 @@ class CriticalBatchSizeMonitor(GradientMonitor):
         sample = self.collector.sample(trainer, pl_module, budget=self)
         if sample is None or len(sample.rows) < 2:
             return {}
-        self.batch_of_step = _batch_of_step(trainer)
+        self.batch_of_step = self._batch_of_step(trainer, sample)
         self._advance_window(sample)
         values = self._record(sample)
         for name, part in sample.layers.items() if self.log_layers else ():
@@ -185,8 +190,11 @@ class CriticalBatchSizeMonitor(GradientMonitor):
         # The noise scale of the initial weights is far below that of later steps.
         if times[0] == 0 and len(times) < ENOUGH_LOOKS:
             return f"{found}."
-        more = f" For an upper bound, {self.more_gradients()}." if math.isinf(scale.high) else ""
-        return f"{found}{recommend_batch_size(scale, self.batch_of_step)}{more}"
+        advice = recommend_batch_size(scale, self.batch_of_step)
+        if math.isinf(scale.high) or advice == UNCERTAIN:
+            aim = "an upper bound" if math.isinf(scale.high) else "a narrower interval"
+            advice += f" For {aim}, {self.more_gradients()}."
+        return f"{found}{advice}"
 
     def plot(self) -> Figure:
         """Draw the noise scale over time, and the cost of a batch size in steps and in samples.
@@ -249,13 +257,17 @@ class CriticalBatchSizeMonitor(GradientMonitor):
         looks.append(noise)
         return noise_scale(weighted_noise(looks))
 
-
-def _batch_of_step(trainer: Trainer) -> int | None:
-    """Return the samples of an optimizer step; ``None`` with several loaders, or if the loader does not tell."""
-    try:
-        return effective_batch_size(trainer)
-    except ValueError:
-        return None
+    def _batch_of_step(self, trainer: Trainer, sample: GradientSample) -> int:
+        """Return the samples of an optimizer step, from the size of the batches that were measured."""
+        size, loader = sample.batch_size, trainer.train_dataloader
+        declared = loader_batch_size(loader) or 1
+        # Extra batches may have a size of their own, and the batches of a step may be incomplete.
+        is_collated = has_plain_batches(loader) or isinstance(loader, PriorityDataLoader)
+        if is_collated and (declared > 1 or self.collector.batch_size):
+            return samples_per_step(trainer, declared)
+        if self.collector.source == "ranks":  # a gradient is the mean over a rank's micro-batches
+            return samples_per_step(trainer, size) // trainer.accumulate_grad_batches
+        return samples_per_step(trainer, size)
 
 
 def describe_noise_scale(scale: NoiseScale, times: Sequence[int]) -> str:
@@ -287,12 +299,10 @@ def recommend_batch_size(scale: NoiseScale, batch_size: int | None) -> str:
     """
     is_unbounded = math.isinf(scale.high) and batch_size is not None and scale.low <= batch_size
     if batch_size is None or is_unbounded or math.isnan(scale.value):
-        return (
-            ". That is too uncertain to recommend a batch size."
-            if batch_size
-            else ". Batch sizes up to about that value are efficient."
-        )
+        return UNCERTAIN if batch_size else ". Batch sizes up to about that value are efficient."
     if scale.low <= batch_size <= scale.high:
+        if not 1 / CLOSE <= scale.value / batch_size <= CLOSE:
+            return UNCERTAIN
         doubled = _price(scale, batch_size, 2 * batch_size, "twice the batch")
         return f", close to the batch size of {batch_size}, which is a good compromise: {doubled}."
     if batch_size < scale.low:

@@ -11,6 +11,7 @@ import pytest
 import torch
 from lightning.pytorch import LightningModule
 from torch.nn.utils.rnn import pack_sequence, unpack_sequence
+from torch.utils.data import BatchSampler, DataLoader
 
 from lightning_sgd._tensors import batches
 from lightning_sgd.callbacks.tangent_kernel_monitor.samples import pose_problem
@@ -77,14 +78,46 @@ def test_containers_are_read_and_rebuilt_without_changing_the_original(batch):
     ],
 )
 def test_batch_size(batch, size):
-    assert batches.batch_size_of(batch, fallback=99) == size
+    assert batches.batch_size_of(batch, loader_of(99)) == size
 
 
-@pytest.mark.parametrize("batch", [object(), (X.T, Y)], ids=["opaque", "time first"])
-def test_an_unknown_batch_size_is_an_error(batch):
-    assert batches.batch_size_of(batch, fallback=4) == 4
-    with pytest.raises(ValueError, match="Set `batch_size`"):
-        batches.batch_size_of(batch)
+class Wrapper(DataLoader):
+    """Iterates over something else, so that its own `batch_size` proves nothing."""
+
+    def __iter__(self):
+        return iter(self.dataset)
+
+
+def loader_of(size, kind=DataLoader):
+    return kind(range(99), size)
+
+
+def graphs(num):
+    return {"x": torch.ones(90, 3), "owner": torch.ones(90), "edges": X.T[:2], "y": torch.ones(num)}
+
+
+@pytest.mark.parametrize(
+    ("batch", "loader", "size"),
+    [
+        (object(), loader_of(4), 4),
+        (object(), None, None),
+        ((X.T, Y), loader_of(4), 4),
+        ((X.T, Y), None, None),
+        ((torch.ones(3, 8, 2), torch.ones(3, 8)), loader_of(8), 8),
+        (graphs(16), loader_of(16), 16),
+        (graphs(5), loader_of(16), 5),
+        (graphs(1), loader_of(1), 1),
+        (graphs(90), loader_of(16), 16),
+        (graphs(16), loader_of(None), None),
+        (graphs(16), loader_of(1, Wrapper), None),
+        (SimpleNamespace(**graphs(90), num_graphs=7), None, 7),
+        ((X, Y, X[:1]), loader_of(1, Wrapper), 4),
+        ((X, Y), loader_of(3, Wrapper), None),
+        (graphs(8), DataLoader(Y, None, sampler=BatchSampler(Y, 8, False)), 8),
+    ],
+)
+def test_declared_and_actual_batch_sizes_are_reconciled(batch, loader, size):
+    assert batches.batch_size_of(batch, loader) == size
 
 
 def test_rows_of_packed_sequences_and_strings():

@@ -28,7 +28,12 @@ from torch.utils.data import (
 from lightning_sgd._lightning.modules import before_batch_transfer
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._run.random_states import random_states, set_random_states
-from lightning_sgd._tensors.batches import clone_batch, loader_batch_size, loss_of
+from lightning_sgd._tensors.batches import (
+    clone_batch,
+    has_plain_batches,
+    loader_batch_size,
+    loss_of,
+)
 from lightning_sgd._tensors.devices import seed_torch, to_host
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._monitoring.module_state import iterator_in, module_state_kept
@@ -53,9 +58,8 @@ def obstacle_to_extra_batches(
     trainer: Trainer,
     pl_module: LightningModule,
     loss_fn: LossFunction | None,
-    batch_size: int | None = None,
 ) -> str | None:
-    """Return the reason why batches cannot be drawn or have no known loss; ``None`` if there is none."""
+    """Return why batches cannot be drawn or have no known loss, with a remedy; ``None`` if there is none."""
     if loss_fn is None and not pl_module.automatic_optimization:
         return "manual optimization requires `loss_fn`"
     takes_iterator = is_param_in_hook_signature(
@@ -66,10 +70,6 @@ def obstacle_to_extra_batches(
     loader = trainer.train_dataloader
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
         return "batches can be drawn from a single DataLoader with a map-style data set only"
-    is_other = batch_size is not None and batch_size != loader_batch_size(loader)
-    is_plain = isinstance(loader, PriorityDataLoader) or _has_plain_batches(loader)
-    if is_other and not (is_plain or draws_from_all_rows(trainer, loader)):
-        return f"the data loader builds its own batches, so `batch_size` cannot be {batch_size}"
     kind = iterator_in(pl_module) if loss_fn is None else None
     if kind is not None:
         return f"the module holds a {kind}, which an extra pass would advance irreversibly"
@@ -83,7 +83,7 @@ def draws_from_all_rows(trainer: Trainer, loader: DataLoader[Any]) -> bool:
     sampler, dataset = _sampler(loader), _sized(loader.dataset)
     if isinstance(loader, PriorityDataLoader) or type(sampler) is PrioritySampler:
         return True
-    if not _has_plain_batches(loader):
+    if not has_plain_batches(loader):
         return False
     if type(sampler) is DistributedSampler:
         return len(_sized(sampler.dataset)) == len(dataset)
@@ -173,7 +173,7 @@ def _iteration(trainer: Trainer, loader: DataLoader[Any], size: int | None) -> I
     # Not by assignment, which DataLoader forbids after construction.
     own = vars(clone)
     own["_iterator"], own["persistent_workers"] = None, False
-    if size is not None and _has_plain_batches(loader):
+    if size is not None and has_plain_batches(loader):
         sampler = _sampler(loader)
         is_enough = not hasattr(sampler, "__len__") or size <= len(sampler)
         own["batch_sampler"] = BatchSampler(sampler, size, drop_last=is_enough)
@@ -200,13 +200,6 @@ def _sampler(loader: DataLoader[Any]) -> Any:
 def _sized(dataset: Any) -> Any:
     """Return a data set, as something that has a length, which torch's type does not promise."""
     return dataset
-
-
-def _has_plain_batches(loader: DataLoader[Any]) -> bool:
-    """Return whether batches are groups of what the sampler yields, collated, and nothing else."""
-    kind = type(loader)
-    same = kind.__iter__ is DataLoader.__iter__ and kind._get_iterator is DataLoader._get_iterator
-    return (same or kind is ResumableDataLoader) and type(loader.batch_sampler) is BatchSampler
 
 
 def _has_worker_init(loader: DataLoader[Any]) -> bool:

@@ -18,7 +18,7 @@ from torch.nn.parameter import is_lazy
 from torch.utils.data import DataLoader
 
 from lightning_sgd._inputs.validation import expect, expect_one_of, warn_no_effect
-from lightning_sgd._tensors.batches import batch_size_of, loader_batch_size
+from lightning_sgd._tensors.batches import batch_size_of, has_plain_batches, loader_batch_size
 from lightning_sgd._tensors.devices import seed_torch
 from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.callbacks._monitoring.extra_batches import (
@@ -31,7 +31,12 @@ from lightning_sgd.callbacks._monitoring.extra_batches import (
 )
 from lightning_sgd.callbacks._monitoring.module_state import snapshot_bytes, training_devices
 from lightning_sgd.callbacks._monitoring.replicas import common_weights, ranks_agree
-from lightning_sgd.callbacks._monitoring.step_gradients import StepGradients, gather_interleaved
+from lightning_sgd.callbacks._monitoring.step_gradients import (
+    UNCOUNTED,
+    UNKNOWN,
+    StepGradients,
+    gather_interleaved,
+)
 from lightning_sgd.functional.noise.gradient_sample import (
     Columns,
     Coordinates,
@@ -151,7 +156,7 @@ class GradientCollector:
             return "the module has no trainable parameters"
         if self.steps is not None:
             return self.steps.obstacle(trainer, pl_module)
-        return obstacle_to_extra_batches(trainer, pl_module, self.loss_fn, self.batch_size)
+        return obstacle_to_extra_batches(trainer, pl_module, self.loss_fn)
 
     def describe(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return what is collected, for the start message."""
@@ -255,7 +260,8 @@ class GradientCollector:
         coordinates = self.coordinates(pl_module)
         loader: DataLoader[Any] = trainer.train_dataloader  # type: ignore[assignment]  # see `obstacle`
         size = self.batch_size or loader_batch_size(loader)
-        drawn_size = size if draws_from_all_rows(trainer, loader) else None
+        drawn_size = size if size != 1 and draws_from_all_rows(trainer, loader) else None
+        declared = size if has_plain_batches(loader) else None
         step, rank, num_ranks = trainer.global_step, trainer.global_rank, trainer.world_size
         generator = torch.Generator().manual_seed(_mixed(self.seed, step, 0))
         # For dropout and augmentation.
@@ -266,10 +272,13 @@ class GradientCollector:
 
         def fill(row: Tensor, batch: Any) -> float:
             begin = time.perf_counter()
-            num_samples = drawn_size or batch_size_of(batch, size)
+            num_samples = drawn_size or batch_size_of(batch, loader, declared)
             gradient = gradient_of(trainer, pl_module, batch, self.loss_fn)
             if gradient is not None:
-                row[:-1], row[-1] = coordinates.of(gradient), num_samples
+                row[:-1], row[-1] = (
+                    coordinates.of(gradient),
+                    num_samples or self.batch_size or UNKNOWN,
+                )
             row[-1].item()  # waits for the device
             return time.perf_counter() - begin
 
@@ -292,10 +301,15 @@ class GradientCollector:
         rows, sizes = table[:, :-1], table[:, -1]
         found, counts = sizes[sizes.isfinite()].unique(return_counts=True)
         size = int(found[counts.argmax()]) if len(found) else 0
-        sample = GradientSample(rows[sizes == size], size, coordinates.layers, step).finite()
+        is_usable = size != UNKNOWN and self.batch_size in (None, size)
+        kept = rows[(sizes == size) & is_usable]
+        sample = GradientSample(kept, size, coordinates.layers, step).finite()
         reason = "its gradients are not finite" if len(found) else "the steps return no loss"
+        if len(found) and not is_usable:
+            other = f"the data loader builds batches of {size}, so `batch_size` cannot be {self.batch_size}; remove it"
+            reason = UNCOUNTED if size == UNKNOWN else other
         if len(found) and int(counts.max()) < 2:
-            reason = "no two batches have the same number of samples"
+            reason = "no two batches have the same number of samples; raise `num_batches`"
         self.trouble = None if len(sample.rows) > 1 else (step, reason)
         return sample
 

@@ -14,13 +14,19 @@ from lightning.pytorch.callbacks import GradientAccumulationScheduler
 from torch import Tensor, nn
 
 from lightning_sgd._inputs.validation import expect
-from lightning_sgd._tensors.batches import batch_size_of, loader_batch_size
+from lightning_sgd._tensors.batches import batch_size_of
 from lightning_sgd._tensors.distributed import gather
 from lightning_sgd.callbacks._monitoring.extra_batches import loss_scale
 from lightning_sgd.callbacks._monitoring.replicas import ranks_agree
 from lightning_sgd.functional.noise.gradient_sample import Columns, GradientSample, wide_dtype
 
 StepSource: TypeAlias = Literal["microbatches", "ranks"]
+
+UNKNOWN = -1
+"""Size of a batch whose samples cannot be counted."""
+UNCOUNTED = (
+    "the samples of a batch cannot be counted; set the monitor's `batch_size` to their number"
+)
 
 
 class StepGradients:
@@ -97,7 +103,7 @@ class StepGradients:
     def begin_batch(self, trainer: Trainer, batch: Any, batch_idx: int) -> None:
         """Expect the backward pass of the next micro-batch, if its step is recorded."""
         if self._hooks is not None:
-            size = batch_size_of(batch, loader_batch_size(trainer.train_dataloader))
+            size = batch_size_of(batch, trainer.train_dataloader) or UNKNOWN
             self._hooks.begin_batch(batch_idx % trainer.accumulate_grad_batches, size)
 
     def set_recording(self, is_on: bool) -> None:
@@ -131,6 +137,8 @@ class StepGradients:
         sample = sample.finite()
         is_lost = is_measured and len(sample.rows) < 2
         self.trouble = "its gradients are not finite" if is_lost else None
+        if size <= 0 and bool((sizes == UNKNOWN).any()):
+            self.trouble = f"{UNCOUNTED}, with source='extra'"
         return sample if size > 0 and len(sample.rows) > 1 else None, hooks.seconds
 
     def abandon(self) -> None:
@@ -208,7 +216,7 @@ def gather_interleaved(rows: Tensor, num_ranks: int) -> Tensor:
 
 def _mean_of_batches(rows: Tensor, sizes: Tensor) -> tuple[Tensor, Tensor, int]:
     """Return the mean row (NaN if sizes differ), the size of one micro-batch, and the number of micro-batches."""
-    num_batches = int((sizes > 0).sum())
+    num_batches = int((sizes != 0).sum())
     is_even = bool((sizes[:num_batches] == sizes[0]).all())
     mean = rows[:num_batches].mean(dim=0, keepdim=True)
     return mean if is_even else mean * torch.nan, sizes[:1], num_batches

@@ -12,13 +12,14 @@ import inspect
 from collections import Counter, UserDict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from numbers import Number
+from numbers import Integral, Number
 from typing import Any, TypeAlias
 
 import numpy as np
 from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence, pack_sequence, unpack_sequence
 from torch.utils import _pytree as pytree
+from torch.utils.data import BatchSampler, DataLoader
 
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd._tensors.devices import upload
@@ -212,25 +213,60 @@ def num_samples(batch: Any) -> int | None:
     return None
 
 
-def batch_size_of(batch: Any, fallback: int | None = None) -> int:
-    """Count the samples of a batch, or return ``fallback`` if its structure does not tell.
+def batch_size_of(batch: Any, loader: object = None, declared: int | None = None) -> int | None:
+    """Count the samples of a batch by reconciling its shapes with the size that its loader declares.
 
-    Raises:
-        ValueError: If both are unknown.
+    Args:
+        batch: The batch.
+        loader: Where it comes from.
+        declared: Replaces the loader's batch size.
+
+    Returns:
+        The number of samples, or ``None`` if the two cannot be reconciled.
+
+    Example:
+        >>> import torch
+        >>> graphs = {"nodes": torch.ones(90, 8), "owner": torch.ones(90), "y": torch.ones(4)}
+        >>> batch_size_of(graphs, DataLoader(range(8), batch_size=4)), batch_size_of(graphs)
+        (4, None)
     """
-    size = num_samples(batch) or fallback
-    if size is None:
-        raise ValueError(
-            f"Expected a known batch size, got a {type(batch).__name__} whose number of samples cannot be inferred. "
-            "Set `batch_size` on the DataLoader, or as an attribute of its batch sampler."
-        )
-    return size
+    if (lengths := packed_lengths(batch)) is not None:
+        return len(lengths)
+    for name in ("batch_size", "num_graphs"):  # as graph libraries state it
+        if isinstance(stated := getattr(batch, name, None), int):
+            return stated
+    declared = declared or loader_batch_size(loader)
+    rows = {num for _, leaf in leaves(batch) if (num := _num_rows(leaf))}
+    is_collated = has_plain_batches(loader)  # from at most `declared` samples
+    if not rows or (declared in rows and (declared != 1 or is_collated)):
+        return declared
+    if declared is None or declared == 1:  # 1 is also the default that a subclass inherits
+        rows = rows - {1} or rows  # one row may be broadcast
+        return rows.pop() if len(rows) == 1 else None
+    if is_collated and {x.shape[1:2] for x in tensors_in(batch).values()} == {(declared,)}:
+        return declared  # time first
+    if max(rows) < declared:
+        return num_samples(batch)
+    # Longer dimensions count nodes or tokens. An edge index has two rows.
+    incomplete = [num for num in rows if 2 < num < declared]
+    if len(incomplete) == 1:
+        return incomplete[0]
+    return declared if is_collated else None
 
 
 def loader_batch_size(loader: object) -> int | None:
-    """Return the size of a data loader's full batches; ``None`` if neither it nor its batch sampler declares one."""
-    sampler = getattr(loader, "batch_sampler", None)
-    return getattr(loader, "batch_size", None) or getattr(sampler, "batch_size", None)
+    """Return the size of full batches that a data loader or its samplers declare; see :func:`batch_size_of`."""
+    owners = getattr(loader, "batch_sampler", None), loader, getattr(loader, "sampler", None)
+    sizes = (getattr(owner, "batch_size", None) for owner in owners)
+    return next((int(size) for size in sizes if isinstance(size, Integral) and size), None)
+
+
+def has_plain_batches(loader: object) -> bool:
+    """Return whether batches are groups of what the sampler yields, collated, and nothing else."""
+    if not isinstance(loader, DataLoader) or type(loader.batch_sampler) is not BatchSampler:
+        return False
+    methods = type(loader).__iter__, type(loader)._get_iterator
+    return all(each.__module__.startswith(("torch.", "lightning_sgd.")) for each in methods)
 
 
 def worker_settings(loader: Any) -> dict[str, Any]:

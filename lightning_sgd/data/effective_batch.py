@@ -33,8 +33,12 @@ def effective_batch_size(trainer: Trainer) -> int:
 
             lr = base_lr * min(effective_batch_size(self.trainer), critical) / critical
     """
+    return samples_per_step(trainer, _batch_size(_only_train_loader(trainer)))
+
+
+def samples_per_step(trainer: Trainer, batch_size: int) -> int:
+    """Multiply the size of one batch by the accumulated batches and the data-parallel ranks."""
     sharding = trainer.distributed_sampler_kwargs or {"num_replicas": 1}
-    batch_size = _batch_size(_only_train_loader(trainer))
     return batch_size * trainer.accumulate_grad_batches * int(sharding["num_replicas"])
 
 
