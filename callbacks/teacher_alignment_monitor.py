@@ -142,10 +142,14 @@ class TeacherAlignmentMonitor(Monitor):
         """Find the layer."""
         super().on_fit_start(trainer, pl_module)
         refuse_flattened_model(pl_module, "TeacherAlignmentMonitor")
-        self._layer = find_layer(pl_module, self.weights)
+        with self.inferring(self.weights, self.teacher, self.teacher_ckpt):
+            self._layer = find_layer(pl_module, self.weights)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Read the reference; then take the first measurement."""
+        if self._unsupported:
+            super().on_train_start(trainer, pl_module)
+            return
         free_gathered_weights(pl_module)
         self._reference, self._source = self._read_reference(pl_module)
         inputs = self._layer.shape[1]

@@ -22,9 +22,9 @@ from lightning_sgd._tensors.shards import refuse_sharded_model
 from lightning_sgd.callbacks._monitoring.extra_batches import (
     draws_from_all_rows,
     load_samples,
+    prepare_batch,
     seed_transforms,
     side_effect_free,
-    to_device,
 )
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.forward_cost import seconds_per_sample
@@ -119,6 +119,7 @@ class TitrationMonitor(Monitor):
         "titration/lift",
     )
     has_history: ClassVar[bool] = True
+    takes_passes = True
 
     def __init__(
         self,
@@ -180,10 +181,15 @@ class TitrationMonitor(Monitor):
             evaluating(pl_module),
             trainer.precision_plugin.val_step_context(),
         ):
-            model, probes = self._probes(trainer, pl_module, loader)
+            generator = torch.Generator().manual_seed(self.settings.seed)
+            batch = self._load_batch(trainer, loader, generator)
+            with self.inferring(self.logits_fn):
+                model, probes = self._probes(pl_module, batch, generator)
+                if self.schedule.begin is None:
+                    self._announce_cost(trainer, model, probes)
+            if self._unsupported:
+                return {}
             scale, ranks = input_scale(probes), (trainer.global_rank, trainer.world_size)
-            if self.schedule.begin is None:
-                self._announce_cost(trainer, model, probes)
             num = math.ceil(len(probes) * self.size / self.num_probes)
             found = noisy_predictions(
                 model.for_rows(torch.arange(num), len(probes)),
@@ -216,17 +222,20 @@ class TitrationMonitor(Monitor):
         seconds = seconds_per_sample(model.for_rows(rows, len(probes)), probes[rows])
         self.expect_cost(trainer, seconds * len(probes) * (1 + num_noisy / trainer.world_size), 0)
 
-    def _probes(
-        self, trainer: Trainer, module: LightningModule, loader: DataLoader[Any]
-    ) -> tuple[ModelCall, Tensor]:
-        """Load the same samples on every rank and at every measurement, and bind the model to them."""
-        seed = self.settings.seed
-        seed_transforms(seed, training_devices(trainer))
-        generator = torch.Generator().manual_seed(seed)
+    def _load_batch(
+        self, trainer: Trainer, loader: DataLoader[Any], generator: torch.Generator
+    ) -> Any:
+        """Load the same samples on every rank and at every measurement."""
+        seed_transforms(self.settings.seed, training_devices(trainer))
         num_rows = len(loader.dataset)  # type: ignore[arg-type]  # map-style
         rows = torch.randperm(num_rows, generator=generator)[: self.num_probes].tolist()
         with _validating(trainer):  # batch-transfer hooks may augment in training only
-            batch = to_device(load_samples(loader, rows), trainer)
+            return prepare_batch(load_samples(loader, rows), trainer)
+
+    def _probes(
+        self, module: LightningModule, batch: Any, generator: torch.Generator
+    ) -> tuple[ModelCall, Tensor]:
+        """Return the inputs that get noise, and the model as a function of them."""
         model, inputs = classifier_for(module, batch, self.logits_fn)
         if self.probes == "noise":
             model = model.for_rows(torch.arange(self.num_probes) % len(inputs), len(inputs))
@@ -376,10 +385,11 @@ def _validation_loader(trainer: Trainer) -> DataLoader[Any] | None:
 def _obstacle(trainer: Trainer) -> str | None:
     """Return the reason why there are no samples; ``None`` if there is none."""
     loader = _validation_loader(trainer)
+    remedy = "pass a plain `DataLoader` over a map-style data set to `fit` as `val_dataloaders`"
     if loader is None:
-        return "there is no DataLoader for validation"
+        return f"there is no DataLoader for validation; {remedy}"
     if isinstance(loader.dataset, IterableDataset):
-        return "the validation data set is iterable, and sampling needs a map-style one"
+        return f"the validation data set is iterable; {remedy}"
     if not draws_from_all_rows(trainer, loader):
-        return "the validation loader chooses or prepares its samples itself"
+        return f"the validation loader chooses or prepares its samples itself; {remedy}"
     return None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import random
+import re
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -14,8 +15,10 @@ import numpy as np
 import torch
 from lightning.fabric.utilities.seed import pl_worker_init_function
 from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch.trainer.states import RunningStage
 from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _NormBase
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -25,8 +28,13 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from lightning_sgd._lightning.modules import before_batch_transfer
+from lightning_sgd._lightning.modules import (
+    attached_trainer,
+    before_batch_transfer,
+    datamodule_with_transfer_hooks,
+)
 from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._run.observer import TRAIN, VALIDATION, observer_of
 from lightning_sgd._run.random_states import random_states, set_random_states
 from lightning_sgd._tensors.batches import (
     clone_batch,
@@ -45,6 +53,11 @@ LossFunction: TypeAlias = Callable[[LightningModule, Any], Tensor]
 
 BACKOFF = 16.0
 """Divides the loss scale after an overflow; more than a GradScaler's 2, because every try takes a pass."""
+SINGLE_LOADER = "pass a single `DataLoader` over a map-style data set to `fit`"
+"""Remedy for a loader from which no extra batch can be drawn."""
+
+_TORCH_LAYERS = _NormBase, nn.RNNBase, nn.MultiheadAttention, nn.RReLU
+_DROPOUT = re.compile("Drop|StochasticDepth")
 
 
 def seed_transforms(seed: int, devices: Iterable[torch.device]) -> None:
@@ -69,10 +82,10 @@ def obstacle_to_extra_batches(
         return "`training_step` takes an iterator, which requires `loss_fn`"
     loader = trainer.train_dataloader
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
-        return "batches can be drawn from a single DataLoader with a map-style data set only"
+        return f"extra batches cannot be drawn from a stream or from other kinds of loaders; {SINGLE_LOADER}"
     kind = iterator_in(pl_module) if loss_fn is None else None
     if kind is not None:
-        return f"the module holds a {kind}, which an extra pass would advance irreversibly"
+        return f"the module holds a {kind}, which an extra pass would advance irreversibly; set `loss_fn`"
     return None
 
 
@@ -156,11 +169,11 @@ def _own_share(
     """Yield as many batches as each rank takes: of these rows, or of the loader itself where rows mean nothing."""
     if not draws_from_all_rows(trainer, loader):
         for batch in islice(_iteration(trainer, loader, size), num_each):
-            yield to_device(batch, trainer)
+            yield prepare_batch(batch, trainer)
         return
     for number, rows in enumerate(draws):
         if number % trainer.world_size == trainer.global_rank:
-            yield to_device(load_samples(loader, rows), trainer)
+            yield prepare_batch(load_samples(loader, rows), trainer)
 
 
 def _iteration(trainer: Trainer, loader: DataLoader[Any], size: int | None) -> Iterator[Any]:
@@ -327,19 +340,40 @@ def _replaced(module: nn.Module, replacements: dict[nn.Parameter, nn.Parameter])
 def side_effect_free(
     module: LightningModule, train_mode: bool, loader: DataLoader[Any] | None = None
 ) -> Iterator[None]:
-    """Restore afterwards what forward passes and loading change, and discard what they log.
+    """Set up the conditions of a training step; restore afterwards what passes change, and discard what they log.
 
     Args:
         module: The module.
-        train_mode: Whether dropout and batch normalisation behave as in training, or as in evaluation.
+        train_mode: Whether each submodule has the mode of the last training step, or evaluation mode.
         loader: The data loader from which batches are taken.
     """
-    with module_state_kept(module, loader), Patches() as patches:
+    trainer = attached_trainer(module)
+    observer = observer_of(trainer)
+    modes = observer.modes if observer else {}
+    owners = (
+        [*observer.preprocessors(TRAIN), *observer.preprocessors(VALIDATION)] if observer else []
+    )
+    callbacks = [owner for owner in owners if owner is not module]
+    kept = module_state_kept(module, loader, callbacks, datamodule_with_transfer_hooks(trainer))
+    with kept, Patches() as patches:
         patches.replace(module, "log", _log_nothing)
         patches.replace(module, "log_dict", _log_nothing)
+        if trainer is not None:  # steps and transfer hooks branch on `trainer.training`
+            patches.replace(trainer.state, "stage", RunningStage.TRAINING)
         for part in module.modules():
-            part.training = part.training and train_mode
+            part.training = train_mode and modes.get(part, part.training)
         yield
+
+
+def evaluate_layers(module: nn.Module) -> None:
+    """Put normalization and dropout layers in evaluation mode, inside :func:`side_effect_free`.
+
+    Other modules keep their mode, on which their control flow and their outputs may depend.
+    """
+    for part in module.modules():
+        is_dropout = not part._modules and _DROPOUT.search(type(part).__name__)
+        if is_dropout or isinstance(part, _TORCH_LAYERS):
+            part.training = False
 
 
 def _log_nothing(*_: Any, **__: Any) -> None:
@@ -366,8 +400,14 @@ def load_samples(loader: DataLoader[Any], indices: list[int]) -> Any:
     return loader.collate_fn(whole(indices) if whole else [dataset[index] for index in indices])
 
 
+def prepare_batch(batch: Any, trainer: Trainer) -> Any:
+    """Turn a loaded batch into what the step receives, inside :func:`side_effect_free`."""
+    batch, observer = to_device(batch, trainer), observer_of(trainer)
+    return observer.preprocess(batch) if observer else batch
+
+
 def to_device(batch: Any, trainer: Trainer) -> Any:
-    """Prepare a batch as the training loop does: convert its precision, and run the batch-transfer hooks."""
+    """Transfer a batch as the training loop does: convert its precision, and run the batch-transfer hooks."""
     batch = trainer.precision_plugin.convert_input(batch)
     batch = before_batch_transfer(trainer.lightning_module, batch)
     return trainer.strategy.batch_to_device(batch, dataloader_idx=0)

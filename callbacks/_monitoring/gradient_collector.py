@@ -53,6 +53,7 @@ T = TypeVar("T")
 
 NUM_TIMED = 2
 """Passes per rank that are timed before a sample is sized. The first one may include compilation."""
+LAZY = "lazy modules have no weights before the first batch; measurements begin after it"
 
 
 class Budget(Protocol):
@@ -147,16 +148,22 @@ class GradientCollector:
     def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
         """Return the reason why nothing can be collected in this training; ``None`` if there is none."""
         if not holds_whole_model(trainer):
-            return f"{type(trainer.strategy).__name__} shards the gradients"
+            return f"{type(trainer.strategy).__name__} shards the gradients; use `ddp`"
         if any(map(is_lazy, pl_module.parameters())):
-            return (
-                "lazy modules have no weights before the first batch; measurements begin after it"
-            )
+            return LAZY
         if not any(param.requires_grad for param in pl_module.parameters()):
-            return "the module has no trainable parameters"
+            return "the module has no trainable parameters; unfreeze some with `requires_grad_()`"
         if self.steps is not None:
             return self.steps.obstacle(trainer, pl_module)
-        return obstacle_to_extra_batches(trainer, pl_module, self.loss_fn)
+        obstacle = obstacle_to_extra_batches(trainer, pl_module, self.loss_fn)
+        if obstacle is None or not pl_module.automatic_optimization:
+            return obstacle
+        needs = (
+            ""
+            if trainer.accumulate_grad_batches * trainer.world_size > 1
+            else " and `accumulate_grad_batches` of 2 or more"
+        )
+        return f"{obstacle}, or measure the steps themselves with `source='microbatches'`{needs}"
 
     def describe(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return what is collected, for the start message."""

@@ -10,7 +10,11 @@ from lightning.pytorch import LightningModule, Trainer
 
 from lightning_sgd._tensors.shards import refuse_sharded_model
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
-from lightning_sgd.callbacks._monitoring.gradient_collector import NUM_TIMED, GradientCollector
+from lightning_sgd.callbacks._monitoring.gradient_collector import (
+    LAZY,
+    NUM_TIMED,
+    GradientCollector,
+)
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
 from lightning_sgd.callbacks._monitoring.look_schedule import Sizes
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
@@ -67,7 +71,7 @@ class GradientMonitor(Monitor):
             max_overhead,
             default_every_n_steps=default_every_n_steps,
         )
-        self.collector = collector
+        self.collector, self.takes_passes = collector, collector.takes_passes
         if collector.takes_passes:
             self.schedule.sizes = self._sizes(num_ranks=1)
         self.log_layers, self.save_figure = log_layers, save_figure
@@ -88,6 +92,11 @@ class GradientMonitor(Monitor):
     def can_measure(self, trainer: Trainer, pl_module: LightningModule) -> bool:
         """Return whether there is no :meth:`obstacle`."""
         return self.obstacle(trainer, pl_module) is None
+
+    def idle_reason(self, trainer: Trainer, pl_module: LightningModule) -> str:
+        """Return why this run has nothing to measure; lazy modules only delay the measurements."""
+        is_lazy = self.obstacle(trainer, pl_module) == LAZY
+        return "" if is_lazy else super().idle_reason(trainer, pl_module)
 
     def num_affordable(self, trainer: Trainer, pass_seconds: float) -> int:
         """Return how many gradients to collect, given the time of one forward and backward pass."""
@@ -154,10 +163,10 @@ class GradientMonitor(Monitor):
             if not lost and self.times[-1] + 1 < trainer.global_step and self.collector.steps:
                 few += " The last step was not recorded; `source='extra'` always measures the final model."
             return f"{self.describe_findings()}{few}"
-        # After a measurement without a result, more would not help: the start message has the reason.
-        is_possible = self.can_measure(trainer, pl_module)
-        has_not_looked = is_possible and self.schedule.begin is None
-        return f"no gradient noise was measured.{few if has_not_looked else lost}"
+        if (obstacle := self.obstacle(trainer, pl_module)) is not None:
+            return f"no gradient noise was measured, because {obstacle}."
+        # After a measurement without a result, more would not help.
+        return f"no gradient noise was measured.{few if self.schedule.begin is None else lost}"
 
     def publish(self, trainer: Trainer) -> str:
         """Publish the figure, if there is something to draw."""

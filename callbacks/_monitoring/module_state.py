@@ -53,7 +53,12 @@ _GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, rand
 
 
 @contextmanager
-def module_state_kept(module: nn.Module, loader: DataLoader[Any] | None = None) -> Iterator[None]:
+def module_state_kept(
+    module: nn.Module,
+    loader: DataLoader[Any] | None = None,
+    callbacks: Iterable[object] = (),
+    datamodule: object = None,
+) -> Iterator[None]:
     """Restore afterwards, also after an exception, what a training step and loading of batches may change.
 
     Of everything that is reached from the module, by attributes and containers, also inside plain objects and modules
@@ -63,7 +68,8 @@ def module_state_kept(module: nn.Module, loader: DataLoader[Any] | None = None) 
     - ``torch.Generator``, NumPy's generators and ``random.Random`` their old state,
     - lists, dictionaries, sets, deques and queues their old entries, attributes their old values.
 
-    Of the loader, its samplers and its data set the same, but for the content of the data set's tensors and arrays.
+    Of the loader, its samplers, its data set, the callbacks and the data module the same, but for the content of the
+    tensors and arrays of data set and data module.
     Open files and iterators cannot be restored, see :func:`iterator_in`; nor can state outside of Python objects.
 
     Memory: a copy of all these tensors and arrays, and of the entries of containers, until the end of the block.
@@ -77,7 +83,10 @@ def module_state_kept(module: nn.Module, loader: DataLoader[Any] | None = None) 
             data = [loader.dataset, collate]
             undo += _undo(_reached(data, seen), with_tensors=False)
             undo += _undo(_reached([loader], seen))
-        state = list(_reached([module], seen))
+        data_attributes = getattr(datamodule, "__dict__", {})
+        transforms = [each for each in data_attributes.values() if isinstance(each, nn.Module)]
+        state = list(_reached([module, *map(vars, callbacks), *transforms], seen))
+        undo += _undo(_reached([data_attributes], seen), with_tensors=False)
         watched = _watched(state)
         undo += _undo(state, watched=watched)
         with copy_on_write(list(watched.values())):

@@ -6,7 +6,8 @@ import math
 import time
 from abc import abstractmethod
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 import torch
@@ -15,12 +16,14 @@ from lightning.pytorch.callbacks import Timer
 from lightning.pytorch.utilities import rank_zero_info
 
 from lightning_sgd._compat.aliases import without_duplicates
-from lightning_sgd._inputs.validation import expect, expect_lightning
+from lightning_sgd._inputs.validation import expect, expect_lightning, warn_no_effect
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._run.log import announce, keep_metrics, log_metrics, logger_names
+from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import ENOUGH_LOOKS, preflight
 from lightning_sgd._run.random_states import random_states_kept
+from lightning_sgd._tensors.batches import is_call_error
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._monitoring import messages
 from lightning_sgd.callbacks._monitoring.figures import Logged, draw_logged
@@ -63,6 +66,8 @@ class Monitor(Callback):
     """Whether it keeps what :meth:`plot` draws itself; otherwise the values are kept that it logs."""
     measures_weights: ClassVar[bool] = True
     """Whether the final measurement needs the model that training returns, such as the average of Local SGD."""
+    takes_passes: bool = False
+    """Whether it runs the module on extra batches, and so needs to observe the real steps."""
 
     def __init__(
         self,
@@ -99,6 +104,9 @@ class Monitor(Callback):
         self._seconds_before = 0.0  # training time until the clock started, less measurements since
         self._clock_start: float | None = None
         self._restored = False
+        self._preprocessing: set[str] = set()  # shared with the observer
+        self._unsupported: str | None = None  # why this run cannot be measured
+        self._is_waiting = False  # for the first step, whose hooks prepare batch and module
         self._logged: Logged = {}
         self._worker_results = WorkerResults()
 
@@ -124,9 +132,24 @@ class Monitor(Callback):
         """Return whether a measurement could give a result now, the same on all ranks; if not, it is skipped."""
         return True
 
+    @contextmanager
+    def inferring(self, *arguments: object) -> Iterator[None]:
+        """Stop measuring, instead of raising, if the block cannot infer how to read a batch or call the model.
+
+        Args:
+            *arguments: Those that override the inference. If the user has set one, the error is raised.
+        """
+        try:
+            yield
+        except (ValueError, RuntimeError) as error:
+            is_inference = isinstance(error, ValueError) or is_call_error(error)
+            if not is_inference or any(each is not None for each in arguments):
+                raise
+            self._unsupported = f"nothing can be measured. {error}"
+
     def idle_reason(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return why this run has nothing to measure, once training has started; empty if it has."""
-        sentence = self.describe_start(trainer, pl_module)
+        sentence = self._unsupported or self.describe_start(trainer, pl_module)
         return sentence if sentence.endswith(".") else ""
 
     def expect_cost(
@@ -176,6 +199,8 @@ class Monitor(Callback):
 
     def conclude(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Save the figure or table, and return the whole end message; called on all ranks."""
+        if self._unsupported:
+            return self._unsupported
         found = self.describe_end(trainer, pl_module)
         return f"{found}{self._describe_overhead()}{self.publish(trainer)}"
 
@@ -220,7 +245,11 @@ class Monitor(Callback):
             self.schedule.reset()
             self._last_count, self._last_kind, self._seconds_before = None, None, 0.0
             self._logged, self._last_values, self._measured_at = {}, {}, None
+            self._preprocessing = set()
             self.reset()
+        self._unsupported, self._is_waiting = None, False
+        if self.takes_passes:
+            self._preprocessing = observe(trainer, self._preprocessing).preprocessing
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Make the first measurement, unless the run is resumed, and print the start message."""
@@ -229,15 +258,11 @@ class Monitor(Callback):
         # After resuming, the next measurement may be far away, and EarlyStopping fails without a value.
         keep_metrics(trainer, self._last_values)
         self._clock_start = time.perf_counter()
-        if self._last_count is None:
-            self._look_if_affordable(trainer, pl_module)
-        sentence = brief = self.describe_start(trainer, pl_module)
-        if not sentence.endswith("."):  # a whole one says why there is nothing to measure
-            what = f"{sentence}, {self._describe_interval(trainer)}"
-            cost = messages.describe_budget(self.schedule, self._num_bytes)
-            sentence = f"{what}{cost}; values go to {logger_names(trainer)}."
-            brief = f"{what}."
-        announce(trainer, type(self).__name__, "start", sentence, brief=brief)
+        if self.takes_passes and self._last_count is None and observe(trainer).has_user_hooks:
+            self._is_waiting = True
+            observe(trainer).before_next_step(partial(self._start, trainer, pl_module))
+        else:
+            self._start(trainer, pl_module)
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, *args: Any, **kwargs: Any
@@ -289,6 +314,7 @@ class Monitor(Callback):
             "seconds": self._seconds(),
             "schedule": self.schedule.state_dict(),
             "last_values": dict(self._last_values),
+            **({"preprocessing": sorted(self._preprocessing)} if self._preprocessing else {}),
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -302,6 +328,7 @@ class Monitor(Callback):
         self._seconds_before = state_dict["seconds"]
         self.schedule.load_state_dict(state_dict["schedule"])
         self._last_values = dict(state_dict.get("last_values", {}))
+        self._preprocessing = set(state_dict.get("preprocessing", ()))
 
     # For messages.
 
@@ -360,6 +387,21 @@ class Monitor(Callback):
 
     # Mechanism.
 
+    def _start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Make the first measurement, unless there is one, and say what is measured, or warn that nothing is."""
+        self._is_waiting = False
+        if self._last_count is None:
+            self._look_if_affordable(trainer, pl_module)
+        sentence = brief = self._unsupported or self.describe_start(trainer, pl_module)
+        if not sentence.endswith("."):  # a whole one says why there is nothing to measure
+            what = f"{sentence}, {self._describe_interval(trainer)}"
+            cost = messages.describe_budget(self.schedule, self._num_bytes)
+            sentence = f"{what}{cost}; values go to {logger_names(trainer)}."
+            brief = f"{what}."
+        announce(trainer, type(self).__name__, "start", sentence, brief=brief)
+        if trainer.is_global_zero and (reason := self.idle_reason(trainer, pl_module)):
+            warn_no_effect(f"{type(self).__name__} is idle: {reason}")
+
     def _interval_in_steps(self, trainer: Trainer) -> float:
         if self.unit == "step":
             return self.schedule.every
@@ -404,6 +446,8 @@ class Monitor(Callback):
             count: Steps or epochs at which the measurement is charged; by default those that are done.
             spent: Seconds already spent on preparing it.
         """
+        if self._is_waiting:
+            return
         count = self._count(trainer) if count is None else count
         self._decided_at = step = trainer.global_step
         self._is_final = last or step >= self._run_length
@@ -413,7 +457,7 @@ class Monitor(Callback):
             return
         is_repeat = step == self._measured_at
         adds_nothing = is_repeat and not (last and self._was_partial())
-        if adds_nothing or not self.can_measure(trainer, pl_module):
+        if adds_nothing or self._unsupported or not self.can_measure(trainer, pl_module):
             self.schedule.skip(count)
             self._last_count = count
             return

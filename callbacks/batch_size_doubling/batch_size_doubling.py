@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias
 
 from lightning.fabric.utilities.data import sized_len
 from lightning.pytorch import Callback, LightningModule, Trainer
+from lightning.pytorch.utilities import rank_zero_info
 from torch.optim import Optimizer
 
 from lightning_sgd._inputs.arguments import check_arguments
@@ -18,11 +19,13 @@ from lightning_sgd._inputs.validation import (
     expect_whole,
     is_whole,
     warn_no_effect,
+    warn_outside_intended_use,
 )
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._run.length import count_steps
 from lightning_sgd._run.log import announce, log_metrics
 from lightning_sgd._run.preflight import preflight
+from lightning_sgd._tensors.batches import batch_size_of, loader_batch_size
 from lightning_sgd.callbacks._training.scheduled_lrs import keep_scheduled_lrs, restore_lr
 from lightning_sgd.callbacks.batch_size_doubling.growth import (
     Growth,
@@ -177,6 +180,7 @@ class BatchSizeDoubling(Callback):
         self._reset()
 
     def _reset(self) -> None:
+        self._counted = 1  # samples of a batch, where the loader wrongly declares 1
         self._factor, self._lr_factor = 1, 1.0
         self._loaded_factor = 1  # asked of the loader; becomes `_factor` when such a batch arrives
         self._last_switch, self._last_step = 0, 0
@@ -268,6 +272,8 @@ class BatchSizeDoubling(Callback):
     ) -> None:
         """Switch to another batch size if it is due and a step begins."""
         if self.mode == "accumulate":
+            if trainer.global_step == batch_idx == 0:
+                self._count_samples(trainer, batch)
             factor = self._wanted(trainer, trainer.current_epoch)
             old, new = trainer.accumulate_grad_batches, self._accumulated * factor
             if old != new and can_switch(batch_idx, old, new):
@@ -351,6 +357,7 @@ class BatchSizeDoubling(Callback):
             "num_plain": self._num_plain,
             "num_loaded": self._num_loaded,
             "loaded_factor": self._loaded_factor,
+            **({"counted": self._counted} if self._counted > 1 else {}),
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -360,6 +367,7 @@ class BatchSizeDoubling(Callback):
         self._last_switch, self._last_step = state_dict["last_switch"], 0
         self._num_steps, self._num_plain = state_dict["num_steps"], state_dict["num_plain"]
         self._num_loaded = state_dict.get("num_loaded", 0)
+        self._counted = state_dict.get("counted", 1)
         if self.mode == "reload":
             self._loaded_factor = state_dict.get("loaded_factor", self._factor)
 
@@ -372,7 +380,7 @@ class BatchSizeDoubling(Callback):
     def _prepare(self, trainer: Trainer) -> Growth:
         """Compute the batch sizes, once per training; another callback may ask for them first."""
         if self._growth is None:
-            self._batch_size = effective_batch_size(trainer) // self._loaded_factor
+            self._batch_size = self._counted * effective_batch_size(trainer) // self._loaded_factor
             length = first_length(
                 trainer.num_training_batches, self._loaded_factor, self._num_loaded
             )
@@ -395,6 +403,25 @@ class BatchSizeDoubling(Callback):
                 expect(plan[0] == 1, "plan", f"one that begins with {size}", self.plan, remedy)
             self._growth = Growth(self.every, self.unit, largest, plan)
         return self._growth
+
+    def _count_samples(self, trainer: Trainer, batch: Any) -> None:
+        """Plan again if the loader's batch size is the 1 that a subclass of ``DataLoader`` inherits."""
+        loader = trainer.train_dataloader
+        declared, size = loader_batch_size(loader), batch_size_of(batch, loader)
+        if declared == 1 and size not in (None, self._counted):
+            trainer.accumulate_grad_batches = self._accumulated
+            self._counted, self._growth = size or 1, None
+            self._factor = self._prepare(trainer).factor(0, 0)
+            trainer.accumulate_grad_batches *= self._factor
+            rank_zero_info(
+                f"BatchSizeDoubling: batches have {size} samples, not the loader's `batch_size` of 1."
+            )
+            self._log(trainer)
+        elif declared and size is None:
+            warn_outside_intended_use(
+                f"BatchSizeDoubling cannot confirm the loader's batch size of {declared}, on which its sizes in "
+                "samples depend. Set `batch_size` on the loader or its batch sampler."
+            )
 
     def _reloaded_steps(self, trainer: Trainer) -> Callable[[int], int] | None:
         if self.mode != "reload":

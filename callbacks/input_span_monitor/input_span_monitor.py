@@ -124,6 +124,7 @@ class InputSpanMonitor(Monitor):
         *(f"input_span/{quantity}" for quantity in QUANTITIES),
         "input_span/*/*",
     )
+    takes_passes = True
 
     def __init__(
         self,
@@ -180,12 +181,19 @@ class InputSpanMonitor(Monitor):
         refuse_sharded_model(pl_module, type(self).__name__, remedy)
         self._candidates = self._small(find_layers(pl_module, self.include, self.exclude))
         self.layers = self._trainable()
-        if not self.layers:
-            raise ValueError(
-                f"Expected `include`, `exclude` and `max_inputs` to leave InputSpanMonitor at least one linear layer "
-                f"or convolution, got {self.include}, {self.exclude} and {self.max_inputs} for "
-                f"{type(pl_module).__name__}. Widen the patterns, or raise `max_inputs`."
+        if self.layers:
+            return
+        if not (self.include or self.exclude) and self.max_inputs == MAX_INPUTS:
+            self._unsupported = (
+                f"nothing can be measured, because no linear layer or convolution has at most {MAX_INPUTS} inputs; "
+                "raise `max_inputs`."
             )
+            return
+        raise ValueError(
+            f"Expected `include`, `exclude` and `max_inputs` to leave InputSpanMonitor at least one linear layer "
+            f"or convolution, got {self.include}, {self.exclude} and {self.max_inputs} for "
+            f"{type(pl_module).__name__}. Widen the patterns, or raise `max_inputs`."
+        )
 
     def _trainable(self) -> list[Layer]:
         trainable = [layer for layer in self._candidates if layer.matrices[0].is_trainable]
@@ -272,7 +280,7 @@ class InputSpanMonitor(Monitor):
 
     def _obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
         if not holds_whole_model(trainer):
-            return f"with {type(trainer.strategy).__name__} ranks may have models of their own"
+            return f"with {type(trainer.strategy).__name__} ranks may have models of their own; use `ddp`"
         return obstacle_to_extra_batches(trainer, pl_module, self.loss_fn)
 
     def _collect(self, trainer: Trainer, pl_module: LightningModule) -> list[InputGram]:

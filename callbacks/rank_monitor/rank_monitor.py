@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 NORM: Literal["frobenius_norm"] = "frobenius_norm"
+MIN_SIDE = 8
 SIZES = Sizes(full=16, smallest=4, final=16)
 """In sixteenths of the work. With less than a quarter, a mean would consist almost entirely of old values."""
 
@@ -146,7 +147,7 @@ class RankMonitor(Monitor):
         tol_norm: SpectralNorm = "fro",
         include: Sequence[str] | None = None,
         exclude: Sequence[str] | None = None,
-        min_side: int = 8,
+        min_side: int = MIN_SIDE,
         every_n_steps: int | None = None,
         every_n_epochs: int | None = None,
         full_every_n_looks: int = 10,
@@ -221,7 +222,11 @@ class RankMonitor(Monitor):
             lora_updates=True,
         )
         self.matrices = self._wanted()
-        if not self.matrices:
+        if not (self.matrices or self.include or self.exclude) and self.min_side == MIN_SIDE:
+            self._unsupported = (
+                f"no weight matrix has {MIN_SIDE} rows and columns; lower `min_side`."
+            )
+        elif not self.matrices:
             patterns = {"include": self.include, "exclude": self.exclude}
             given = "".join(f", `{k}`={v!r}" for k, v in patterns.items() if v is not None)
             raise ValueError(
@@ -232,6 +237,9 @@ class RankMonitor(Monitor):
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Choose the matrices, prepare the bound and take the first measurement."""
+        if self._unsupported:
+            super().on_train_start(trainer, pl_module)
+            return
         free_gathered_weights(pl_module)  # the bound looks for the parameters of the optimizers
         self._track(self._restored_matrices(pl_module) or self._wanted())
         if not self.include_frozen and not any(matrix.is_trainable for matrix in self._selected):

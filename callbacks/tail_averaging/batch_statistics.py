@@ -12,9 +12,11 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import DataLoader
 
+from lightning_sgd._run.observer import observe
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.devices import seed_torch
 from lightning_sgd.callbacks._monitoring.extra_batches import (
+    evaluate_layers,
     forward_pass,
     obstacle_to_extra_batches,
     side_effect_free,
@@ -41,6 +43,7 @@ class AverageStatistics:
         self._num_batches = 0
         self._norms: list[str] = []
         self._obstacle: str | None = None
+        self._preprocessing: set[str] = set()  # shared with the observer
         self.reset()
 
     def reset(self) -> None:
@@ -60,6 +63,8 @@ class AverageStatistics:
         if policy == "recalibrate" and self._norms:
             self._obstacle = obstacle_to_extra_batches(trainer, module, None)
         self._policy = policy if self._obstacle is None else "average"
+        if self._policy == "recalibrate" and self._norms:
+            self._preprocessing = observe(trainer, self._preprocessing).preprocessing
 
     def follow_freezing(self, module: nn.Module) -> list[Tensor]:
         """Note which layers are frozen, and return the buffers to average with the weights."""
@@ -97,6 +102,8 @@ class AverageStatistics:
             "keep": "those of the last step",
         }[self._policy]
         reason = "" if self._obstacle is None else f", because {self._obstacle}"
+        if "`loss_fn`" in reason:  # an argument of the monitors only
+            reason = ", because `training_step` has effects that an extra pass could not undo"
         return f"; batch statistics {how}{reason}"
 
     def state_dict(self) -> dict[str, Any]:
@@ -105,12 +112,14 @@ class AverageStatistics:
             "statistics": self.values,
             "statistics_of": self.num_updates,
             "frozen_norms": self._frozen,
+            **({"preprocessing": sorted(self._preprocessing)} if self._preprocessing else {}),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
         self.values, self.num_updates = dict(state["statistics"]), state["statistics_of"]
         self._frozen = list(state.get("frozen_norms", ()))
+        self._preprocessing = set(state.get("preprocessing", ()))
 
 
 def batch_norms(module: nn.Module, frozen: Collection[str] = ()) -> dict[str, _BatchNorm]:
@@ -143,8 +152,9 @@ def estimate_statistics(
 ) -> dict[str, Tensor]:
     """Estimate means and variances at the present weights, by forward passes of training batches.
 
-    Each is the mean over the batches, as ``torch.optim.swa_utils.update_bn`` computes it. Other layers behave as in
-    evaluation, where the statistics are used. Nothing else is changed, random states included.
+    Each is the mean over the batches, as ``torch.optim.swa_utils.update_bn`` computes it. The module has the mode of
+    training, but dropout layers are off, as they are where the statistics are used. Nothing else is changed, random
+    states included.
 
     Args:
         trainer: In training, on all ranks.
@@ -154,7 +164,8 @@ def estimate_statistics(
     """
     loader: DataLoader[Any] = trainer.train_dataloader  # type: ignore[assignment]  # a single one, see the caller
     devices = training_devices(trainer)
-    with random_states_kept(devices), side_effect_free(module, train_mode=False, loader=loader):
+    with random_states_kept(devices), side_effect_free(module, train_mode=True, loader=loader):
+        evaluate_layers(module)
         # Augmentation is the same every time, so that a resumed training finds the same statistics.
         seed_torch(trainer.global_rank, devices)
         for layer in batch_norms(module, frozen).values():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -10,6 +11,7 @@ from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
+from lightning_sgd._run.random_states import random_states
 from lightning_sgd._tensors.batches import (
     ModelCall,
     find_places,
@@ -17,10 +19,12 @@ from lightning_sgd._tensors.batches import (
     value_at,
 )
 from lightning_sgd.callbacks._monitoring.extra_batches import (
+    SINGLE_LOADER,
     draws_from_all_rows,
+    evaluate_layers,
     load_samples,
+    prepare_batch,
     seed_transforms,
-    to_device,
 )
 from lightning_sgd.callbacks._monitoring.module_state import training_devices
 from lightning_sgd.functional.classification import Labels, aligned_targets, read_labels
@@ -37,9 +41,11 @@ def obstacle_to_samples(trainer: Trainer) -> str | None:
     """Return the reason why training samples cannot be drawn by their numbers; ``None`` if there is none."""
     loader = trainer.train_dataloader
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
-        return "samples can be drawn from a single DataLoader with a map-style data set only"
+        return (
+            f"samples cannot be drawn from a stream or from other kinds of loaders; {SINGLE_LOADER}"
+        )
     if not draws_from_all_rows(trainer, loader):
-        return "the training loader chooses or prepares its samples itself"
+        return "the training loader chooses or prepares its samples itself; pass a plain `DataLoader` to `fit`"
     return None
 
 
@@ -50,7 +56,7 @@ def load_batch(trainer: Trainer, num_samples: int, seed: int) -> Any:
     num_rows = len(loader.dataset)  # type: ignore[arg-type]  # map-style
     generator = torch.Generator().manual_seed(seed)
     rows = torch.randperm(num_rows, generator=generator)[:num_samples].tolist()
-    return to_device(load_samples(loader, rows), trainer)
+    return prepare_batch(load_samples(loader, rows), trainer)
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +122,7 @@ def pose_problem(
     places = find_places(batch, *keys)
     inputs, targets = value_at(batch, places.inputs), aligned_targets(module, batch, places)
     model = ModelCall.of(module, batch, places.inputs, places.targets, forward_fn)
+    _choose_mode(Problem(model, inputs, targets))
     single = Problem(model, inputs, targets[:1]).kernel(1)
     num_outputs = single.outputs.numel()
     targets = targets[: MAX_OUTPUTS // num_outputs]
@@ -127,6 +134,25 @@ def pose_problem(
     soft = labels.probabilities
     targets = labels.classes if soft is None else soft.movedim(1, -1)
     return Problem(model, inputs, targets, labels, max_batch_size)
+
+
+def _choose_mode(problem: Problem) -> None:
+    """Keep the mode of training if it gives deterministic logits for each sample by itself, as a kernel needs them.
+
+    In evaluation mode a model may return something else, such as probabilities.
+    """
+    module, device = problem.model.module, problem.inputs.device
+    evaluate_layers(module)
+    before = random_states(device)
+    # A model that fails for reasons other than its mode fails again in evaluation mode.
+    with suppress(ValueError):
+        alone, first = (problem.outputs(problem.rows[:num])[:1] for num in (1, 2))
+        after = random_states(device)
+        is_random = any(not x.equal(after[key]) for key, x in before.items() if torch.is_tensor(x))
+        if not is_random and torch.allclose(alone, first, rtol=1e-2, atol=1e-4):
+            return
+    for part in module.modules():
+        part.training = False
 
 
 def _at_least_float32(leaf: Any) -> Any:

@@ -150,6 +150,7 @@ class TangentKernelMonitor(Monitor):
         )
     )
     has_history: ClassVar[bool] = True
+    takes_passes = True
 
     def __init__(
         self,
@@ -217,13 +218,16 @@ class TangentKernelMonitor(Monitor):
             return {}
         step, scales = descent_step(trainer, pl_module, self.lr)
         with (
-            side_effect_free(pl_module, train_mode=False, loader=trainer.train_dataloader),
+            side_effect_free(pl_module, train_mode=True, loader=trainer.train_dataloader),
             torch.compiler.set_stance("force_eager"),  # compiled parts have no second derivative
         ):
             batch = load_batch(trainer, self.num_samples, self.seed)
-            problem = pose_problem(
-                pl_module, batch, self.keys, self.forward_fn, self.loss, self.class_dim
-            )
+            with self.inferring(*self.keys, self.forward_fn, self.loss, self.class_dim):
+                problem = pose_problem(
+                    pl_module, batch, self.keys, self.forward_fn, self.loss, self.class_dim
+                )
+            if self._unsupported:
+                return {}
             seconds = self._choose_samples(trainer, problem) if self._num_used is None else 0.0
             if not self._num_used:
                 return {}

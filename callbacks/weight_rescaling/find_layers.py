@@ -13,8 +13,9 @@ from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signatu
 
 from lightning_sgd._inputs.validation import expect, warn_at_user_line, warn_no_effect
 from lightning_sgd._run.random_states import random_states_kept
+from lightning_sgd._tensors.batches import clone_batch
 from lightning_sgd._tensors.distributed import gather_texts
-from lightning_sgd.callbacks._monitoring.extra_batches import side_effect_free
+from lightning_sgd.callbacks._monitoring.extra_batches import evaluate_layers, side_effect_free
 from lightning_sgd.callbacks._monitoring.module_state import training_devices
 from lightning_sgd.callbacks.weight_rescaling.normalized_layers import (
     NormalizedLayer,
@@ -55,13 +56,16 @@ def find_layers(
     def evaluate(change: Callable[[], object]) -> list[Output]:
         with (
             random_states_kept(training_devices(trainer)),
-            side_effect_free(module, train_mode=False),
+            side_effect_free(module, train_mode=module.automatic_optimization),
             torch.no_grad(),
             # Compiled modules call no hooks.
             torch.compiler.set_stance("force_eager"),
         ):
+            evaluate_layers(module)
             change()
-            return record_outputs(module, lambda: _run(trainer, module, batch, batch_idx))
+            return record_outputs(
+                module, lambda: _run(trainer, module, clone_batch(batch), batch_idx)
+            )
 
     outputs = evaluate(lambda: None)
     is_first = candidates is None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, ClassVar
 
 import torch
@@ -21,6 +22,7 @@ from lightning_sgd._inputs.validation import (
 )
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._run.log import announce, is_log_due, log_metrics, logger_names
+from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._tensors.devices import to_host
 from lightning_sgd.callbacks.weight_rescaling.find_layers import find_layers
@@ -200,6 +202,14 @@ class WeightRescaling(Callback):
         self._reset()
 
     def on_train_batch_start(
+        self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
+    ) -> None:
+        """Examine the module once all other hooks have prepared the batch."""
+        observe(trainer).before_next_step(
+            partial(self._prepare, trainer, pl_module, batch, batch_idx)
+        )
+
+    def _prepare(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
     ) -> None:
         """Find the layers with the first batch, or those of the checkpoint, and announce them."""

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 from lightning.pytorch.utilities import rank_zero_info
 from lightning.pytorch.utilities.combined_loader import CombinedLoader
 from torch.optim.lr_scheduler import SequentialLR
+from torch.utils.data import DataLoader
 
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd._run.checks import check_folders
@@ -91,8 +92,11 @@ def examine_run(trainer: Trainer) -> Iterator[Finding]:
     yield _about_batches(trainer)
     check_folders(trainer)
     yield from examine_settings(trainer)
-    yield about_position(CombinedLoader(trainer.train_dataloader).flattened)
-    yield about_random_states(trainer)
+    # Only where the user has chosen a plug-in that cares about resuming; `lightning-sgd doctor` always checks.
+    callbacks: list[Any] = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
+    if _is_ours(trainer.strategy) or any(isinstance(c, KeepsRandomStates) for c in callbacks):
+        yield about_position(CombinedLoader(trainer.train_dataloader).flattened)
+        yield about_random_states(trainer)
 
 
 def examine_settings(trainer: Trainer) -> Iterator[Finding]:
@@ -297,14 +301,14 @@ def about_position(loaders: Iterable[object]) -> Finding:
     Args:
         loaders: All of them.
     """
-    forgetful = [type(loader).__name__ for loader in loaders if not _keeps_position(loader)]
+    forgetful = [type(loader) for loader in loaders if not _keeps_position(loader)]
     if not forgetful:
         return Finding("ok", "data", "the training loader resumes in the middle of an epoch")
-    text = (
-        f"{forgetful[0]} does not save its position: a run resumed mid-epoch repeats or skips samples; use "
-        "`lightning_sgd.ResumableDataLoader`, which takes the same arguments"
-    )
-    return Finding("warning", "data", text)
+    remedy = "save checkpoints at the end of an epoch"
+    if forgetful[0] is DataLoader:  # a library's own loader cannot be replaced
+        remedy = "use `lightning_sgd.ResumableDataLoader`, which takes the same arguments"
+    text = f"{forgetful[0].__name__} does not save its position: a run resumed mid-epoch repeats or skips samples"
+    return Finding("warning", "data", f"{text}; {remedy}")
 
 
 def _keeps_position(loader: object) -> bool:

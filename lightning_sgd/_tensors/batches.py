@@ -36,6 +36,7 @@ _SCALARS = (str, bytes, Number, np.generic)
 _MAIN_INPUTS = ("pixel_values", "input_values", "input_features", "inputs_embeds", "input_ids")
 _TOKENS = ("0", "inputs", "tokens", "x")
 _LABELS = ("labels", "label", "targets", "target", "y")
+_EXPECTED_MODEL = "Expected a model that maps inputs to logits"
 
 
 # Structure.
@@ -515,8 +516,13 @@ def _model_in(module: nn.Module, input_name: str, argument: str) -> nn.Module:
     raise _call_error(argument, f"{type(module).__name__} defines no `forward`")
 
 
+def is_call_error(error: Exception) -> bool:
+    """Return whether an error comes from a model whose call was inferred."""
+    return str(error).startswith(_EXPECTED_MODEL)
+
+
 def _call_error(argument: str, reason: str) -> ValueError:
     return ValueError(
-        f"Expected a model that maps inputs to logits, but {reason}. Set `{argument}` to a function of the module and "
+        f"{_EXPECTED_MODEL}, but {reason}. Set `{argument}` to a function of the module and "
         "the inputs that returns the logits."
     )

@@ -81,7 +81,8 @@ def dry_run(built: CommandLine) -> list[Finding]:
             probe.findings.append(Finding("problem", "dry run", text))
         finally:
             logging.disable(logging.NOTSET)
-    return [*about_warnings(caught), *probe.findings]
+    reported = tuple(finding.text for finding in probe.findings)  # an idle monitor warns too
+    return [*(f for f in about_warnings(caught) if not f.text.endswith(reported)), *probe.findings]
 
 
 def dry_run_on_ranks(*words: str) -> list[Finding]:

@@ -20,6 +20,7 @@ from lightning_sgd.report.tables import (
     comparison,
     differences,
     events_table,
+    findings_table,
     metrics_table,
     replicas_table,
     results_panel,
@@ -63,6 +64,7 @@ def report(run: str | Path, console: Console | None = None) -> None:
         events_table(findings.events),
         replicas_table(replicas),
         results_panel(log.metrics),
+        findings_table(findings.plugins),
     ):
         if part is not None:
             console.print(part)
@@ -131,7 +133,7 @@ def _where(
 ) -> list[str]:
     """Make one line per file of the report."""
     return [
-        f"metrics  {log.source}",
+        f"metrics  {log.source if log.metrics else 'none'}",
         f"config   {log.config_file or 'none was saved'}",
         f"plot     {_plot(log)}",
         f"report   {_page(log, settings, findings, skipped)}",

@@ -11,6 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from lightning_sgd._compat.aliases import without_duplicates
+from lightning_sgd._system.commands import FINDINGS
 from lightning_sgd._system.terminal import printable
 from lightning_sgd.report.config import CONFIG, MAX_BYTES, parse, read_config
 from lightning_sgd.report.csv_log import MAX_STEP, read_csv
@@ -110,7 +111,7 @@ def _kind(folder: Path) -> str:
         return "tensorboard"
     if any(name.startswith("run-") and name.endswith(".wandb") for name in names):
         return "wandb"
-    return ""
+    return "findings" if FINDINGS in names else ""
 
 
 def _written(folder: Path) -> float:
@@ -143,9 +144,16 @@ def _with_config(
     return RunLog(folder, source, metrics, file, text, config, tuple(notes))
 
 
+def _findings_only(folder: Path, problem: str = f"has no {METRICS}") -> RunLog:
+    """Read a run without metrics, which is worth a report only if it has findings."""
+    if not (folder / FINDINGS).is_file():
+        raise ReportError(f"'{folder}' {problem}")
+    return _with_config(folder, folder, {}, [f"'{printable(folder)}' {problem}"])
+
+
 def _read_tensorboard(folder: Path) -> RunLog:
     if find_spec("tensorboard") is None:
-        raise ReportError(f"'{folder}' is a TensorBoard run: `pip install tensorboard` to read it")
+        return _findings_only(folder, "is a TensorBoard run: `pip install tensorboard` to read it")
     from tensorboard.backend.event_processing import event_accumulator
 
     # A file that is a link or a pipe would be followed by the reader of TensorBoard.
@@ -168,7 +176,7 @@ def _read_tensorboard(folder: Path) -> RunLog:
         raise ReportError(f"'{folder}' contains no readable event files: {error}") from error
     series.pop("epoch", None)
     if not series:
-        raise ReportError(f"'{folder}' contains no metrics: TensorBoard stored no scalars")
+        return _findings_only(folder, "contains no metrics: TensorBoard stored no scalars")
     notes = ["read from TensorBoard event files"]
     hparams = folder / "hparams.yaml"
     log = _with_config(folder, folder, dict(sorted(series.items())), notes)
@@ -268,6 +276,7 @@ def _wandb_values(summary: Mapping[str, object]) -> Iterator[tuple[str, float]]:
 READERS: Mapping[str, Callable[[Path], RunLog]] = {
     "csv": _read_csv_logger,
     "": _read_csv_logger,
+    "findings": _findings_only,
     "mlflow": _read_mlflow,
     "tensorboard": _read_tensorboard,
     "wandb": _read_wandb,
