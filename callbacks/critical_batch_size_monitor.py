@@ -74,7 +74,8 @@ class CriticalBatchSizeMonitor(GradientMonitor):
 
     Args:
         num_batches: Gradients per full measurement [m].
-        batch_size: Samples per gradient [b]; by default that of training.
+        batch_size: Samples per gradient [b]; by default that of training. With a loader that builds its own batches,
+            their size, if it cannot be inferred.
         num_coordinates: Dimension of each gradient's sketch; null keeps full gradients.
         train_mode: Run dropout and batch norm in training mode rather than evaluation mode.
         loss_fn: Function of module and batch that returns the loss; by default what ``training_step`` returns, with
@@ -261,9 +262,9 @@ class CriticalBatchSizeMonitor(GradientMonitor):
         """Return the samples of an optimizer step, from the size of the batches that were measured."""
         size, loader = sample.batch_size, trainer.train_dataloader
         declared = loader_batch_size(loader) or 1
-        # Extra batches may have a size of their own, and the batches of a step may be incomplete.
         is_collated = has_plain_batches(loader) or isinstance(loader, PriorityDataLoader)
-        if is_collated and (declared > 1 or self.collector.batch_size):
+        # Extra batches may have a size of their own, and the batches of a step may be incomplete.
+        if is_collated and (self.collector.batch_size or (declared > 1 and not self.takes_passes)):
             return samples_per_step(trainer, declared)
         if self.collector.source == "ranks":  # a gradient is the mean over a rank's micro-batches
             return samples_per_step(trainer, size) // trainer.accumulate_grad_batches

@@ -100,7 +100,7 @@ class TitrationMonitor(Monitor):
         class_dim: Class dimension of per-token or per-pixel logits, 1 or -1; inferred from the shapes by default.
 
     Raises:
-        ValueError: If an argument is out of range, or the module does not return logits.
+        ValueError: If an argument is out of range, or ``logits_fn`` does not return logits.
 
     Example:
         >>> from lightning.pytorch import Trainer

@@ -51,13 +51,22 @@ def test_all_plugins_share_one_block_before_their_own_lines(tmp_path, caplog):
     with caplog.at_level("INFO"):
         trainer(tmp_path, callbacks=callbacks, max_epochs=3).fit(Regression(sgd), batches())
     found = examined(caplog)
-    assert list(found) == ["batches", "monitors", "data", "random states"]
+    assert list(found) == ["batches", "monitors"], "nothing about resuming"
     assert found["batches"] == ("ok", "7 per epoch")
     looks = "GradientErrorMonitor every 500 of 21 steps, too rarely for a trend; set `every_n_steps` to 7 or less"
     assert found["monitors"] == ("warning", looks)
-    assert found["data"][0] == found["random states"][0] == "warning"
     ours = [text for text in caplog.messages if text.startswith((HEADING, "TrajectoryReg"))]
     assert ours[0].startswith(HEADING)
+
+
+@pytest.mark.parametrize("kind", [DataLoader, type("LibraryLoader", (DataLoader,), {})])
+def test_our_loader_is_recommended_only_in_place_of_a_plain_one(tmp_path, caplog, kind):
+    with caplog.at_level("INFO"):
+        run = trainer(tmp_path, callbacks=[RandomStates()], max_epochs=1)
+        run.fit(Regression(sgd), kind(batches().dataset, 8))
+    level, text = examined(caplog)["data"]
+    assert level == "warning"
+    assert ("ResumableDataLoader" in text) == (kind is DataLoader)
 
 
 def test_where_all_is_well_nothing_is_a_warning(tmp_path, caplog):

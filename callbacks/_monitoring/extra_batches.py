@@ -180,12 +180,8 @@ def _iteration(trainer: Trainer, loader: DataLoader[Any], size: int | None) -> I
     """Yield the batches of a copy of the loader, epoch after epoch; of complete batches if there are any."""
     if isinstance(loader, PriorityDataLoader):  # a copy would consume the draws of training
         loader = loader.without_priorities(shuffle=True)
-    clone = copy.copy(loader)
-    if isinstance(clone, ResumableDataLoader):
-        clone._indices = copy.copy(clone._indices)
-    # Not by assignment, which DataLoader forbids after construction.
+    clone = _independent_copy(loader)
     own = vars(clone)
-    own["_iterator"], own["persistent_workers"] = None, False
     if size is not None and has_plain_batches(loader):
         sampler = _sampler(loader)
         is_enough = not hasattr(sampler, "__len__") or size <= len(sampler)
@@ -203,6 +199,18 @@ def _iteration(trainer: Trainer, loader: DataLoader[Any], size: int | None) -> I
         if last is not None:
             # The same batches would come again, and gradients that repeat look like noise that does not exist.
             return
+
+
+def _independent_copy(loader: DataLoader[Any]) -> DataLoader[Any]:
+    """Copy a loader, and those that it wraps, so that an iteration does not reset the workers of training."""
+    clone = copy.copy(loader)
+    if isinstance(clone, ResumableDataLoader):
+        clone._indices = copy.copy(clone._indices)
+    # Not by assignment, which DataLoader forbids after construction.
+    own = vars(clone)
+    own |= {name: _independent_copy(x) for name, x in own.items() if isinstance(x, DataLoader)}
+    own["_iterator"], own["persistent_workers"] = None, False
+    return clone
 
 
 def _sampler(loader: DataLoader[Any]) -> Any:
@@ -354,8 +362,10 @@ def side_effect_free(
         [*observer.preprocessors(TRAIN), *observer.preprocessors(VALIDATION)] if observer else []
     )
     callbacks = [owner for owner in owners if owner is not module]
-    kept = module_state_kept(module, loader, callbacks, datamodule_with_transfer_hooks(trainer))
-    with kept, Patches() as patches:
+    datamodule = (
+        None if trainer is None or loader is None else datamodule_with_transfer_hooks(trainer)
+    )
+    with module_state_kept(module, loader, callbacks, datamodule), Patches() as patches:
         patches.replace(module, "log", _log_nothing)
         patches.replace(module, "log_dict", _log_nothing)
         if trainer is not None:  # steps and transfer hooks branch on `trainer.training`

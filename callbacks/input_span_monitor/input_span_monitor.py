@@ -109,7 +109,7 @@ class InputSpanMonitor(Monitor):
             of the model, by using fewer samples and skipping the widest layers. Null sets no limit.
 
     Raises:
-        ValueError: If an argument is out of range, there is no layer to watch, or parameters are sharded.
+        ValueError: If an argument is out of range, the selection that was set is empty, or parameters are sharded.
 
     Example:
         >>> from lightning.pytorch import Trainer

@@ -117,7 +117,7 @@ class RankMonitor(Monitor):
         include_frozen: Also measure frozen matrices, and include them in the means.
 
     Raises:
-        ValueError: If an argument is out of range, or there is no matrix to watch.
+        ValueError: If an argument is out of range, or the selection that was set leaves no matrix.
 
     Example:
         >>> from lightning.pytorch import Trainer

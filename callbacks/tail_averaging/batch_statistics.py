@@ -170,7 +170,7 @@ def estimate_statistics(
         seed_torch(trainer.global_rank, devices)
         for layer in batch_norms(module, frozen).values():
             # Without momentum a layer averages over all batches, and the first one replaces the old statistics. They
-            # are not reset, so that a layer which evaluation skips, such as an auxiliary head, keeps them.
+            # are not reset, so that a layer which these batches skip keeps them.
             layer.get_buffer("num_batches_tracked").zero_()
             layer.momentum, layer.training = None, True
         with closing(spread_batches(trainer, loader, num_batches)) as batches:

@@ -64,9 +64,9 @@ class WeightRescaling(Callback):
     except through the normalisation's ``eps``.
 
     Layers are found automatically: a linear layer or convolution qualifies if it feeds a batch, layer, group, instance
-    or RMS normalisation. Forward passes on the first batch, in evaluation mode, verify scale invariance. Layers that
-    fail because their output is also used elsewhere are skipped with a warning. Frozen layers are never changed; a
-    layer that is unfrozen later is checked and rescaled from then on.
+    or RMS normalisation. Forward passes on the first batch, with running statistics, verify scale invariance.
+    Layers that fail because their output is also used elsewhere are skipped with a warning. Frozen layers are never
+    changed; a layer that is unfrozen later is checked and rescaled from then on.
 
     Weight decay is disabled for these layers only, for the duration of each step. Schedulers, checkpoints and other
     callbacks see the original parameter groups.

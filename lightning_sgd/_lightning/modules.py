@@ -30,9 +30,9 @@ def before_batch_transfer(module: LightningModule, batch: Any) -> Any:
     return require(module, "_on_before_batch_transfer")(batch, dataloader_idx=0)
 
 
-def datamodule_with_transfer_hooks(trainer: Trainer | None) -> object:
+def datamodule_with_transfer_hooks(trainer: Trainer) -> object:
     """Return the data module if it has batch-transfer hooks of its own; otherwise ``None``."""
-    datamodule = None if trainer is None else require(trainer, "datamodule")
+    datamodule = require(trainer, "datamodule")
     hooks = "on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer"
     return datamodule if any(is_overridden(hook, datamodule) for hook in hooks) else None
 

@@ -326,3 +326,9 @@ def test_it_looks_every_100_steps_by_default():
     assert CriticalBatchSizeMonitor().schedule.every == 100
     assert CriticalBatchSizeMonitor().schedule.max_overhead == 0.02
     assert CriticalBatchSizeMonitor(every_n_epochs=2).unit == "epoch"
+
+
+@pytest.mark.parametrize("batch_size", [8, 512 + 128])
+def test_a_wide_interval_does_not_make_a_noise_scale_close(batch_size):
+    found = recommend_batch_size(NoiseScale(191.0, 7.31, 700.0), batch_size)
+    assert found == ". That is too uncertain to recommend a batch size."

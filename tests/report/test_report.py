@@ -356,3 +356,19 @@ def test_a_difference_behind_many_settings_is_shown():
     settings = [describe_settings({"trainer": {"callbacks": one}}) for one in lists]
     cells = [str(next(iter(column.cells))) for column in differences("ab", settings).columns]
     assert cells == ["callbacks", "…, Last(beta=5)", "…, Last(beta=9)"]
+
+
+@pytest.mark.parametrize("has_log", [True, False])
+def test_findings_are_printed_with_and_without_a_log(tmp_path, has_log):
+    folder = tmp_path / "version_0"
+    folder.mkdir()
+    plugins = '{"Done": {"start": "begins", "end": "is [bold]heavy"}, "Cut": {"start": "watches"}}'
+    (folder / "findings.json").write_text(f'{{"plugins": {plugins}}}', encoding="utf-8")
+    if has_log:
+        (folder / "metrics.csv").write_text(LOG, encoding="utf-8")
+    report(tmp_path, Console(file=(out := io.StringIO()), width=100))
+    assert "is [bold]heavy" in out.getvalue()
+    assert "watches" in out.getvalue()
+    assert "begins" not in out.getvalue()
+    assert ("has no metrics.csv" in out.getvalue()) != has_log
+    assert "is [bold]heavy" in (folder / "report.html").read_text(encoding="utf-8")
