@@ -414,7 +414,6 @@ class PrioritySampling(Callback):
     def _release(self) -> None:
         self._patches.remove()
         if self.run is not None:
-            self.run.listener.stop()
             self.run.transfer.end()
 
     def _is_suspended(self, trainer: Any) -> bool:
@@ -488,8 +487,6 @@ class PrioritySampling(Callback):
     def _begin(
         self, trainer: Trainer, pl_module: LightningModule, sampler: PrioritySampler
     ) -> PriorityRun:
-        if self.run is not None:
-            self.run.listener.stop()
         irreducible = None
         if self.irreducible_losses is not None:
             irreducible = load_losses(self.irreducible_losses, sampler.num_in_dataset)

@@ -100,7 +100,9 @@ NAMES = {
     "sampling:PriorityDataLoader": "sampling.priority_loader:PriorityDataLoader",
     "sampling:Selection": "sampling.selection:Selection",
     "sampling.loss_recorder:Listening": "sampling.loss_recorder:LossInterceptor",
-    "sampling.loss_recorder:Overheard": "sampling.loss_recorder:TrackedTensor",
+    # Tensor subclasses that checkpoints may contain.
+    "sampling.loss_recorder:Overheard": "sampling.loss_recorder:Tensor",
+    "sampling.loss_recorder:TrackedTensor": "sampling.loss_recorder:Tensor",
 }
 """Single functions, classes and constants. These take precedence over ``MODULES``."""
 

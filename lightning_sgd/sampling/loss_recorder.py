@@ -314,8 +314,7 @@ def _is_flattened(outputs: Tensor, num_samples: int) -> bool:
     if rows <= num_samples or rows % num_samples:
         return False
     node = outputs.grad_fn
-    # Skip casts, to another dtype or to `TrackedTensor`.
-    while node is not None and node.name().startswith(("ToCopyBackward", "AliasBackward")):
+    while node is not None and node.name().startswith(("ToCopyBackward", "AliasBackward")):  # casts
         node = node.next_functions[0][0]
     if node is None:
         # Without a graph nothing tells; the same step has been run with one.
@@ -371,32 +370,9 @@ class LossInterceptor(TorchFunctionMode):
 _ACTIVE: list[LossRecorder] = []
 
 
-class TrackedTensor(Tensor):
-    """An output of a network: losses of it, and of what is computed from it, go to the recorder of the step.
-
-    Everything else in the step is as fast as without.
-    """
-
-    @classmethod
-    def __torch_function__(
-        cls,
-        func: Callable[..., Any],
-        types: Sequence[type],
-        args: tuple[Any, ...] = (),
-        kwargs: Mapping[str, Any] | None = None,
-    ) -> Any:
-        """Call anything but a loss as it is."""
-        rule = RULES.get(func)
-        if rule is None or not _ACTIVE:
-            default: Any = super().__torch_function__
-            return default(func, types, args, dict(kwargs or {}))
-        with torch._C.DisableTorchFunctionSubclass():
-            return _ACTIVE[-1].call(func, rule, args, kwargs or {})
-
-
 @contextmanager
 def recording(recorder: LossRecorder) -> Iterator[None]:
-    """Set the recorder for :func:`priority_mean` and tracked tensors."""
+    """Set the recorder for :func:`priority_mean`."""
     _ACTIVE.append(recorder)
     try:
         yield

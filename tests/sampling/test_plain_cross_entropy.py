@@ -7,7 +7,7 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from lightning_sgd.sampling import loss_recorder
-from lightning_sgd.sampling.loss_recorder import LossRecorder, TrackedTensor, recording
+from lightning_sgd.sampling.loss_recorder import LossInterceptor, LossRecorder
 
 LOGITS = torch.randn(7, 3, generator=torch.Generator().manual_seed(0))
 CLASSES, WEIGHTS = torch.arange(7) % 3, torch.linspace(0.3, 2.0, 7)
@@ -16,8 +16,8 @@ CLASSES, WEIGHTS = torch.arange(7) % 3, torch.linspace(0.3, 2.0, 7)
 def recorded(weights, logits=LOGITS, target=CLASSES, **settings):
     """Loss, gradient and scores."""
     leaf, recorder = logits.clone().requires_grad_(), LossRecorder(7, "grad_norm_bound", weights)
-    with recording(recorder):
-        loss = cross_entropy(leaf.as_subclass(TrackedTensor), target, **settings)
+    with LossInterceptor(recorder):
+        loss = cross_entropy(leaf, target, **settings)
     loss.backward()
     return loss, leaf.grad, recorder.scores
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 import torch
-from lightning.pytorch import Callback
 from support.priority_training import BATCHES, B, C, Clusters, D, Linear, N, fit, quiet
 from torch.nn.functional import cross_entropy, mse_loss
 
@@ -95,15 +94,34 @@ def test_a_step_that_takes_another_way_is_named_and_found_again(tmp_path):
         assert loss == pytest.approx((w * losses).mean().item(), rel=1e-5)
 
 
-@pytest.mark.parametrize(("reduce", "num_hooks"), [("mean", 1), ("priority_mean", 1), ("own", 0)])
-def test_from_the_second_step_on_one_part_is_listened_to(tmp_path, reduce, num_hooks):
-    class Hooks(Callback):
-        def on_train_batch_end(self, trainer, pl_module, outputs, batch, batch_idx):
-            parts = list(pl_module.modules())
-            assert [len(part._forward_hooks) for part in parts] == [0, num_hooks]
-            assert type(outputs["loss"]) is torch.Tensor
+@pytest.mark.parametrize("reduce", ["mean", "priority_mean", "own"])
+def test_nothing_leaks_into_the_module_or_its_logs(tmp_path, reduce):
+    class Logs(Linear):
+        def loss(self, logits, y):
+            self.logits = logits.detach()
+            self.log("accuracy", (logits.argmax(1) == y).float().mean())
+            return super().loss(logits, y)
 
-    fit(tmp_path, quiet(), Linear(reduce), callbacks=[Hooks()])
+        def on_train_batch_end(self, outputs, batch, batch_idx):
+            assert not any(part._forward_hooks for part in self.modules())
+            tensors = outputs["loss"], self.logits, self.trainer.callback_metrics["accuracy"]
+            assert {type(each) for each in tensors} == {torch.Tensor}
+
+    fit(tmp_path, quiet(), Logs(reduce), enable_checkpointing=True)
+
+
+def test_later_steps_intercept_only_what_follows_the_model(tmp_path):
+    modes = []
+
+    class Counts(Linear):
+        def training_step(self, batch, batch_idx):
+            before = torch._C._len_torch_function_stack()
+            loss = super().training_step(batch, batch_idx)
+            modes.append((before, torch._C._len_torch_function_stack()))
+            return loss
+
+    fit(tmp_path, quiet(), Counts(), limit_train_batches=1)
+    assert modes == [(1, 1), (0, 1), (0, 1)]
 
 
 class LogsMore(Linear):
