@@ -7,10 +7,8 @@ from typing import Any, TypeAlias
 
 import torch
 from torch import nn
-from torch.utils.data import DataLoader
 
 from lightning_sgd._run.random_states import random_states_kept
-from lightning_sgd._tensors.batches import worker_settings
 from lightning_sgd.callbacks._monitoring.extra_batches import seed_transforms
 from lightning_sgd.callbacks._monitoring.module_state import module_state_kept
 from lightning_sgd.sampling.row_values import as_array, value_leaves
@@ -25,13 +23,8 @@ def fingerprint_of(loader: Any, device: torch.device) -> Fingerprint:
     """Read evenly spaced samples twice with one seed, and keep the checksums of the fields that repeat."""
     last = len(loader.dataset) - 1
     indices = sorted({last * probe // (NUM_PROBES - 1) for probe in range(NUM_PROBES)})
-    probes = DataLoader(
-        loader.dataset,
-        batch_sampler=[[0], indices, indices],  # the first batch only seeds
-        collate_fn=_checksums,
-        generator=torch.Generator(),
-        **worker_settings(loader) | {"num_workers": min(loader.num_workers, 1)},
-    )
+    batches = [[0], indices, indices]  # the first only seeds
+    probes = loader.over(batches, _checksums, num_workers=min(loader.num_workers, 1))
     with random_states_kept([device]), module_state_kept(nn.Module(), probes):
         _, first, second = probes
     return {field: checksum for field, checksum in first.items() if second.get(field) == checksum}

@@ -4,27 +4,36 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 import torch
 from lightning.pytorch import LightningModule
-from lightning.pytorch.utilities import rank_zero_warn
+from lightning.pytorch.strategies import DDPStrategy, SingleDeviceStrategy
 from torch import Tensor, nn
 
+from lightning_sgd._inputs.validation import warn_at_user_line
+from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._tensors.batches import loss_of
+from lightning_sgd.callbacks.priority_sampling.borrowed import avoid_reentrant_checkpoints
 from lightning_sgd.functional.layers import is_linear
+from lightning_sgd.sampling.loss_graph import LossGraph
 from lightning_sgd.sampling.loss_recorder import LossInterceptor, LossRecorder, recording
+
+_LESS_BIAS = "The gradient is biased towards hard samples; raise `uniform_mix` to reduce that."
 
 
 class LossListener:
     """Runs training steps with a recorder of their losses. No hook outlives a step.
 
     The first step intercepts every torch call, which takes some microseconds each. If the inputs of its losses are
-    outputs of submodules, later steps intercept only the calls after one of those has returned.
+    outputs of submodules, later steps intercept only the calls after one of those has returned; if it has no
+    loss that the recorder knows, they intercept nothing.
     """
 
     def __init__(self, module: LightningModule) -> None:
         self.module = module
-        self._is_settled = False
+        self._is_settled = self._uses_graph = self._warned = False
         self._sources: list[nn.Module] | None = None  # ``None`` to intercept the whole step
         self.logged: frozenset[int] | None = frozenset()
         """Losses of the last step that are only logged; ``None`` if that changes from step to step."""
@@ -42,25 +51,91 @@ class LossListener:
         """
         is_first = not self._is_settled and not is_trial
         parts = list(_visible_parts(self.module)) if is_first else []
-        with recording(recorder), self._intercepting(recorder), _outputs_of(parts) as outputs:
+        weight_rest = partial(self._weight_rest, recorder, is_first, is_trial)
+        with (
+            Patches() as patches,
+            recording(recorder),
+            self._intercepting(recorder),
+            _outputs_of(parts) as outputs,
+        ):
+            self._patch(patches, recorder, weight_rest)
             output = step(batch)
         recorder.drop_unreached(output)
-        if is_trial:
-            return output
-        if is_first and recorder.num_losses:
-            self._is_settled, self._sources = True, _sources_of(recorder.inputs, outputs)
-        elif (
-            self._sources
-            and output is not None
-            and not (recorder.num_losses or recorder.was_missed)
-        ):
-            self._sources, recorder.was_missed = None, True
-            rank_zero_warn(
-                "PrioritySampling did not find the loss of a batch, because `training_step` took another code path "
-                "than in the first batch; that batch had no weights. It now intercepts every torch call, which is slower."
-            )
-        self._compare_logged(recorder)
+        if self.module.automatic_optimization or is_trial:
+            weight_rest(loss_of(output))
+        if not is_trial:
+            self._adapt(recorder, outputs)
         return output
+
+    def _patch(
+        self, patches: Patches, recorder: LossRecorder, weight_rest: Callable[[Any], None]
+    ) -> None:
+        strategy = self.module.trainer.strategy
+
+        def backward(original: Callable[..., Any], loss: Tensor, *args: Any, **kwargs: Any) -> Any:
+            weight_rest(loss)
+            return original(loss, *args, **kwargs)
+
+        if not self.module.automatic_optimization:
+            patches.wrap(strategy, "backward", backward)
+        may_use_graph = self._uses_graph or not self._is_settled
+        # A static graph must not change after the first step.
+        if recorder.score == "grad_norm" or (
+            may_use_graph and not getattr(strategy.model, "static_graph", False)
+        ):
+            avoid_reentrant_checkpoints(patches)
+
+    def _weight_rest(
+        self, recorder: LossRecorder, is_first: bool, is_trial: bool, loss: Any
+    ) -> None:
+        graph = recorder.weight_rest(loss)
+        self._uses_graph |= graph is not None
+        if is_trial:
+            if graph is not None and graph.outputs:
+                recorder.gradients.measure(graph)
+        elif not self._warned and (recorder.num_losses or recorder.gradients.has_scores):
+            problem = self._problem(graph, loss if is_first else None, recorder.num_samples)
+            if problem:
+                self._warned = True
+                warn_at_user_line(f"PrioritySampling {problem}")
+
+    def _problem(self, graph: LossGraph | None, first_loss: Any, num_samples: int) -> str:
+        """Say why the weights do not remove the bias. The costly checks run on the first loss only."""
+        if graph is not None and not graph.is_complete:
+            return (
+                "cannot weight a term of the loss, which has no row for each sample or is scaled by a parameter after "
+                f"its reduction. {_LESS_BIAS}"
+            )
+        if getattr(first_loss, "grad_fn", None) is None:
+            return ""
+        # Sharded models communicate in every backward pass.
+        can_probe = isinstance(self.module.trainer.strategy, (SingleDeviceStrategy, DDPStrategy))
+        is_coupled = graph is not None and can_probe and graph.couples_samples()
+        if is_coupled or LossGraph(first_loss, num_samples).compares_samples():
+            return (
+                "cannot weight the loss exactly, because it is not a sum over samples, as with a contrastive loss or a "
+                f"root of the batch's mean. {_LESS_BIAS}"
+            )
+        if graph is not None and graph.has_ambiguous_rows():
+            return (
+                f"takes the first dimension of an output of shape ({num_samples}, {num_samples}, ...) for the batch. "
+                "To have that verified, choose a batch size that differs from the sequence length."
+            )
+        return ""
+
+    def _adapt(self, recorder: LossRecorder, outputs: list[tuple[nn.Module, Tensor]]) -> None:
+        """Decide what the next steps intercept, and which of their losses are only logged."""
+        if not self._is_settled:
+            self._is_settled = bool(recorder.num_losses or recorder.gradients.has_scores)
+            if recorder.num_losses:
+                self._sources = _sources_of(recorder.inputs, outputs)
+            elif self._is_settled and not recorder.gradients.measures_losses:
+                self._sources = []
+        elif self._sources and self._uses_graph and not recorder.num_losses:
+            self._sources, recorder.was_missed = None, True  # the step took another code path
+        if self.logged is not None:
+            is_steady = recorder.logged <= recorder.unreached
+            self.logged = frozenset(recorder.unreached) if is_steady else None
 
     @contextmanager
     def _intercepting(self, recorder: LossRecorder) -> Iterator[None]:
@@ -80,18 +155,6 @@ class LossListener:
             for part in self._sources or ():
                 stack.enter_context(part.register_forward_hook(begin))
             yield
-
-    def _compare_logged(self, recorder: LossRecorder) -> None:
-        if self.logged is None or not recorder.unreached ^ self.logged:
-            return
-        if recorder.logged <= recorder.unreached:
-            self.logged = frozenset(recorder.unreached)
-            return
-        self.logged = None
-        rank_zero_warn(
-            "PrioritySampling did not weight a loss in this batch: `training_step` returned it, but only logged "
-            "it in the previous batch. From now on, logged losses are weighted too."
-        )
 
 
 @contextmanager

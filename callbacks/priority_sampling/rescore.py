@@ -8,17 +8,15 @@ import torch
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 from torch import Tensor
-from torch.utils.data import DataLoader
 
 from lightning_sgd._run.random_states import random_states_kept
-from lightning_sgd._tensors.batches import worker_settings
 from lightning_sgd._tensors.distributed import gather
 from lightning_sgd.callbacks._monitoring.extra_batches import to_device
 from lightning_sgd.callbacks._monitoring.module_state import training_devices
 from lightning_sgd.callbacks.priority_sampling.borrowed import side_effect_free_eval
 from lightning_sgd.callbacks.priority_sampling.run import PriorityRun
 from lightning_sgd.callbacks.priority_sampling.transfer import has_transfer_hooks
-from lightning_sgd.sampling.batch_rows import FollowedBatch, FollowedCollate
+from lightning_sgd.sampling.batch_rows import FollowedBatch
 from lightning_sgd.sampling.priority_loader import check_rows
 from lightning_sgd.sampling.priority_table import UNKNOWN
 
@@ -67,14 +65,7 @@ def _measured(
 def _batches(trainer: Trainer, indices: Tensor, size: int) -> Any:
     loader: Any = trainer.train_dataloader
     batches = [indices[i : i + size].tolist() for i in range(0, len(indices), size)]
-    settings = {
-        "collate_fn": FollowedCollate(loader.collate_fn),
-        **worker_settings(loader),
-    }
-    inner = DataLoader(
-        loader.dataset, batch_sampler=batches, generator=torch.Generator(), **settings
-    )
-    return zip(batches, inner, strict=True)
+    return zip(batches, loader.over(batches, loader.followed_collate()), strict=True)
 
 
 def _step(module: LightningModule, number: int) -> Any:

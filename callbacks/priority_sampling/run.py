@@ -42,6 +42,7 @@ from lightning_sgd.sampling.loss_recorder import (
     ScoreFunction,
     ScoreName,
 )
+from lightning_sgd.sampling.output_gradients import OutputGradients
 from lightning_sgd.sampling.priority_table import UNKNOWN
 from lightning_sgd.sampling.selection import Selection
 
@@ -95,6 +96,7 @@ class PriorityRun:
         self._rows = BatchRows(0)
         self._weights: Tensor | None = None
         self._scores: Tensor | None = None
+        self._gradients: OutputGradients | None = None  # completes the scores in the backward pass
         self._token_losses: Tensor | None = None
         self._labels: Tensor | None = None
         self._labels_are_comparable = False
@@ -123,6 +125,7 @@ class PriorityRun:
         """
         draw, sampler = self.sampler.take(), self.sampler
         self._draw, self._scores, self._token_losses, self._labels = draw, None, None, None
+        self._gradients = None
         num_drawn = draw.indices.numel() // sampler.num_replicas
         self._rows = self.transfer.take() or (rows or BatchRows(0)).for_draw(num_drawn)
         self._weights = self._weights_of(draw, beta, norm)
@@ -146,7 +149,7 @@ class PriorityRun:
         if self.selection is not None:
             return self._selected_step(step, trial, batch, num_rows)
         recorder, output = self._listen(step, batch, num_rows, self._own_weights())
-        self._scores = self._found(recorder, output)
+        self._scores, self._gradients = self._scores_or_raise(recorder, output), recorder.gradients
         return output
 
     def leave_out(self) -> None:
@@ -167,6 +170,8 @@ class PriorityRun:
             raise RuntimeError(
                 "Expected the strategy to call `training_step`, got one that bypasses it. Remove PrioritySampling."
             )
+        if self._gradients is not None:
+            self._scores = self._gradients.added_to(self._scores)
         # One for each sample that was drawn, so that all ranks send as many, whatever rows a `collate_fn` dropped.
         scores = rows.of_samples(self._scores, UNKNOWN)
         losses = (
@@ -263,9 +268,12 @@ class PriorityRun:
         except NeedsGraph:
             self._needs_graph = True
             recorder, output = listen(True)
-        if recorder.num_losses > 1 and not self._needs_graph:
-            recorder, output = listen(True)  # only the graph shows which of them are returned
-        return self._found(recorder, output)
+        if recorder.num_losses != 1 and not self._needs_graph:
+            self._needs_graph = not recorder.num_losses
+            recorder, output = listen(
+                True
+            )  # only the graph shows what the returned loss consists of
+        return recorder.gradients.added_to(self._scores_or_raise(recorder, output))
 
     def resize(self, batch_size: int, drop_last: bool) -> None:
         """Draw batches of another size from the next epoch on, as a data loader that was reloaded says."""
@@ -393,10 +401,10 @@ class PriorityRun:
             num = self.sampler.batch_size
             part, weights = take_rows(batch, torch.arange(num), num_rows, self.is_ragged), None
         recorder, output = self._listen(step, part, num, weights)
-        found = self._found(recorder, output)
+        found = self._scores_or_raise(recorder, output)
         if looked_at is None:
             looked_at = torch.full((num_rows,), UNKNOWN, device=found.device)
-            looked_at[:num] = found
+            looked_at[:num], self._gradients = found, recorder.gradients
         self._scores = looked_at
         self.num_rows += num_rows
         self.num_trained += num
@@ -420,7 +428,8 @@ class PriorityRun:
             step, clone_batch(batch) if is_trial else batch, recorder, is_trial
         )
 
-    def _found(self, recorder: LossRecorder, output: Any) -> Tensor:
+    def _scores_or_raise(self, recorder: LossRecorder, output: Any) -> Tensor:
+        """Return the scores that are known before the backward pass."""
         scores = recorder.scores
         if scores is not None:
             # The first pass sees the whole batch; a later one may see a selection.
@@ -435,21 +444,26 @@ class PriorityRun:
         # A module skips a step by None, for which ByzantineStrategy puts a constant without a graph.
         is_constant = isinstance(output, Tensor) and output.grad_fn is None
         skips = output is None or (is_constant and torch.is_grad_enabled())
-        if skips or recorder.was_missed:
+        if skips or recorder.was_missed or recorder.gradients.has_scores:
             return torch.full((recorder.num_samples,), UNKNOWN, device=self.module.device)
-        rows = ", ".join(map(str, sorted(recorder.other_rows)))
-        got = f"{rows} rows" if rows else "none of them"
-        got += " that it returns" if recorder.unreached else ""
+        num, rows = recorder.num_samples, ", ".join(map(str, sorted(recorder.other_rows)))
         if rows and self._draw is not None and not self._rows.is_known:
             raise RuntimeError(
-                f"Expected `collate_fn` to make one row for each of the {recorder.num_samples} samples when rows "
-                f"cannot be traced to samples, got {got}. Drop samples with torch.utils.data.Subset instead; give "
-                "packed sequences `position_ids`."
+                f"Expected `collate_fn` to make one row for each of the {num} samples when rows cannot be traced to "
+                f"samples, got {rows} rows. Drop samples with torch.utils.data.Subset instead; give packed sequences "
+                "`position_ids`."
+            )
+        if self.score != "grad_norm_bound":
+            raise RuntimeError(
+                f"Expected a loss from which score={getattr(self.score, '__name__', self.score)!r} can be computed, "
+                f"such as the mean or sum of {NAMES} over {num} rows, got another. Use the default, "
+                "score='grad_norm_bound', which does not depend on the loss function."
             )
         raise RuntimeError(
-            f"Expected `training_step` to compute its loss by one of {NAMES} with one row for each of the "
-            f"{recorder.num_samples} samples, got {got}. Return lightning_sgd.priority_mean(losses), with one loss for "
-            "each sample, in place of losses.mean()."
+            f"Expected the loss to be computed from model outputs with one row for each of the {num} samples, got "
+            f"{f'{rows} rows' if rows else 'none'}. If the loss is compiled, compile only the model. Otherwise "
+            "override `training_step` in a subclass to return lightning_sgd.priority_mean(losses), with one loss for "
+            "each sample."
         )
 
     def _note_classes(self, batch: ScoredBatch) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
-from torch.utils.data import default_collate
+from torch.utils.data import default_collate, default_convert
 from torch.utils.data._utils.pin_memory import pin_memory
 
 from lightning_sgd._tensors.batches import map_leaves, packed_lengths
@@ -81,9 +81,11 @@ class FollowedCollate:
 
     Args:
         collate: The user's. It gets the same arguments as without.
+        gets_batches: Whether the data set returns whole batches instead of samples.
     """
 
-    def __init__(self, collate: Callable[[Any], Any]) -> None:
+    def __init__(self, collate: Callable[[Any], Any], gets_batches: bool = False) -> None:
+        self.gets_batches = gets_batches
         # Workers prefetch while the loader's own function is wrapped, and the first draw may measure all scores by it.
         inner: Any = collate
         self.collate: Callable[[Any], Any] = (
@@ -94,10 +96,10 @@ class FollowedCollate:
         """Collate items that a data set returned for the indices of a batch."""
         if self.collate is default_collate:
             return FollowedBatch(self.collate(items), BatchRows(len(items)))
-        if not isinstance(items, list):
-            # `__getitems__` of the data set has made a batch.
+        if self.gets_batches or not isinstance(items, list):  # as from `__getitems__`
             batch = self.collate(items)
-            return FollowedBatch(batch, BatchRows(0, is_known=batch is items))
+            is_known = batch is items or self.collate is default_convert
+            return FollowedBatch(batch, BatchRows(0, is_known=is_known))
         num = len(items)
         follower = CollateFollower(items)
         with follower:

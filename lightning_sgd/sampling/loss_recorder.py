@@ -37,6 +37,8 @@ from lightning_sgd.functional.sampling.sample_scores import (
     with_loss_scale,
 )
 from lightning_sgd.functional.sampling.token_losses import TokenLoss, has_class_targets
+from lightning_sgd.sampling.loss_graph import LossGraph
+from lightning_sgd.sampling.output_gradients import OutputGradients
 
 ScoreName: TypeAlias = Literal[
     "grad_norm_bound", "last_layer", "loss", "grad_norm", "rho", "loss_per_token"
@@ -44,6 +46,7 @@ ScoreName: TypeAlias = Literal[
 ScoreFunction: TypeAlias = Callable[[Any, Tensor], Tensor]
 
 _LOSS_SCORES = ("loss", "rho", "loss_per_token")
+_REDUCTIONS = frozenset({torch.sum, torch.mean, Tensor.sum, Tensor.mean})
 
 
 class NeedsGraph(Exception):  # noqa: N818  # a signal, not an error
@@ -52,6 +55,9 @@ class NeedsGraph(Exception):  # noqa: N818  # a signal, not an error
 
 class LossRecorder:
     """Record the losses of one training step.
+
+    Calls of torch's loss functions and of :func:`priority_mean` are weighted and scored as they happen, so that the
+    step sees a weighted loss. :meth:`weight_rest` leaves every other term to the backward pass.
 
     Args:
         num_samples: Rows of the batch [b].
@@ -80,6 +86,10 @@ class LossRecorder:
         self.unreached: set[int] = set()
         self.inputs: list[Tensor] = []
         self.was_missed = False
+        self.gradients = OutputGradients(
+            num_samples, weights, score in ("loss", "rho"), scaler is not None
+        )
+        self.reduced: dict[Node, Tensor] = {}
         self.other_rows: set[int] = set()
         self._found: dict[int, Tensor] = {}
         self._token_losses: dict[int, Tensor] = {}
@@ -119,8 +129,24 @@ class LossRecorder:
         reached = _reached(loss.grad_fn, targets, ends)
         self.unreached = {k for k, node in enumerate(self._results) if node not in reached}
         self._found = {k: score for k, score in self._found.items() if k not in self.unreached}
-        # It got no weights, although it is trained on.
-        self.was_missed |= not self.logged <= self.unreached
+        self.was_missed |= (
+            not self.logged <= self.unreached
+        )  # it has no score, although it is trained on
+
+    def weight_rest(self, loss: Any) -> LossGraph | None:
+        """Prepare the backward pass of a loss; return its graph if some of its terms were not recorded."""
+        if not isinstance(loss, Tensor) or loss.grad_fn is None:
+            return None
+        weighted = {node for k, node in enumerate(self._results) if node and k not in self.logged}
+        if loss.grad_fn in weighted:
+            return None
+        graph = LossGraph(loss, self.num_samples, weighted)
+        if not graph.border and graph.is_complete:
+            return None
+        if self.score != "grad_norm_bound" and (self._found or not self.gradients.measures_losses):
+            graph.outputs, self.reduced = [], {}  # nothing of these terms adds up with such scores
+        self.gradients.attach(graph, self.reduced)
+        return graph
 
     def note_linear(self, inputs: Tensor, outputs: Tensor, has_bias: bool) -> None:
         """Remember a linear layer, which may turn out to be the last one."""
@@ -256,6 +282,8 @@ class LossRecorder:
 
     def _score_of(self, losses: Tensor | None, outputs: Tensor | None) -> Tensor:
         if callable(self.score):
+            remedy = "Pass them to `priority_mean`, or use score='loss'."
+            expect(outputs is not None, "outputs", "a tensor for a score function", outputs, remedy)
             assert outputs is not None
             with torch.no_grad():
                 return self.score(self.batch, outputs.detach())
@@ -302,6 +330,12 @@ def _is_trained(arguments: Arguments) -> bool:
     """Return whether a call can be a training loss: not a metric, and without deprecated reduction arguments."""
     is_metric = torch.is_grad_enabled() and not arguments["input"].requires_grad
     return not is_metric and all(arguments.get(name) is None for name in ("size_average", "reduce"))
+
+
+def _is_recomputed() -> bool:
+    """Return whether gradient checkpointing will repeat the current call, which no recorder sees then."""
+    hooks = torch._C._autograd._top_saved_tensors_default_hooks(True)
+    return hooks is not None and getattr(hooks[0], "__module__", "") == "torch.utils.checkpoint"
 
 
 def _is_flattened(outputs: Tensor, num_samples: int) -> bool:
@@ -358,12 +392,20 @@ class LossInterceptor(TorchFunctionMode):
     ) -> Any:
         """Call anything but a loss as it is."""
         rule = RULES.get(func)
-        if rule is not None:
+        if rule is not None and not _is_recomputed():
             return self.recorder.call(func, rule, args, kwargs or {})
         result = func(*args, **kwargs) if kwargs else func(*args)
         if func is functional.linear:
             has_bias = (args[2] if len(args) > 2 else (kwargs or {}).get("bias")) is not None
             self.recorder.note_linear(args[0], result, has_bias)
+        elif (
+            self.recorder.gradients.measures_losses
+            and func in _REDUCTIONS
+            and args
+            and result.grad_fn
+            and not result.ndim
+        ):
+            self.recorder.reduced[result.grad_fn] = args[0].detach()
         return result
 
 
@@ -383,8 +425,8 @@ def recording(recorder: LossRecorder) -> Iterator[None]:
 def priority_mean(losses: Tensor, outputs: Tensor | None = None) -> Tensor:
     """The mean of the losses of a batch, with the weights of priority sampling where that is on.
 
-    For training steps in which :class:`~lightning_sgd.PrioritySampling` cannot find the losses of the samples by
-    itself. Everywhere else it is ``losses.mean()``.
+    It tells :class:`~lightning_sgd.PrioritySampling` the losses of the samples, for scores that need them and for
+    models whose outputs have no row per sample. Without that callback it is ``losses.mean()``.
 
     Args:
         losses: One for each sample, of shape (b,).

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
 from typing import Any
 
+import numpy as np
 import torch
 from torch.utils.data import (
     BatchSampler,
@@ -17,6 +19,7 @@ from torch.utils.data import (
 )
 
 from lightning_sgd._inputs.validation import Words, expect, warn_at_user_line
+from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.batches import worker_settings
 from lightning_sgd.sampling.batch_rows import BatchRows, FollowedCollate
 from lightning_sgd.sampling.priority_sampler import PriorityBatchSampler, PrioritySampler
@@ -32,6 +35,9 @@ KEPT = (
     "prefetch_factor",
     "persistent_workers",
 )
+_OWN_LOADER = (
+    "Pass `fit` a plain DataLoader(loader.dataset, batch_size, collate_fn=loader.collate_fn)."
+)
 
 
 class PriorityDataLoader(DataLoader[Any]):
@@ -45,10 +51,14 @@ class PriorityDataLoader(DataLoader[Any]):
     Args:
         dataset: The data that the sampler draws from.
         sampler: Draws the batches.
+        reads_batches: Index the data set with the list of a batch's indices, as with a ``BatchSampler`` as ``sampler``.
         **kwargs: Passed on to ``torch.utils.data.DataLoader``.
     """
 
-    def __init__(self, dataset: Any, sampler: PrioritySampler, **kwargs: Any) -> None:
+    def __init__(
+        self, dataset: Any, sampler: PrioritySampler, reads_batches: bool = False, **kwargs: Any
+    ) -> None:
+        self._reads_batches = reads_batches
         super().__init__(dataset, batch_size=sampler.batch_size, sampler=sampler, **kwargs)
         self._batches = PriorityBatchSampler(sampler)
         self.arrived: deque[BatchRows] = deque()
@@ -83,14 +93,29 @@ class PriorityDataLoader(DataLoader[Any]):
 
     def without_priorities(self, shuffle: bool = False) -> DataLoader[Any]:
         """Return a plain loader over the same data; it uses the global generator only to shuffle."""
-        return DataLoader(
-            self.dataset,
-            self.batch_size,
-            shuffle,
-            collate_fn=self.collate_fn,
-            generator=None if shuffle else torch.Generator(),
-            **worker_settings(self),
-        )
+        dataset: Any = self.dataset
+        order = RandomSampler(dataset) if shuffle else SequentialSampler(dataset)
+        generator = None if shuffle else torch.Generator()
+        if self._reads_batches:
+            batches = BatchSampler(order, self.priorities.batch_size, drop_last=False)
+            return self.over(batches, self.collate_fn, generator=generator)
+        settings = {"collate_fn": self.collate_fn, "generator": generator, **worker_settings(self)}
+        return DataLoader(dataset, self.batch_size, sampler=order, **settings)
+
+    def over(
+        self, batches: Iterable[list[int]], collate_fn: Callable[[Any], Any], **settings: Any
+    ) -> DataLoader[Any]:
+        """Return a plain loader that reads these batches of indices as this one would."""
+        if self._reads_batches:
+            settings |= {"sampler": batches, "batch_size": None}
+        else:
+            settings |= {"batch_sampler": batches}
+        defaults = {"generator": torch.Generator(), **worker_settings(self)}
+        return DataLoader(self.dataset, collate_fn=collate_fn, **defaults | settings)
+
+    def followed_collate(self) -> FollowedCollate:
+        """Return the ``collate_fn``, extended to tell the samples of the rows."""
+        return FollowedCollate(self.collate_fn, self._reads_batches)
 
     def state_dict(self) -> dict[str, int]:
         """Return the number of the epoch; the owner of the sampler keeps its state."""
@@ -100,6 +125,10 @@ class PriorityDataLoader(DataLoader[Any]):
         """Do nothing: the position belongs to the sampler."""
 
     @property
+    def _auto_collation(self) -> bool:
+        return not self._reads_batches
+
+    @property
     def _index_sampler(self) -> PriorityBatchSampler:
         # torch's iterators read their batches of indices from here.
         return self._batches
@@ -107,7 +136,7 @@ class PriorityDataLoader(DataLoader[Any]):
     def _get_iterator(self) -> Any:
         # torch's iterators keep the function that they find here; the attribute stays the user's.
         users = self.collate_fn
-        self.collate_fn = FollowedCollate(users)
+        self.collate_fn = self.followed_collate()
         try:
             return super()._get_iterator()
         finally:
@@ -120,7 +149,7 @@ class PriorityDataLoader(DataLoader[Any]):
             warn_at_user_line(
                 "PrioritySampling cannot tell whether `collate_fn` keeps the order of its samples, and assumes that it "
                 "does, as tokenizing and padding do. If it sorts, drops or mixes them, "
-                "do that in the data set or in `on_after_batch_transfer` instead."
+                "pass `fit` a DataLoader with a `collate_fn` that does not."
             )
         self.arrived.append(rows)
 
@@ -134,7 +163,8 @@ def check_rows(rows: BatchRows) -> None:
     if not rows.problem:
         return
     remedy = (
-        "Mix samples in `training_step` or `on_after_batch_transfer`, or remove PrioritySampling."
+        "Pass `fit` a DataLoader with a `collate_fn` that does not, and mix samples in `on_after_batch_transfer`, for "
+        "example in a subclass of the module."
     )
     expected = "one that builds each row from a single sample"
     expect(False, "collate_fn", expected, Words(rows.problem), remedy)
@@ -153,53 +183,54 @@ def with_priorities(
     Raises:
         ValueError: If it cannot be taken apart.
     """
-    checked = _checked(loader, num_ranks)
+    checked = _checked(loader)
     if isinstance(checked, PriorityDataLoader):
         return checked
-    sampler = checked.sampler
+    reads_batches = checked.batch_sampler is None
+    batches: Any = checked.sampler if reads_batches else checked.batch_sampler
+    expect(
+        isinstance(batches, BatchSampler) and type(batches).__iter__ is BatchSampler.__iter__,
+        "sampler" if reads_batches else "batch_sampler",
+        "a torch.utils.data.BatchSampler, because priority sampling composes the batches",
+        type(batches).__name__,
+        _OWN_LOADER,
+    )
+    sampler = batches.sampler
     if not isinstance(sampler, PrioritySampler):
-        assert checked.batch_size is not None
-        sampler = make_sampler(checked.dataset, checked.batch_size, checked.drop_last)
+        _check_sampler(sampler, checked.dataset, num_ranks)
+        sampler = make_sampler(checked.dataset, batches.batch_size, batches.drop_last)
     kept = {name: getattr(checked, name) for name in KEPT}
-    return PriorityDataLoader(checked.dataset, sampler, **kept)
+    return PriorityDataLoader(checked.dataset, sampler, reads_batches, **kept)
 
 
-def _checked(loader: object, num_ranks: int) -> DataLoader[Any]:
+def _checked(loader: object) -> DataLoader[Any]:
     if not isinstance(loader, DataLoader):
         raise ValueError(
             f"Expected `train_dataloader` to be one DataLoader for priority sampling, got {type(loader).__name__}. "
-            "Combine the data sets with torch.utils.data.ConcatDataset instead."
+            "Pass `fit` a DataLoader over the data set that it wraps, or over a ConcatDataset of several."
         )
     expect(
         not isinstance(loader.dataset, IterableDataset),
         "dataset",
         "a map-style data set",
         type(loader.dataset).__name__,
-        "Priority sampling needs random access to the samples.",
+        "Priority sampling needs random access: if the samples fit in memory, pass a DataLoader over `list(dataset)` "
+        "to `fit`.",
     )
     expect(
         not _own_methods(type(loader)),
         "train_dataloader",
         "a DataLoader that does not override `__iter__` or `__len__`",
         type(loader).__name__,
-        "Priority sampling replaces the iterator, and resumes in mid-epoch by itself: use a plain DataLoader, and "
-        "change batches in `on_before_batch_transfer`.",
-    )
-    expect(
-        type(loader.batch_sampler) is BatchSampler and loader.batch_size is not None,
-        "batch_sampler",
-        "the default of a DataLoader with `batch_size`",
-        type(loader.batch_sampler).__name__,
-        "Priority sampling builds its own batches.",
+        f"Priority sampling replaces the iterator, and resumes in mid-epoch by itself. {_OWN_LOADER}",
     )
     expect(
         getattr(loader, "in_order", True),
         "in_order",
         "true",
         False,
-        "Batches must arrive in the order in which they were drawn.",
+        f"Batches must arrive in the order in which they were drawn. {_OWN_LOADER}",
     )
-    _check_sampler(loader.sampler, loader.dataset, num_ranks)
     return loader
 
 
@@ -214,18 +245,31 @@ def _own_methods(loader_class: type) -> set[str]:
     return {name for name in names for cls in users if name in vars(cls)}
 
 
+def _is_permutation(sampler: Any, num: int) -> bool:
+    with random_states_kept([]):
+        indices = list(islice(sampler, num + 1))
+    are_integers = all(isinstance(each, (int, np.integer)) for each in indices)
+    return are_integers and np.array_equal(np.sort(indices), np.arange(num))
+
+
 def _check_sampler(sampler: object, dataset: Any, num_ranks: int) -> None:
+    if isinstance(sampler, BatchSampler):
+        raise ValueError(
+            "Expected `batch_size` to be None with a BatchSampler as `sampler`, got a loader that stacks its batches. "
+            "Pass `fit` a DataLoader(loader.dataset, sampler=loader.sampler, batch_size=None)."
+        )
     takes_all = isinstance(sampler, (DistributedSampler, SequentialSampler)) or (
         isinstance(sampler, RandomSampler)
         and not sampler.replacement
         and sampler.num_samples == len(dataset)
     )
     expect(
-        takes_all,
+        takes_all or _is_permutation(sampler, len(dataset)),
         "sampler",
         "one that takes every sample once per epoch",
         type(sampler).__name__,
-        "Priority sampling replaces the sampler; exclude samples with torch.utils.data.Subset instead.",
+        "Priority sampling replaces the sampler. To keep its choice of samples, pass `fit` a DataLoader over "
+        "torch.utils.data.Subset(loader.dataset, list(loader.sampler)).",
     )
     if isinstance(sampler, DistributedSampler):
         expect(

@@ -10,30 +10,6 @@ from torch.nn.functional import cross_entropy, mse_loss
 from lightning_sgd import InBatchSelection
 
 
-class OwnLoss(Linear):
-    def loss(self, logits, y):
-        return (logits.logsumexp(1) - logits.gather(1, y[:, None])[:, 0]).mean()
-
-
-class Flattened(Linear):
-    def loss(self, logits, y):
-        return cross_entropy(logits.repeat(2, 1), y.repeat(2))
-
-
-@pytest.mark.parametrize(
-    ("module", "message"),
-    [
-        (OwnLoss(), "samples, got none of them. Return lightning_sgd.priority_mean"),
-        (Flattened(), "for each of the 8 samples, got 16 rows. Return lightning_sgd.priority_m"),
-    ],
-)
-def test_a_loss_that_cannot_be_taken_apart_is_refused(tmp_path, module, message):
-    # Training without the weights would be biased, and nobody would know.
-    with pytest.raises(RuntimeError, match=message):
-        fit(tmp_path, quiet(), module)
-    assert "training_step" not in vars(module)
-
-
 def test_labels_may_be_bytes(tmp_path):
     class Bytes(Linear):
         def loss(self, logits, y):
@@ -82,11 +58,11 @@ class Changing(Linear):
         return loss
 
 
-def test_a_step_that_takes_another_way_is_named_and_found_again(tmp_path):
+@pytest.mark.parametrize("score", ["grad_norm_bound", "loss"])
+def test_a_step_that_takes_another_way_is_found_again(tmp_path, score):
     # Only the part of the module that the losses came from in the first step is listened to.
-    callback = quiet(beta=1.0, uniform_mix=0.5, half_life=None)
-    with pytest.warns(UserWarning, match="did not find the loss of a batch"):
-        module, draws, _ = fit(tmp_path, callback, Changing(lr=0.0))
+    callback = quiet(score=score, beta=1.0, uniform_mix=0.5, half_life=None)
+    module, draws, _ = fit(tmp_path, callback, Changing(lr=0.0))
     data = Clusters()
     for draw, loss in list(zip(draws, module.losses, strict=True))[BATCHES + 1 :]:
         w = 1 / (N * draw.probabilities)
@@ -164,30 +140,6 @@ def test_what_is_logged_has_no_weights(tmp_path):
     logits = (data.x @ module.layer.weight.T + module.layer.bias).detach()
     for draw, logged in zip(draws, module.logged, strict=True):
         assert logged == pytest.approx(logits[draw.indices].square().mean().item(), rel=1e-5)
-
-
-class OnlyLogs(Linear):
-    def loss(self, logits, y):
-        cross_entropy(logits, y)
-        return logits.square().mean()
-
-
-def test_a_returned_loss_that_cannot_be_taken_apart_is_refused_beside_one_that_is_logged(tmp_path):
-    with pytest.raises(RuntimeError, match="got none of them that it returns"):
-        fit(tmp_path, quiet(), OnlyLogs())
-
-
-class Turns(Linear):
-    """Returns the loss that it only logged before, from the second epoch on."""
-
-    def loss(self, logits, y):
-        losses = [cross_entropy(logits, y), mse_loss(logits, torch.zeros_like(logits))]
-        return losses[self.current_epoch > 0]
-
-
-def test_a_loss_that_is_returned_later_is_named(tmp_path):
-    with pytest.warns(UserWarning, match="did not weight a loss in this batch"):
-        fit(tmp_path, quiet(beta=1.0, uniform_mix=0.5), Turns(lr=0.1))
 
 
 def test_selections_look_at_the_returned_loss_alone(tmp_path):

@@ -48,11 +48,14 @@ class Short(DataLoader):
         ),
         (
             DataLoader(Clusters(), batch_sampler=[[1, 2], [3]]),
-            "default of a DataLoader with `batch_size`, got 'list'",
+            "composes the batches, got 'list'. Pass `fit` a plain",
         ),
-        (DataLoader(Clusters(), batch_size=None), "default of a DataLoader"),
+        (DataLoader(Clusters(), batch_size=None), "composes the batches, got 'SequentialSampler'"),
         (Repeats(Clusters(), B), "does not override `__iter__` or `__len__`, got 'Repeats'"),
-        (Stateful(Clusters(), B), "got 'Stateful'. Priority .* by itself: use a plain DataLoader"),
+        (
+            Stateful(Clusters(), B),
+            "got 'Stateful'. Priority .* by itself. Pass `fit` a plain DataLoader",
+        ),
         (Short(Clusters(), B), "does not override `__iter__` or `__len__`, got 'Short'"),
         (loader(num_workers=1, in_order=False), "`in_order` to be true"),
         (
