@@ -132,6 +132,14 @@ class AdversarialStep:
             Words(f"`{'.'.join(places.inputs)}` of type {inputs.dtype}"),
             "Token ids cannot be perturbed: put `inputs_embeds` in the batch instead, or remove the callback.",
         )
+        num_targets = len(value_at(batch, places.targets))
+        expect(
+            len(inputs) <= num_targets,
+            "input_key",
+            "the key of inputs with one row per target",
+            Words(f"{len(inputs)} rows for {num_targets} targets"),
+            "Pad the samples to one shape in `collate_fn`, or remove the callback.",
+        )
         return places, ModelCall.of(
             self.module, batch, places.inputs, places.targets, self.forward_fn
         )

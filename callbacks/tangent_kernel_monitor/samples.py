@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 from lightning.pytorch import LightningModule, Trainer
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_sgd._run.random_states import random_states
@@ -28,6 +28,7 @@ from lightning_sgd.callbacks._monitoring.extra_batches import (
 )
 from lightning_sgd.callbacks._monitoring.module_state import training_devices
 from lightning_sgd.functional.classification import Labels, aligned_targets, read_labels
+from lightning_sgd.functional.evaluation_mode import evaluating
 from lightning_sgd.functional.tangent_kernel.losses import LossName
 from lightning_sgd.functional.tangent_kernel.operator import ForwardFunction, TangentKernelOperator
 
@@ -71,6 +72,7 @@ class Problem:
         targets: Those of the samples that are used, which are the first ones.
         layout: The labels, if the outputs must be converted to logits with the classes last.
         max_batch_size: Most samples whose activations fit in one pass.
+        training: Submodules that run in training mode, although the kernel switches to evaluation mode.
     """
 
     model: ModelCall
@@ -78,6 +80,7 @@ class Problem:
     targets: Tensor
     layout: Labels | None = None
     max_batch_size: int = 1
+    training: tuple[nn.Module, ...] = ()
 
     @property
     def rows(self) -> Tensor:
@@ -90,7 +93,10 @@ class Problem:
 
     def outputs(self, rows: Tensor) -> Tensor:
         """Return the network's outputs for some samples."""
-        outputs = self.model.for_rows(rows, len(self.inputs))(self.inputs[rows])
+        with evaluating(self.model.module):
+            for part in self.training:
+                part.training = True
+            outputs = self.model.for_rows(rows, len(self.inputs))(self.inputs[rows])
         return outputs if self.layout is None else self.layout.logits(outputs).movedim(1, -1)
 
     def kernel(
@@ -122,37 +128,37 @@ def pose_problem(
     places = find_places(batch, *keys)
     inputs, targets = value_at(batch, places.inputs), aligned_targets(module, batch, places)
     model = ModelCall.of(module, batch, places.inputs, places.targets, forward_fn)
-    _choose_mode(Problem(model, inputs, targets))
-    single = Problem(model, inputs, targets[:1]).kernel(1)
+    training = _parts_to_train(Problem(model, inputs, targets))
+    single = Problem(model, inputs, targets[:1], training=training).kernel(1)
     num_outputs = single.outputs.numel()
     targets = targets[: MAX_OUTPUTS // num_outputs]
     max_batch_size = max(1, MAX_PASS_BYTES // max(1, single.activation_bytes))
     shape = (len(targets), *single.outputs.shape[1:])
     labels = None if loss == "mse" else read_labels(shape, targets, class_dim, default_dim=-1)
     if labels is None or not (labels.class_dim is None or labels.class_dim == class_dim):
-        return Problem(model, inputs, targets, None, max_batch_size)
+        return Problem(model, inputs, targets, None, max_batch_size, training)
     soft = labels.probabilities
     targets = labels.classes if soft is None else soft.movedim(1, -1)
-    return Problem(model, inputs, targets, labels, max_batch_size)
+    return Problem(model, inputs, targets, labels, max_batch_size, training)
 
 
-def _choose_mode(problem: Problem) -> None:
-    """Keep the mode of training if it gives deterministic logits for each sample by itself, as a kernel needs them.
+def _parts_to_train(problem: Problem) -> tuple[nn.Module, ...]:
+    """Return the submodules that keep training mode; none unless each sample then has deterministic logits of its own.
 
     In evaluation mode a model may return something else, such as probabilities.
     """
     module, device = problem.model.module, problem.inputs.device
     evaluate_layers(module)
+    trial = replace(problem, training=tuple(part for part in module.modules() if part.training))
     before = random_states(device)
     # A model that fails for reasons other than its mode fails again in evaluation mode.
     with suppress(ValueError):
-        alone, first = (problem.outputs(problem.rows[:num])[:1] for num in (1, 2))
+        alone, first = (trial.outputs(trial.rows[:num])[:1] for num in (1, 2))
         after = random_states(device)
         is_random = any(not x.equal(after[key]) for key, x in before.items() if torch.is_tensor(x))
         if not is_random and torch.allclose(alone, first, rtol=1e-2, atol=1e-4):
-            return
-    for part in module.modules():
-        part.training = False
+            return trial.training
+    return ()
 
 
 def _at_least_float32(leaf: Any) -> Any:

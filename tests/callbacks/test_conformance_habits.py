@@ -26,6 +26,11 @@ IDLE_WITH = {
     "graphs": {*IDLE, "TangentKernelMonitor"},
     "stream": {*IDLE, *NOISE, "TangentKernelMonitor", "InputSpanMonitor"},
 }
+REJECTED = {
+    ("AdversarialTraining", "graphs"): "Pad the samples",
+    ("PrioritySampling", "stream"): "map-style",
+}
+"""Callbacks that change training do not stand by idly; by callback and loader, the remedy in their error."""
 
 
 def fit(folder, loader, *callbacks):
@@ -52,6 +57,10 @@ def _without_figures(monkeypatch):
 @pytest.mark.parametrize("loader", habits.LOADERS)
 def test_a_good_guest(plugin, loader, tmp_path, caplog):
     callback = getattr(lightning_sgd, plugin.name)(**REQUIRED.get(plugin.name, {}))
+    if remedy := REJECTED.get((plugin.name, loader)):
+        with pytest.raises(ValueError, match=remedy):
+            fit(tmp_path, loader, callback)
+        return
     with caplog.at_level("INFO"):
         run, calls, said = fit(tmp_path, loader, callback)
     usual, usual_calls, usually_said = alone(loader)

@@ -214,13 +214,15 @@ def test_the_batch_of_a_step_counts_accumulated_batches(tmp_path, caplog):
 def test_what_stands_in_the_way_is_said(tmp_path, caplog):
     first, last = lines_of(tmp_path, caplog, watch(), TwoOptimizers(sgd))
     assert "nothing can be measured, because manual optimization requires `loss_fn`" in first
-    assert last == "CriticalBatchSizeMonitor: no gradient noise was measured."
+    assert last.endswith(
+        "no gradient noise was measured, because manual optimization requires `loss_fn`."
+    )
     own = watch(loss_fn=lambda module, batch: loss_of(module.net, batch))
     _, last = lines_of(tmp_path, caplog, own, TwoOptimizers(sgd))
     assert "noise scale" in last
 
 
-def test_without_a_known_batch_size_nothing_is_compared(tmp_path, caplog):
+def test_the_batches_of_a_stream_tell_their_size(tmp_path, caplog):
     class Stream(IterableDataset):
         def __iter__(self):
             return iter([[part[None] for part in sample] for sample in batches().dataset] * 2)
@@ -228,9 +230,8 @@ def test_without_a_known_batch_size_nothing_is_compared(tmp_path, caplog):
     loader = DataLoader(Stream(), batch_size=None)
     monitor = watch(source="microbatches")
     _, last = lines_of(tmp_path, caplog, monitor, None, loader, accumulate_grad_batches=8)
-    assert monitor.batch_of_step is None
+    assert monitor.batch_of_step == 8
     assert "noise scale" in last
-    assert "the batch size of" not in last
 
 
 PAYS = ": consider a larger batch. Batch size"

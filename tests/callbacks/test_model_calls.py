@@ -84,7 +84,9 @@ def test_an_expensive_kernel_uses_fewer_samples_in_smaller_passes(tmp_path, monk
     monkeypatch.setattr(cost, "seconds_per_sample", lambda *_: 0.5)
     monkeypatch.setattr(samples, "MAX_PASS_BYTES", 1)
     module, sizes = WithoutForward(), set()
-    module.model.classifier.register_forward_hook(lambda _, x, logits: sizes.add(len(logits)))
+    module.model.classifier.register_forward_hook(
+        lambda _, x, logits: sizes.add(len(logits)) if logits.requires_grad else None
+    )
     monitor = TangentKernelMonitor(num_products=2, every_n_steps=2, save_figure=False)
     fit(tmp_path, module, monitor)
     assert len(monitor.last.probabilities) == 10  # 60 s / (2 products × 6 passes × 0.5 s)
@@ -119,7 +121,11 @@ def test_each_noisy_copy_keeps_the_mask_of_its_sample(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "make", [TitrationMonitor, lambda: AdversarialTraining(LpAttack("linf", 0.1))]
+    "make",
+    [
+        lambda: TitrationMonitor(logits_fn=CausalLM.forward),
+        lambda: AdversarialTraining(LpAttack("linf", 0.1)),
+    ],
 )
 def test_token_ids_are_rejected_before_the_first_step(tmp_path, make):
     class Validated(CausalLM):

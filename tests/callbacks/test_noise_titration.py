@@ -133,10 +133,13 @@ def test_the_end_message_agrees_with_the_log(tmp_path):
     check_sentence("TitrationMonitor", said, Log(tmp_path / "metrics.csv", 10))
 
 
-def test_tokens_are_refused(tmp_path):
+def test_tokens_are_refused_only_with_a_function_for_them(tmp_path):
     tokens = DataLoader(TensorDataset(torch.zeros(10, 3, dtype=torch.int64)), 5)
-    with pytest.raises(ValueError, match="batches with floating-point inputs, got batches without"):
+    reason = "batches with floating-point inputs, got batches without"
+    with pytest.warns(UserWarning, match=reason):
         fit(tmp_path, watch(), tokens)
+    with pytest.raises(ValueError, match=reason):
+        fit(tmp_path, watch(logits_fn=lambda module, x: module(x)), tokens)
 
 
 def test_the_figure_shows_the_curves(tmp_path):

@@ -106,20 +106,20 @@ def test_a_hook_that_prepares_the_module_for_a_batch_is_called_too(tmp_path):
     assert found.values == expected.values
 
 
+@pytest.mark.filterwarnings("ignore:Checkpoint directory")
 def test_a_resumed_run_remembers_a_hook_that_acts_only_sometimes(tmp_path):
     class FirstBatch(Callback):
         def on_train_batch_start(self, trainer, pl_module, batch, batch_idx):
             if batch_idx == 0:
                 batch["x"] = 2 * batch["x"]
 
-    def results(*others, **settings):
+    def results(**settings):
         monitor, average = noise(), TailAveraging(0)
-        fit(tmp_path, FirstBatch(), monitor, average, *others, **settings)
+        saver = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=2, save_top_k=-1)
+        fit(tmp_path, FirstBatch(), monitor, average, saver, enable_checkpointing=True, **settings)
         return monitor.values, average.state_dict()["statistics"]
 
-    saver = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=2, save_top_k=-1)
-    whole = results(saver, enable_checkpointing=True)
-    assert_equal(results(ckpt_path=tmp_path / "step=2.ckpt"), whole, "the results")
+    assert_equal(results(), results(ckpt_path=tmp_path / "step=2.ckpt"), "the results")
 
 
 def test_transfer_hooks_see_the_training_stage_and_keep_their_state(tmp_path):
@@ -200,9 +200,7 @@ def test_the_remedy_for_an_unknown_batch_size_works(tmp_path, caplog):
         loader = habits.graphs()
         batches = [list(range(k, k + 16)) for k in range(0, 64, 16)]
         loader = DataLoader(loader.dataset, batch_sampler=batches, collate_fn=habits.join)
-        trainer(tmp_path, callbacks=[monitor], limit_val_batches=0, max_epochs=1).fit(
-            habits.Habits(), loader
-        )
+        fit(tmp_path, monitor, data=habits.rows(), module=habits.Habits, loader=loader)
         return monitor.batch_of_step
 
     with caplog.at_level("INFO"):

@@ -270,8 +270,8 @@ class Stream(IterableDataset):
     ("module", "data", "reason"),
     [
         (lambda: TwoOptimizers(SGD), batches, "manual optimization requires `loss_fn`"),
-        (Careless, lambda: DataLoader(Stream(), batch_size=4), "with a map-style data set only"),
-        (Careless, lambda: [batches(), batches()], "from a single DataLoader"),
+        (Careless, lambda: DataLoader(Stream(), batch_size=4), "from a stream"),
+        (Careless, lambda: [batches(), batches()], "pass a single `DataLoader`"),
     ],
     ids=["manual optimization", "iterable data set", "two loaders"],
 )
@@ -285,10 +285,11 @@ def test_what_stands_in_the_way_is_said(tmp_path, caplog, module, data, reason):
         trainer(tmp_path, callbacks=[watch()], max_epochs=1).fit(made, data())
     lines = [text for text in caplog.messages if text.startswith("TailIndexMonitor")]
     assert (
-        f"nothing can be measured, because {'' if 'loss_fn' in reason else 'batches'}" in lines[0]
+        f"nothing can be measured, because {'' if 'loss_fn' in reason else 'extra batches'}"
+        in lines[0]
     )
     assert reason in lines[0]
-    assert lines[1] == "TailIndexMonitor: no gradient noise was measured."
+    assert lines[1] == lines[0].replace("nothing can be measured", "no gradient noise was measured")
 
 
 def test_a_function_of_ones_own_serves_manual_optimization(tmp_path):

@@ -225,7 +225,7 @@ class Stream(IterableDataset):
 @pytest.mark.parametrize(
     ("data", "reason"),
     [
-        (lambda: DataLoader(Stream(), 24), "with a map-style data set only"),
+        (lambda: DataLoader(Stream(), 24), "pass a single `DataLoader` over a map-style data set"),
         (
             lambda: DataLoader(TensorDataset(*samples()), 9, sampler=SubsetRandomSampler(range(9))),
             "chooses or prepares its samples itself",

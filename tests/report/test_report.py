@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import math
 import os
 import sys
@@ -362,8 +363,9 @@ def test_a_difference_behind_many_settings_is_shown():
 def test_findings_are_printed_with_and_without_a_log(tmp_path, has_log):
     folder = tmp_path / "version_0"
     folder.mkdir()
-    plugins = '{"Done": {"start": "begins", "end": "is [bold]heavy"}, "Cut": {"start": "watches"}}'
-    (folder / "findings.json").write_text(f'{{"plugins": {plugins}}}', encoding="utf-8")
+    done, cut = {"start": "begins", "end": "is [bold]heavy"}, {"start": "watches"}
+    findings = {"plugins": {"TailIndexMonitor": done, "RankMonitor": cut}}
+    (folder / "findings.json").write_text(json.dumps(findings), encoding="utf-8")
     if has_log:
         (folder / "metrics.csv").write_text(LOG, encoding="utf-8")
     report(tmp_path, Console(file=(out := io.StringIO()), width=100))
