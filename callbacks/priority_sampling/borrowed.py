@@ -12,7 +12,7 @@ from torch.utils.checkpoint import CheckpointFunction, checkpoint
 
 from lightning_sgd._lightning.loops import data_source
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd.callbacks._monitoring.extra_batches import side_effect_free
+from lightning_sgd.callbacks._monitoring.extra_batches import evaluate_layers, side_effect_free
 
 
 def replace_train_dataloader(
@@ -35,6 +35,7 @@ def avoid_reentrant_checkpoints(patches: Patches) -> None:
 
 @contextmanager
 def side_effect_free_eval(module: LightningModule) -> Iterator[None]:
-    """Evaluate without gradients, and restore what a training step changes: buffers, statistics; logs are dropped."""
-    with side_effect_free(module, train_mode=False), torch.no_grad():
+    """Run the step's training branch without gradients, dropout or batch statistics, and restore what it changes."""
+    with side_effect_free(module, train_mode=True), torch.no_grad():
+        evaluate_layers(module)
         yield

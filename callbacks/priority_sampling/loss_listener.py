@@ -145,7 +145,7 @@ class LossListener:
             nonlocal is_on
             if recorder.score == "last_layer" and is_linear(part):
                 recorder.note_linear(inputs[0], output, part.bias is not None)
-            if not is_on:
+            if not is_on and not torch.compiler.is_compiling():
                 is_on = True
                 stack.enter_context(interceptor)
 
@@ -164,7 +164,9 @@ def _outputs_of(parts: list[nn.Module]) -> Iterator[list[tuple[nn.Module, Tensor
     num_modes = torch._C._len_torch_function_stack()
 
     def note(part: nn.Module, _: Any, output: Any) -> None:
-        # Modes form a stack, so ours cannot begin inside one that the step has entered.
+        # A mode can begin neither in compiled code nor inside another mode, since modes form a stack.
+        if torch.compiler.is_compiling():
+            return
         if isinstance(output, Tensor) and torch._C._len_torch_function_stack() == num_modes:
             outputs.append((part, output))
 

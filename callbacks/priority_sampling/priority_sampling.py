@@ -22,6 +22,7 @@ from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._run.length import num_training_epochs, num_training_steps, run_progress
 from lightning_sgd._run.log import announce, is_log_due, log_metrics, logger_names
+from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._tensors.distributed import gather_numbers
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
@@ -67,12 +68,10 @@ class PrioritySampling(Callback):
     with less, hard samples take larger steps, which shortens runs that are limited by the learning rate.
     The first ``warmup_epochs`` are uniform and give every sample a score.
 
-    The callback replaces the sampler of the training data loader, and finds the losses of the samples in
-    ``training_step`` by itself if they come from ``cross_entropy``, ``nll_loss``, ``binary_cross_entropy`` with or
-    without logits, ``mse_loss``, ``l1_loss``, ``smooth_l1_loss``, ``huber_loss``, ``kl_div``, ``gaussian_nll_loss`` or
-    ``poisson_nll_loss`` of ``torch.nn.functional``, or the classes over them, with one row for each sample. Otherwise
-    training stops with an error, and ``return lightning_sgd.priority_mean(losses)`` in place of ``losses.mean()``
-    helps. Batches may have any structure, and sequences may be padded or packed.
+    The callback replaces the sampler of the training data loader, and needs no change to ``training_step``. Calls of
+    torch's loss functions are weighted as they happen. Any other loss is weighted in the backward pass, at the outputs
+    of the model, which need one row for each sample. A term that cannot be weighted exactly causes a warning. Batches
+    may have any structure, and sequences may be padded or packed.
 
     All ranks draw the same batches as one process would, and exchange the scores in one all-gather per batch of
     8 bytes per sample. Scores, generator and prefetched draws are in the checkpoint, so training resumes exactly in
@@ -94,7 +93,7 @@ class PrioritySampling(Callback):
     ================================== =================================================================================
 
     Args:
-        score: ``grad_norm_bound``: norm of the gradient with respect to the outputs, in closed form. ``last_layer``:
+        score: ``grad_norm_bound``: norm of the gradient with respect to the outputs, for any loss. ``last_layer``:
             with respect to the last linear layer. ``loss``. ``loss_per_token``: mean over the labels that are not
             ignored; use it for text, where the other scores grow with length. ``grad_norm``: exact, with one backward
             pass per sample. ``rho``: loss minus ``irreducible_losses``. Or a function of batch and outputs.
@@ -129,7 +128,7 @@ class PrioritySampling(Callback):
 
     Raises:
         ValueError: If an argument is out of range, or the data loader cannot be used.
-        RuntimeError: If the losses of the samples cannot be found.
+        RuntimeError: If the model's outputs have no row for each sample, or ``score`` does not suit the loss.
 
     Example:
         >>> from lightning.pytorch import Trainer
@@ -208,6 +207,7 @@ class PrioritySampling(Callback):
         self._arrived: deque[BatchRows] = deque()
         self._patches = Patches()
         self._restored: dict[str, Any] | None = None
+        self._preprocessing: set[str] = set()  # hooks that a refresh must call too
         self._is_passive, self._warned = False, False
         self._is_data_checked = True  # stays so with the user's own sampler
         self._told_at = -1  # optimizer steps when the values of an epoch were logged
@@ -276,6 +276,11 @@ class PrioritySampling(Callback):
 
         self._patches.wrap(trainer.precision_plugin, "convert_input", before_hooks)
         self._patches.wrap(trainer.strategy, "batch_to_device", after_hooks)
+
+    def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Observe which hooks preprocess the batches, for the passes that refresh the scores."""
+        if self.refresh_every_n_epochs is not None:
+            self._preprocessing = observe(trainer, self._preprocessing).preprocessing
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Announce the settings, and reject ranks with different data sets."""
@@ -390,11 +395,15 @@ class PrioritySampling(Callback):
         """Return scores, prefetched draws, generators and history."""
         if self._is_passive:
             return {"is_passive": True}
-        return dict(self._restored or {}) if self.run is None else self.run.state_dict()
+        state = dict(self._restored or {}) if self.run is None else self.run.state_dict()
+        return state | (
+            {"preprocessing": sorted(self._preprocessing)} if self._preprocessing else {}
+        )
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore the state, or keep it until the data loader is known."""
         self._restored = dict(state_dict) if "sampler" in state_dict else None
+        self._preprocessing.update(state_dict.get("preprocessing", ()))
         if self.run is not None and self._restored:
             self.run.load_state_dict(self._restored)
 

@@ -9,6 +9,7 @@ from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 from torch import Tensor
 
+from lightning_sgd._run.observer import observer_of
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.distributed import gather
 from lightning_sgd.callbacks._monitoring.extra_batches import to_device
@@ -58,6 +59,8 @@ def _measured(
     batch = to_device(followed.batch, trainer)
     run.transfer.end(batch)
     rows = run.transfer.take() or rows
+    if observer := observer_of(trainer):
+        batch = observer.preprocess(batch)
     scores = run.measured(_step(module, number), batch, len(rows))
     return rows.of_samples(scores, UNKNOWN)
 

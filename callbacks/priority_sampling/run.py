@@ -13,9 +13,10 @@ from lightning.pytorch import LightningModule
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import warn_at_user_line
-from lightning_sgd._tensors.batches import clone_batch, take_rows
+from lightning_sgd._tensors.batches import clone_batch
 from lightning_sgd._tensors.devices import to_host
 from lightning_sgd.callbacks.priority_sampling.borrowed import side_effect_free_eval
+from lightning_sgd.callbacks.priority_sampling.candidates import check_selectable, take_candidates
 from lightning_sgd.callbacks.priority_sampling.exchange import ScoredBatch, exchange
 from lightning_sgd.callbacks.priority_sampling.fingerprint import Fingerprint
 from lightning_sgd.callbacks.priority_sampling.loss_listener import LossListener
@@ -24,7 +25,6 @@ from lightning_sgd.callbacks.priority_sampling.report import (
     hardest,
     hardest_sequences,
 )
-from lightning_sgd.callbacks.priority_sampling.settings import check_selectable
 from lightning_sgd.callbacks.priority_sampling.transfer import BatchTransfer
 from lightning_sgd.functional.sampling.priority_sampling import (
     WeightNorm,
@@ -168,7 +168,7 @@ class PriorityRun:
         draw, rows = self._draw, self._rows
         if draw is None or self._scores is None:
             raise RuntimeError(
-                "Expected the strategy to call `training_step`, got one that bypasses it. Remove PrioritySampling."
+                "Expected the strategy to call `training_step`, got one that bypasses it. Use another strategy."
             )
         if self._gradients is not None:
             self._scores = self._gradients.added_to(self._scores)
@@ -396,10 +396,13 @@ class PriorityRun:
                 looked_at, self._token_losses = scores, losses
             scores = finite(self._reduced(scores, self._of_rows(self._draw.indices)))
             rows, weights = self.selection.choose(scores, self._of_rows(self._numbers))
-            part, num = take_rows(batch, rows, num_rows, self.is_ragged), len(rows)
+            part, num = take_candidates(batch, rows, num_rows, self.is_ragged), len(rows)
         elif num_rows > self.sampler.batch_size:  # candidates, but it was switched off meanwhile
             num = self.sampler.batch_size
-            part, weights = take_rows(batch, torch.arange(num), num_rows, self.is_ragged), None
+            part, weights = (
+                take_candidates(batch, torch.arange(num), num_rows, self.is_ragged),
+                None,
+            )
         recorder, output = self._listen(step, part, num, weights)
         found = self._scores_or_raise(recorder, output)
         if looked_at is None:
@@ -478,8 +481,8 @@ class PriorityRun:
             self._warned_of_labels = True
             warn_at_user_line(
                 "PrioritySampling saw the label of a sample change. Unless labels are meant to vary, scores are going "
-                "to the wrong samples: reorder rows in `on_after_batch_transfer` instead of `training_step`, and "
-                "replace data with `reload_dataloaders_every_n_epochs`."
+                "to the wrong samples: reorder rows in `on_after_batch_transfer` of a subclass instead of "
+                "`training_step`, and replace data with `reload_dataloaders_every_n_epochs`."
             )
 
     # Small things.

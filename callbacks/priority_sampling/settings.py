@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import is_dataclass
 from typing import Any
 
 import torch
@@ -14,13 +13,11 @@ from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signatu
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import (
-    Words,
     expect,
     expect_one_of,
     warn_no_effect,
     warn_outside_intended_use,
 )
-from lightning_sgd._tensors.batches import packed_lengths, tensors_in, value_at
 from lightning_sgd._tensors.distributed import gather_numbers
 from lightning_sgd.functional.sampling.priority_sampling import WeightNorm
 from lightning_sgd.sampling.loss_recorder import ScoreName
@@ -130,7 +127,7 @@ def refuse_unsupported(trainer: Trainer, pl_module: LightningModule) -> None:
         "overfit_batches",
         "0 with PrioritySampling",
         trainer.overfit_batches,  # type: ignore[attr-defined]  # set by a connector
-        "Lightning replaces the sampler for it.",
+        "Lightning replaces the sampler for it; pass `fit` a DataLoader over a torch.utils.data.Subset instead.",
     )
     ranks = (trainer.distributed_sampler_kwargs or {"num_replicas": 1})["num_replicas"]
     expect(
@@ -142,31 +139,9 @@ def refuse_unsupported(trainer: Trainer, pl_module: LightningModule) -> None:
     )
     if is_param_in_hook_signature(pl_module.training_step, "dataloader_iter", explicit=True):
         raise ValueError(
-            "Expected `training_step` to take a batch for PrioritySampling, got one that takes an iterator. Write "
-            "training_step(self, batch, batch_idx)."
+            "Expected `training_step` to take a batch for PrioritySampling, got one that takes an iterator. Override "
+            "it in a subclass as training_step(self, batch, batch_idx)."
         )
-
-
-def check_selectable(batch: Any, num_rows: int) -> None:
-    """Reject batches from which ``selection`` cannot take single samples.
-
-    Raises:
-        ValueError: If sequences are packed, or a custom batch object has rows that are not samples.
-    """
-    is_packed = num_rows > 1 and packed_lengths(batch) is not None
-    expected, remedy = "one that pads, for `selection`", "Pad the sequences, or remove `selection`."
-    expect(not is_packed, "collate_fn", expected, Words("packed sequences"), remedy)
-    for place, tensor in tensors_in(batch).items():
-        owner = value_at(batch, place[:-1])
-        # In a batch of graphs, for example, the rows of one tensor are nodes and those of another are edges.
-        is_custom = not isinstance(owner, (Tensor, Mapping, tuple, list)) and not is_dataclass(
-            owner
-        )
-        if is_custom and hasattr(owner, "to") and tensor.ndim and len(tensor) != num_rows:
-            raise ValueError(
-                f"Expected every tensor of {type(owner).__name__} to have one row for each of the {num_rows} samples "
-                f"for `selection`, got shape {tuple(tensor.shape)}. Use a tuple or a dictionary, or remove `selection`."
-            )
 
 
 def load_losses(path: str, num_samples: int) -> Tensor:

@@ -48,7 +48,8 @@ class BatchTransfer:
             self._warned = True
             warn_at_user_line(
                 "PrioritySampling cannot tell whether the batch-transfer hooks keep the order of the rows, and assumes "
-                "that they do. If they reorder or drop rows, index every tensor of the batch, as in `x[order]`."
+                "that they do. If they reorder or drop rows, override them in a subclass, and index every tensor of "
+                "the batch, as in `x[order]`."
             )
 
     def take(self) -> BatchRows | None:

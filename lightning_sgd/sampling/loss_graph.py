@@ -23,6 +23,8 @@ _BROADCAST = re.compile(r"Expand|Repeat")
 _ADDITIVE = re.compile(r"(Add|Sub|Stack|Cat)Backward")
 _RESHAPING = re.compile(r"View|Reshape|ToCopy")
 
+_RAGGED = torch.Size([-1, -2])  # for nested tensors: several elements, but no rows
+
 
 class LossGraph:
     """The border between the model and the loss function.
@@ -45,7 +47,7 @@ class LossGraph:
         self.num_samples, self._one = num_samples, torch.ones_like(loss)
         self.root = GradientEdge(loss.grad_fn, loss.output_nr)
         if "DDPSink" in self.root.node.name():  # its backward pass may start a collective
-            self.root = GradientEdge(*self.root.node.next_functions[loss.output_nr])
+            self.root = _edges(self.root.node)[loss.output_nr]
         self.is_complete = True
         self._data: dict[
             Node, dict[int, GradientEdge]
@@ -108,7 +110,7 @@ class LossGraph:
         return self.num_samples > 1 and any(_shape(edge)[:-1] == square for edge in self.outputs)
 
     def _classify(self, node: Node) -> None:
-        inputs = {k: GradientEdge(*each) for k, each in enumerate(node.next_functions) if each[0]}
+        inputs = _edges(node)
         data = {k: edge for k, edge in inputs.items() if edge.node in self._data}
         if not data and not _reads_data(node, list(inputs.values())):
             return
@@ -116,7 +118,8 @@ class LossGraph:
         if not data or _LAYER.search(node.name()):
             self._layers.append(node)
         elif len(data) < len(inputs):
-            if self.num_samples == 1 or any(_shape(edge).numel() > 1 for edge in data.values()):
+            shapes = map(_shape, data.values())
+            if any(each.numel() > 1 or each[:1] == (self.num_samples,) for each in shapes):
                 self._affine.append(node)
             elif not _ADDITIVE.match(
                 node.name()
@@ -158,7 +161,7 @@ def _reads_data(node: Node, inputs: list[GradientEdge]) -> bool:
     a lookup, or a broadcast along a new first dimension.
     """
     if hasattr(node, "variable"):
-        return not isinstance(node.variable, nn.Parameter)
+        return not isinstance(node.variable, nn.Parameter) and node.variable.numel() > 1
     name, has_constant = node.name(), len(inputs) < len(node.next_functions)
     if _LOOKUP.search(name) or (has_constant and _LAYER.search(name)):
         return True
@@ -172,7 +175,14 @@ def _reads_data(node: Node, inputs: list[GradientEdge]) -> bool:
 
 def _shape(edge: GradientEdge) -> torch.Size:
     node: Any = edge.node
-    return torch.Size(node._input_metadata[edge.output_nr].shape)
+    metadata = node._input_metadata[edge.output_nr]
+    return _RAGGED if metadata.is_nested_tensor else torch.Size(metadata.shape)
+
+
+def _edges(node: Node) -> dict[int, GradientEdge]:
+    """Return the differentiable inputs of a node, by position."""
+    inputs = enumerate(node.next_functions)
+    return {k: GradientEdge(before, number) for k, (before, number) in inputs if before is not None}
 
 
 def _inputs(node: Node) -> list[Node]:

@@ -58,13 +58,14 @@ class PriorityDataLoader(DataLoader[Any]):
     def __init__(
         self, dataset: Any, sampler: PrioritySampler, reads_batches: bool = False, **kwargs: Any
     ) -> None:
-        self._reads_batches = reads_batches
+        self.reads_batches = reads_batches
         super().__init__(dataset, batch_size=sampler.batch_size, sampler=sampler, **kwargs)
         self._batches = PriorityBatchSampler(sampler)
         self.arrived: deque[BatchRows] = deque()
         """The rows of each batch that was handed out and not looked up yet, in the order of the draws."""
         self._running_epoch: int | None = None
         self._warned = False
+        self._kept_order: set[bool] = set()  # of the batches that could be traced
 
     @property
     def priorities(self) -> PrioritySampler:
@@ -96,7 +97,7 @@ class PriorityDataLoader(DataLoader[Any]):
         dataset: Any = self.dataset
         order = RandomSampler(dataset) if shuffle else SequentialSampler(dataset)
         generator = None if shuffle else torch.Generator()
-        if self._reads_batches:
+        if self.reads_batches:
             batches = BatchSampler(order, self.priorities.batch_size, drop_last=False)
             return self.over(batches, self.collate_fn, generator=generator)
         settings = {"collate_fn": self.collate_fn, "generator": generator, **worker_settings(self)}
@@ -106,7 +107,7 @@ class PriorityDataLoader(DataLoader[Any]):
         self, batches: Iterable[list[int]], collate_fn: Callable[[Any], Any], **settings: Any
     ) -> DataLoader[Any]:
         """Return a plain loader that reads these batches of indices as this one would."""
-        if self._reads_batches:
+        if self.reads_batches:
             settings |= {"sampler": batches, "batch_size": None}
         else:
             settings |= {"batch_sampler": batches}
@@ -115,7 +116,7 @@ class PriorityDataLoader(DataLoader[Any]):
 
     def followed_collate(self) -> FollowedCollate:
         """Return the ``collate_fn``, extended to tell the samples of the rows."""
-        return FollowedCollate(self.collate_fn, self._reads_batches)
+        return FollowedCollate(self.collate_fn, self.reads_batches)
 
     def state_dict(self) -> dict[str, int]:
         """Return the number of the epoch; the owner of the sampler keeps its state."""
@@ -126,7 +127,7 @@ class PriorityDataLoader(DataLoader[Any]):
 
     @property
     def _auto_collation(self) -> bool:
-        return not self._reads_batches
+        return not self.reads_batches
 
     @property
     def _index_sampler(self) -> PriorityBatchSampler:
@@ -144,7 +145,10 @@ class PriorityDataLoader(DataLoader[Any]):
 
     def _note(self, rows: BatchRows) -> None:
         check_rows(rows)
-        if not rows.is_known and not self._warned:
+        if rows.is_known and rows.num_items > 2:
+            self._kept_order.add(rows.order is None)
+        # The samples of a single batch may be indistinguishable, as by equal labels.
+        if not rows.is_known and self._kept_order != {True} and not self._warned:
             self._warned = True
             warn_at_user_line(
                 "PrioritySampling cannot tell whether `collate_fn` keeps the order of its samples, and assumes that it "

@@ -332,7 +332,7 @@ def _check_data(data: Any, batch_size: int) -> None:
         "dataset",
         "a map-style data set with a length",
         type(data).__name__,
-        "Priority sampling needs random access to the samples.",
+        "Priority sampling needs random access: if the samples fit in memory, pass `list(dataset)`.",
     )
     expect(len(data) >= 1, "dataset", "not empty", len(data), "Pass at least one sample.")
     expect(

@@ -11,13 +11,13 @@ import torch
 from lightning.pytorch import LightningModule
 from lightning.pytorch.plugins import MixedPrecision
 from lightning.pytorch.strategies import DDPStrategy
-from support.priority_training import B, C, Clusters, D, Linear, N, fit, quiet, ranks
+from support.priority_training import B, C, Clusters, D, Linear, N, fit, loader, quiet, ranks
 from support.waiting import HANG_TIMEOUT
 from torch import nn
 from torch.nn.functional import cross_entropy, linear, mse_loss, nll_loss, normalize, one_hot
 from torch.utils.checkpoint import checkpoint
 
-from lightning_sgd import Presampling
+from lightning_sgd import InBatchSelection
 
 UNBIASED = {"beta": 1.0, "uniform_mix": 0.5, "half_life": None}
 Output = namedtuple("Output", "logits features")
@@ -66,7 +66,8 @@ def errors(net, x, y):
 
 def penalty(net):
     anchored = (net.body.weight - torch.ones(B, D)).square().sum()
-    return 0.1 * (torch.stack([p.norm() for p in net.parameters()]).sum() + anchored)
+    start = torch.tensor(0.0, requires_grad=True)
+    return 0.1 * (start + torch.stack([p.norm() for p in net.parameters()]).sum() + anchored)
 
 
 def with_features(net, x, y):
@@ -175,6 +176,25 @@ def test_samples_are_weighted_once_and_a_penalty_is_not(tmp_path, loss, losses):
     torch.testing.assert_close(net.grads[-len(draws) :], expected)
 
 
+@pytest.mark.parametrize("num", [B + 1, B + C])
+def test_a_small_last_batch_is_scored_without_a_warning(tmp_path, num):
+    def scores(loss):
+        return scores_after(tmp_path, loss, {}, data=loader(num=num))
+
+    ours = scores(lambda net, x, y: by_hand(net, x, y).mean() + penalty(net))
+    torch.testing.assert_close(ours, scores(lambda net, x, y: cross_entropy(net(x).logits, y)))
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of torch's compiler
+@pytest.mark.parametrize("loss", [cross_entropy, lambda z, y: entropy(z, y).mean()])
+def test_the_forward_pass_may_be_compiled(tmp_path, loss):
+    net = Net(lambda net, x, y: loss(net(x).logits, y))
+    net.forward = torch.compile(net.forward, backend="aot_eager")
+    draws = prioritized(tmp_path, net, data=loader(drop_last=True))
+    expected = list(expected_gradients(net, draws, by_hand))
+    torch.testing.assert_close(net.grads[-len(draws) :], expected)
+
+
 class Manual(Net):
     def __init__(self):
         super().__init__(None)
@@ -208,7 +228,7 @@ def scores_after(tmp_path, loss, settings, **more):
         ({"score": "loss"}, {"accumulate_grad_batches": 3}),
         ({"refresh_every_n_epochs": 1}, {}),
         ({"score": "loss", "refresh_every_n_epochs": 1}, {}),
-        ({"selection": Presampling(threshold=1.0)}, {}),
+        ({"selection": InBatchSelection(rule="top", start=0.0, end=1.0, interrupt=0)}, {}),
     ],
 )
 def test_scores_are_those_of_the_recognized_loss(tmp_path, settings, more):
