@@ -27,8 +27,8 @@ class LossListener:
     """Runs training steps with a recorder of their losses. No hook outlives a step.
 
     The first step intercepts every torch call, which takes some microseconds each. If the inputs of its losses are
-    outputs of submodules, later steps intercept only the calls after one of those has returned; if it has no
-    loss that the recorder knows, they intercept nothing.
+    outputs of submodules, later steps intercept only the calls after one of those has returned. If the recorder
+    knows none of its losses, they intercept nothing.
     """
 
     def __init__(self, module: LightningModule) -> None:
@@ -79,10 +79,8 @@ class LossListener:
         if not self.module.automatic_optimization:
             patches.wrap(strategy, "backward", backward)
         may_use_graph = self._uses_graph or not self._is_settled
-        # A static graph must not change after the first step.
-        if recorder.score == "grad_norm" or (
-            may_use_graph and not getattr(strategy.model, "static_graph", False)
-        ):
+        is_static = getattr(strategy.model, "static_graph", False)  # all steps must equal the first
+        if recorder.score == "grad_norm" or (may_use_graph and not is_static):
             avoid_reentrant_checkpoints(patches)
 
     def _weight_rest(
@@ -131,7 +129,7 @@ class LossListener:
                 self._sources = _sources_of(recorder.inputs, outputs)
             elif self._is_settled and not recorder.gradients.measures_losses:
                 self._sources = []
-        elif self._sources and self._uses_graph and not recorder.num_losses:
+        elif self._sources and recorder.has_other_terms and not recorder.num_losses:
             self._sources, recorder.was_missed = None, True  # the step took another code path
         if self.logged is not None:
             is_steady = recorder.logged <= recorder.unreached

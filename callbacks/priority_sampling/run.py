@@ -447,6 +447,7 @@ class PriorityRun:
         # A module skips a step by None, for which ByzantineStrategy puts a constant without a graph.
         is_constant = isinstance(output, Tensor) and output.grad_fn is None
         skips = output is None or (is_constant and torch.is_grad_enabled())
+        skips &= not recorder.has_other_terms  # in manual optimization any step may return nothing
         if skips or recorder.was_missed or recorder.gradients.has_scores:
             return torch.full((recorder.num_samples,), UNKNOWN, device=self.module.device)
         num, rows = recorder.num_samples, ", ".join(map(str, sorted(recorder.other_rows)))

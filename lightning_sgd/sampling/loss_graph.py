@@ -49,9 +49,8 @@ class LossGraph:
         if "DDPSink" in self.root.node.name():  # its backward pass may start a collective
             self.root = _edges(self.root.node)[loss.output_nr]
         self.is_complete = True
-        self._data: dict[
-            Node, dict[int, GradientEdge]
-        ] = {}  # with their inputs that depend on data
+        # The nodes that depend on the batch, each with those of its inputs that do.
+        self._data: dict[Node, dict[int, GradientEdge]] = {}
         self._layers: list[Node] = []
         self._affine: list[Node] = []  # apply other parameters, such as a learned temperature
         nodes = _inputs_first(self.root.node, weighted)
@@ -60,10 +59,9 @@ class LossGraph:
                 self._classify(node)
         known = _ancestors(weighted & set(nodes)) if self._data else set()
         self._model = known | _ancestors(self._layers)
-        edges = [
-            self._data[node][k] for node, positions in self._border().items() for k in positions
-        ]
+        edges = [self._data[node][k] for node, inputs in self._border().items() for k in inputs]
         self.outputs = [edge for edge in dict.fromkeys(edges) if edge.node not in known]
+        # Scores come from below such parameters, where gradients still differ by sample; weights go above them.
         self._model |= _ancestors(self._affine, self._model)
         self.border = self._border()
         inside = sum(edge.node in self._model for _, _, edge in self._edges_of_loss())
@@ -82,7 +80,7 @@ class LossGraph:
         return torch.autograd.grad([self.root], edges, [self._one], True, create_graph)
 
     def compares_samples(self) -> bool:
-        """Return whether an output is a matrix of similarities between the samples."""
+        """Return whether the graph has a matrix of similarities between the samples."""
         square = self.num_samples, self.num_samples
         return self.num_samples > 1 and any(
             edge.node.name() == "MmBackward0"
@@ -121,10 +119,8 @@ class LossGraph:
             shapes = map(_shape, data.values())
             if any(each.numel() > 1 or each[:1] == (self.num_samples,) for each in shapes):
                 self._affine.append(node)
-            elif not _ADDITIVE.match(
-                node.name()
-            ):  # a parameter scales a loss that is reduced already
-                self.is_complete = False
+            elif not _ADDITIVE.match(node.name()):
+                self.is_complete = False  # a parameter scales a loss that is reduced already
 
     def _edges_of_loss(self) -> list[tuple[Node, int, GradientEdge]]:
         nodes = [node for node in self._data if node not in self._model]

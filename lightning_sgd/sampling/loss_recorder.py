@@ -85,7 +85,7 @@ class LossRecorder:
         self.classes: Tensor | None = None
         self.unreached: set[int] = set()
         self.inputs: list[Tensor] = []
-        self.was_missed = False
+        self.was_missed = self.has_other_terms = False
         self.gradients = OutputGradients(
             num_samples, weights, score in ("loss", "rho"), scaler is not None
         )
@@ -145,6 +145,7 @@ class LossRecorder:
             return None
         if self.score != "grad_norm_bound" and (self._found or not self.gradients.measures_losses):
             graph.outputs, self.reduced = [], {}  # nothing of these terms adds up with such scores
+        self.has_other_terms = True
         self.gradients.attach(graph, self.reduced)
         return graph
 

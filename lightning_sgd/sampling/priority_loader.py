@@ -226,7 +226,8 @@ def _checked(loader: object) -> DataLoader[Any]:
         "train_dataloader",
         "a DataLoader that does not override `__iter__` or `__len__`",
         type(loader).__name__,
-        f"Priority sampling replaces the iterator, and resumes in mid-epoch by itself. {_OWN_LOADER}",
+        f"Priority sampling replaces the iterator, and resumes in mid-epoch by itself. {_OWN_LOADER} "
+        "Move what the loader does to its batches to `on_before_batch_transfer`, in a subclass of the module.",
     )
     expect(
         getattr(loader, "in_order", True),

@@ -196,20 +196,20 @@ def test_the_forward_pass_may_be_compiled(tmp_path, loss):
 
 
 class Manual(Net):
-    def __init__(self):
-        super().__init__(None)
+    def __init__(self, losses):
+        super().__init__(losses)
         self.automatic_optimization = False
 
     def training_step(self, batch, batch_idx):
         self.optimizers().zero_grad()
-        losses = by_hand(self, *batch[1:])
+        losses = self.loss(self, *batch[1:])
         self.manual_backward(losses.mean() / 2, retain_graph=True)
         self.manual_backward(losses.mean() / 2)
         self.optimizers().step()
 
 
 def test_manual_optimization_may_differentiate_a_graph_twice(tmp_path):
-    draws = prioritized(tmp_path, net := Manual())
+    draws = prioritized(tmp_path, net := Manual(by_hand))
     expected = list(expected_gradients(net, draws, by_hand))
     torch.testing.assert_close(net.grads[-len(draws) :], expected)
 
@@ -330,6 +330,11 @@ def test_a_loss_without_scores_is_rejected_before_the_first_step(tmp_path, loss,
     with pytest.raises(RuntimeError, match=message):
         fit(tmp_path, quiet(score=score), net := Net(loss))
     assert not net.grads
+
+
+def test_a_manual_step_that_returns_nothing_is_not_taken_for_a_skipped_one(tmp_path):
+    with pytest.raises(RuntimeError, match="each of the 8 samples, got none"):
+        fit(tmp_path, quiet(), Manual(of_nodes))
 
 
 @pytest.mark.ranks

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pickle
+
 import pytest
 import torch
 from support.priority_training import BATCHES, B, C, Clusters, D, Linear, N, fit, quiet
@@ -84,6 +86,11 @@ def test_nothing_leaks_into_the_module_or_its_logs(tmp_path, reduce):
             assert {type(each) for each in tensors} == {torch.Tensor}
 
     fit(tmp_path, quiet(), Logs(reduce), enable_checkpointing=True)
+
+
+def test_the_tensor_subclass_in_older_checkpoints_loads_as_a_tensor():
+    name = b"clightning_sgd.sampling.loss_recorder\nTrackedTensor\n."
+    assert pickle.loads(name) is torch.Tensor
 
 
 def test_later_steps_intercept_only_what_follows_the_model(tmp_path):
