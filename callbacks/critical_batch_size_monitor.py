@@ -298,12 +298,13 @@ def recommend_batch_size(scale: NoiseScale, batch_size: int | None) -> str:
         >>> recommend_batch_size(NoiseScale(math.nan, 0.0, math.inf), batch_size=100)
         '. That is too uncertain to recommend a batch size.'
     """
-    is_unbounded = math.isinf(scale.high) and batch_size is not None and scale.low <= batch_size
-    if batch_size is None or is_unbounded or math.isnan(scale.value):
-        return UNCERTAIN if batch_size else ". Batch sizes up to about that value are efficient."
-    if scale.low <= batch_size <= scale.high:
-        if not 1 / CLOSE <= scale.value / batch_size <= CLOSE:
-            return UNCERTAIN
+    if batch_size is None:
+        return ". Batch sizes up to about that value are efficient."
+    is_inside = scale.low <= batch_size <= scale.high
+    is_close = 1 / CLOSE <= scale.value / batch_size <= CLOSE and math.isfinite(scale.high)
+    if math.isnan(scale.value) or (is_inside and not is_close):
+        return UNCERTAIN
+    if is_inside:
         doubled = _price(scale, batch_size, 2 * batch_size, "twice the batch")
         return f", close to the batch size of {batch_size}, which is a good compromise: {doubled}."
     if batch_size < scale.low:

@@ -173,7 +173,7 @@ class TitrationMonitor(Monitor):
     def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Predict the classes of samples with noise, each rank for its part of them."""
         loader = _validation_loader(trainer)
-        if loader is None or _obstacle(trainer) is not None:
+        if loader is None:
             return {}
         with (
             side_effect_free(pl_module, train_mode=True, loader=loader),
@@ -182,7 +182,7 @@ class TitrationMonitor(Monitor):
             trainer.precision_plugin.val_step_context(),
         ):
             generator = torch.Generator().manual_seed(self.settings.seed)
-            batch = self._load_batch(trainer, loader, generator)
+            batch = self._load(trainer, loader, generator)
             with self.inferring(self.logits_fn):
                 model, probes = self._probes(pl_module, batch, generator)
                 if self.schedule.begin is None:
@@ -222,9 +222,7 @@ class TitrationMonitor(Monitor):
         seconds = seconds_per_sample(model.for_rows(rows, len(probes)), probes[rows])
         self.expect_cost(trainer, seconds * len(probes) * (1 + num_noisy / trainer.world_size), 0)
 
-    def _load_batch(
-        self, trainer: Trainer, loader: DataLoader[Any], generator: torch.Generator
-    ) -> Any:
+    def _load(self, trainer: Trainer, loader: DataLoader[Any], generator: torch.Generator) -> Any:
         """Load the same samples on every rank and at every measurement."""
         seed_transforms(self.settings.seed, training_devices(trainer))
         num_rows = len(loader.dataset)  # type: ignore[arg-type]  # map-style
@@ -242,11 +240,20 @@ class TitrationMonitor(Monitor):
             inputs = noise_probes(self.num_probes, tuple(inputs.shape[1:]), generator).to(inputs)
         return model, inputs
 
+    def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
+        """Return the reason why there are no samples; ``None`` if there is none."""
+        loader = _validation_loader(trainer)
+        remedy = "pass a plain `DataLoader` over a map-style data set to `fit` as `val_dataloaders`"
+        if loader is None:
+            return f"there is no DataLoader for validation; {remedy}"
+        if isinstance(loader.dataset, IterableDataset):
+            return f"the validation data set is iterable; {remedy}"
+        if not draws_from_all_rows(trainer, loader):
+            return f"the validation loader chooses or prepares its samples itself; {remedy}"
+        return self._unsupported
+
     def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return what gets how much noise, or the reason why nothing can be measured."""
-        reason = _obstacle(trainer)
-        if reason is not None:
-            return f"nothing can be measured, because {reason}."
+        """Return what gets how much noise."""
         what = "validation samples" if self.probes == "validation" else "noise images"
         low, high = min(self.settings.sigmas), max(self.settings.sigmas)
         return (
@@ -257,9 +264,7 @@ class TitrationMonitor(Monitor):
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Describe the top class under strong noise, and the model's sensitivity to noise."""
         if self.curve is None:
-            reason = _obstacle(trainer)
-            because = f", because {reason}." if reason else f".{self.too_few(trainer, 0)}"
-            return f"no response to noise was measured{because}"
+            return f"no response to noise was measured.{self.too_few(trainer, 0)}"
         curve, few = self.curve, self.too_few(trainer, len(self.history.times))
         begin = f"at step {self.history.times[-1]}"
         sensitive = f"Noise sensitivity: mean score {curve.area:.3f}, the fraction of confidently changed predictions."
@@ -380,16 +385,3 @@ def _validation_loader(trainer: Trainer) -> DataLoader[Any] | None:
     if isinstance(loaders, Sequence):
         loaders = loaders[0] if loaders else None
     return loaders if isinstance(loaders, DataLoader) else None
-
-
-def _obstacle(trainer: Trainer) -> str | None:
-    """Return the reason why there are no samples; ``None`` if there is none."""
-    loader = _validation_loader(trainer)
-    remedy = "pass a plain `DataLoader` over a map-style data set to `fit` as `val_dataloaders`"
-    if loader is None:
-        return f"there is no DataLoader for validation; {remedy}"
-    if isinstance(loader.dataset, IterableDataset):
-        return f"the validation data set is iterable; {remedy}"
-    if not draws_from_all_rows(trainer, loader):
-        return f"the validation loader chooses or prepares its samples itself; {remedy}"
-    return None

@@ -13,6 +13,7 @@ from typing import Any, TypeAlias
 
 import numpy as np
 import torch
+from lightning.fabric.utilities.data import sized_len
 from lightning.fabric.utilities.seed import pl_worker_init_function
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.trainer.states import RunningStage
@@ -28,11 +29,7 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from lightning_sgd._lightning.modules import (
-    attached_trainer,
-    before_batch_transfer,
-    datamodule_with_transfer_hooks,
-)
+from lightning_sgd._lightning.modules import attached_trainer, before_batch_transfer
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._run.observer import TRAIN, VALIDATION, observer_of
 from lightning_sgd._run.random_states import random_states, set_random_states
@@ -54,7 +51,6 @@ LossFunction: TypeAlias = Callable[[LightningModule, Any], Tensor]
 BACKOFF = 16.0
 """Divides the loss scale after an overflow; more than a GradScaler's 2, because every try takes a pass."""
 SINGLE_LOADER = "pass a single `DataLoader` over a map-style data set to `fit`"
-"""Remedy for a loader from which no extra batch can be drawn."""
 
 _TORCH_LAYERS = _NormBase, nn.RNNBase, nn.MultiheadAttention, nn.RReLU
 _DROPOUT = re.compile("Drop|StochasticDepth")
@@ -93,15 +89,15 @@ def draws_from_all_rows(trainer: Trainer, loader: DataLoader[Any]) -> bool:
     """Return whether training takes batches from all rows of the data set alike, and any process can read these."""
     if trainer.overfit_batches or _has_worker_init(loader):  # type: ignore[attr-defined]  # set by a connector
         return False
-    sampler, dataset = _sampler(loader), _sized(loader.dataset)
+    sampler, length = _sampler(loader), sized_len(loader.dataset)
     if isinstance(loader, PriorityDataLoader) or type(sampler) is PrioritySampler:
         return True
     if not has_plain_batches(loader):
         return False
     if type(sampler) is DistributedSampler:
-        return len(_sized(sampler.dataset)) == len(dataset)
+        return sized_len(sampler.dataset) == length
     known = type(sampler) in (RandomSampler, RepeatableSampler, SequentialSampler)
-    return known and len(sampler.data_source) == len(dataset)
+    return known and len(sampler.data_source) == length
 
 
 def extra_batches(
@@ -181,10 +177,10 @@ def _iteration(trainer: Trainer, loader: DataLoader[Any], size: int | None) -> I
     if isinstance(loader, PriorityDataLoader):  # a copy would consume the draws of training
         loader = loader.without_priorities(shuffle=True)
     clone = _independent_copy(loader)
-    own = vars(clone)
     if size is not None and has_plain_batches(loader):
         sampler = _sampler(loader)
         is_enough = not hasattr(sampler, "__len__") or size <= len(sampler)
+        own = vars(clone)
         own["batch_sampler"] = BatchSampler(sampler, size, drop_last=is_enough)
         if isinstance(clone, ResumableDataLoader):  # keeps a reference to the old one
             clone._indices.indices = own["batch_sampler"]
@@ -216,11 +212,6 @@ def _independent_copy(loader: DataLoader[Any]) -> DataLoader[Any]:
 def _sampler(loader: DataLoader[Any]) -> Any:
     # Where the user gives a batch sampler, `loader.sampler` is not in use.
     return getattr(loader.batch_sampler, "sampler", loader.sampler)
-
-
-def _sized(dataset: Any) -> Any:
-    """Return a data set, as something that has a length, which torch's type does not promise."""
-    return dataset
 
 
 def _has_worker_init(loader: DataLoader[Any]) -> bool:
@@ -358,14 +349,9 @@ def side_effect_free(
     trainer = attached_trainer(module)
     observer = observer_of(trainer)
     modes = observer.modes if observer else {}
-    owners = (
-        [*observer.preprocessors(TRAIN), *observer.preprocessors(VALIDATION)] if observer else []
-    )
-    callbacks = [owner for owner in owners if owner is not module]
-    datamodule = (
-        None if trainer is None or loader is None else datamodule_with_transfer_hooks(trainer)
-    )
-    with module_state_kept(module, loader, callbacks, datamodule), Patches() as patches:
+    owners = observer.preprocessors(TRAIN) + observer.preprocessors(VALIDATION) if observer else []
+    datamodule = None if loader is None else getattr(trainer, "datamodule", None)
+    with module_state_kept(module, loader, owners, datamodule), Patches() as patches:
         patches.replace(module, "log", _log_nothing)
         patches.replace(module, "log_dict", _log_nothing)
         if trainer is not None:  # steps and transfer hooks branch on `trainer.training`
@@ -406,7 +392,8 @@ def _training_loss(module: LightningModule, batch: Any) -> Tensor | None:
 def load_samples(loader: DataLoader[Any], indices: list[int]) -> Any:
     """Load a batch of these samples as a worker of the loader does."""
     dataset: Any = loader.dataset
-    whole = getattr(dataset, "__getitems__", None)
+    reads_batches = getattr(loader, "reads_batches", False)
+    whole = dataset.__getitem__ if reads_batches else getattr(dataset, "__getitems__", None)
     return loader.collate_fn(whole(indices) if whole else [dataset[index] for index in indices])
 
 

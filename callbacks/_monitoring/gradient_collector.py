@@ -53,7 +53,6 @@ T = TypeVar("T")
 
 NUM_TIMED = 2
 """Passes per rank that are timed before a sample is sized. The first one may include compilation."""
-LAZY = "lazy modules have no weights before the first batch; measurements begin after it"
 
 
 class Budget(Protocol):
@@ -150,7 +149,9 @@ class GradientCollector:
         if not holds_whole_model(trainer):
             return f"{type(trainer.strategy).__name__} shards the gradients; use `ddp`"
         if any(map(is_lazy, pl_module.parameters())):
-            return LAZY
+            return (
+                "lazy modules have no weights before the first batch; measurements begin after it"
+            )
         if not any(param.requires_grad for param in pl_module.parameters()):
             return "the module has no trainable parameters; unfreeze some with `requires_grad_()`"
         if self.steps is not None:
@@ -158,12 +159,8 @@ class GradientCollector:
         obstacle = obstacle_to_extra_batches(trainer, pl_module, self.loss_fn)
         if obstacle is None or not pl_module.automatic_optimization:
             return obstacle
-        needs = (
-            ""
-            if trainer.accumulate_grad_batches * trainer.world_size > 1
-            else " and `accumulate_grad_batches` of 2 or more"
-        )
-        return f"{obstacle}, or measure the steps themselves with `source='microbatches'`{needs}"
+        remedy = "measure the steps with `source='microbatches'` and `accumulate_grad_batches` of 2 or more"
+        return f"{obstacle}, or {remedy}"
 
     def describe(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return what is collected, for the start message."""
@@ -279,13 +276,10 @@ class GradientCollector:
 
         def fill(row: Tensor, batch: Any) -> float:
             begin = time.perf_counter()
-            num_samples = drawn_size or batch_size_of(batch, loader, declared)
+            num_samples = drawn_size or batch_size_of(batch, loader, declared) or self.batch_size
             gradient = gradient_of(trainer, pl_module, batch, self.loss_fn)
             if gradient is not None:
-                row[:-1], row[-1] = (
-                    coordinates.of(gradient),
-                    num_samples or self.batch_size or UNKNOWN,
-                )
+                row[:-1], row[-1] = coordinates.of(gradient), num_samples or UNKNOWN
             row[-1].item()  # waits for the device
             return time.perf_counter() - begin
 

@@ -10,11 +10,7 @@ from lightning.pytorch import LightningModule, Trainer
 
 from lightning_sgd._tensors.shards import refuse_sharded_model
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
-from lightning_sgd.callbacks._monitoring.gradient_collector import (
-    LAZY,
-    NUM_TIMED,
-    GradientCollector,
-)
+from lightning_sgd.callbacks._monitoring.gradient_collector import NUM_TIMED, GradientCollector
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
 from lightning_sgd.callbacks._monitoring.look_schedule import Sizes
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
@@ -89,15 +85,6 @@ class GradientMonitor(Monitor):
         """Return the reason why a measurement cannot give a result; ``None`` if it can."""
         return self.collector.obstacle(trainer, pl_module)
 
-    def can_measure(self, trainer: Trainer, pl_module: LightningModule) -> bool:
-        """Return whether there is no :meth:`obstacle`."""
-        return self.obstacle(trainer, pl_module) is None
-
-    def idle_reason(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return why this run has nothing to measure; lazy modules only delay the measurements."""
-        is_lazy = self.obstacle(trainer, pl_module) == LAZY
-        return "" if is_lazy else super().idle_reason(trainer, pl_module)
-
     def num_affordable(self, trainer: Trainer, pass_seconds: float) -> int:
         """Return how many gradients to collect, given the time of one forward and backward pass."""
         if self.schedule.begin is not None:
@@ -139,14 +126,11 @@ class GradientMonitor(Monitor):
         return {**self.collector.settings, "loss_fn": loss_fn, **super().identity()}
 
     def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return how many gradients are collected, or the reason why none are."""
-        obstacle = self.obstacle(trainer, pl_module)
-        if obstacle is None and self.collector.trouble is not None:
+        """Return how many gradients are collected, and why the first ones gave no result."""
+        if self.collector.trouble is not None:
             step, reason = self.collector.trouble
             sample = self.describe_sample(trainer, pl_module)
             return f"{sample}, of which nothing could be measured at step {step}, because {reason}"
-        if obstacle is not None:
-            return f"nothing can be measured, because {obstacle}."
         return self.describe_sample(trainer, pl_module)
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
@@ -163,8 +147,6 @@ class GradientMonitor(Monitor):
             if not lost and self.times[-1] + 1 < trainer.global_step and self.collector.steps:
                 few += " The last step was not recorded; `source='extra'` always measures the final model."
             return f"{self.describe_findings()}{few}"
-        if (obstacle := self.obstacle(trainer, pl_module)) is not None:
-            return f"no gradient noise was measured, because {obstacle}."
         # After a measurement without a result, more would not help.
         return f"no gradient noise was measured.{few if self.schedule.begin is None else lost}"
 

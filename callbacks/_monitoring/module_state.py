@@ -85,7 +85,9 @@ def module_state_kept(
             undo += _undo(_reached([loader], seen))
         data_attributes = getattr(datamodule, "__dict__", {})
         transforms = [each for each in data_attributes.values() if isinstance(each, nn.Module)]
-        state = list(_reached([module, *map(vars, callbacks), *transforms], seen))
+        state = list(
+            _reached([module, *(vars(x) for x in callbacks if x is not module), *transforms], seen)
+        )
         undo += _undo(_reached([data_attributes], seen), with_tensors=False)
         watched = _watched(state)
         undo += _undo(state, watched=watched)

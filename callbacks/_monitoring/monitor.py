@@ -14,6 +14,7 @@ import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import Timer
 from lightning.pytorch.utilities import rank_zero_info
+from torch.nn.parameter import is_lazy
 
 from lightning_sgd._compat.aliases import without_duplicates
 from lightning_sgd._inputs.validation import expect, expect_lightning, warn_no_effect
@@ -23,7 +24,7 @@ from lightning_sgd._run.log import announce, keep_metrics, log_metrics, logger_n
 from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import ENOUGH_LOOKS, preflight
 from lightning_sgd._run.random_states import random_states_kept
-from lightning_sgd._tensors.batches import is_call_error
+from lightning_sgd._tensors.batches import EXPECTED_MODEL
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._monitoring import messages
 from lightning_sgd.callbacks._monitoring.figures import Logged, draw_logged
@@ -130,26 +131,28 @@ class Monitor(Callback):
 
     def can_measure(self, trainer: Trainer, pl_module: LightningModule) -> bool:
         """Return whether a measurement could give a result now, the same on all ranks; if not, it is skipped."""
-        return True
+        return self.obstacle(trainer, pl_module) is None
+
+    def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
+        """Return why nothing can be measured, with a remedy, to follow "because"; ``None`` if something can."""
+        return self._unsupported
 
     @contextmanager
     def inferring(self, *arguments: object) -> Iterator[None]:
-        """Stop measuring, instead of raising, if the block cannot infer how to read a batch or call the model.
-
-        Args:
-            *arguments: Those that override the inference. If the user has set one, the error is raised.
-        """
+        """Make the block's rejection of the module or its data an :meth:`obstacle`, unless an argument is set."""
         try:
             yield
         except (ValueError, RuntimeError) as error:
-            is_inference = isinstance(error, ValueError) or is_call_error(error)
-            if not is_inference or any(each is not None for each in arguments):
+            is_rejection = isinstance(error, ValueError) or str(error).startswith(EXPECTED_MODEL)
+            if not is_rejection or any(each is not None for each in arguments):
                 raise
-            self._unsupported = f"nothing can be measured. {error}"
+            self._unsupported = str(error).replace("Expected", "it expected", 1).removesuffix(".")
 
     def idle_reason(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return why this run has nothing to measure, once training has started; empty if it has."""
-        sentence = self._unsupported or self.describe_start(trainer, pl_module)
+        if obstacle := self.obstacle(trainer, pl_module):
+            return f"nothing can be measured, because {obstacle}."
+        sentence = self.describe_start(trainer, pl_module)
         return sentence if sentence.endswith(".") else ""
 
     def expect_cost(
@@ -199,8 +202,8 @@ class Monitor(Callback):
 
     def conclude(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Save the figure or table, and return the whole end message; called on all ranks."""
-        if self._unsupported:
-            return self._unsupported
+        if not self._last_values and (obstacle := self.obstacle(trainer, pl_module)):
+            return f"nothing was measured, because {obstacle}."
         found = self.describe_end(trainer, pl_module)
         return f"{found}{self._describe_overhead()}{self.publish(trainer)}"
 
@@ -247,7 +250,7 @@ class Monitor(Callback):
             self._logged, self._last_values, self._measured_at = {}, {}, None
             self._preprocessing = set()
             self.reset()
-        self._unsupported, self._is_waiting = None, False
+        self._unsupported = None
         if self.takes_passes:
             self._preprocessing = observe(trainer, self._preprocessing).preprocessing
 
@@ -258,9 +261,11 @@ class Monitor(Callback):
         # After resuming, the next measurement may be far away, and EarlyStopping fails without a value.
         keep_metrics(trainer, self._last_values)
         self._clock_start = time.perf_counter()
-        if self.takes_passes and self._last_count is None and observe(trainer).has_user_hooks:
-            self._is_waiting = True
-            observe(trainer).before_next_step(partial(self._start, trainer, pl_module))
+        hooks = "on_train_start", "on_train_epoch_start", "on_train_batch_start"
+        is_first = self.takes_passes and self._last_count is None
+        self._is_waiting = is_first and any(map(observe(trainer).user_hooks, hooks))
+        if self._is_waiting:
+            observe(trainer).requests.append(partial(self._start, trainer, pl_module))
         else:
             self._start(trainer, pl_module)
 
@@ -392,14 +397,16 @@ class Monitor(Callback):
         self._is_waiting = False
         if self._last_count is None:
             self._look_if_affordable(trainer, pl_module)
-        sentence = brief = self._unsupported or self.describe_start(trainer, pl_module)
+        reason, obstacle = self.idle_reason(trainer, pl_module), self.obstacle(trainer, pl_module)
+        sentence = brief = reason if obstacle else self.describe_start(trainer, pl_module)
         if not sentence.endswith("."):  # a whole one says why there is nothing to measure
             what = f"{sentence}, {self._describe_interval(trainer)}"
             cost = messages.describe_budget(self.schedule, self._num_bytes)
             sentence = f"{what}{cost}; values go to {logger_names(trainer)}."
             brief = f"{what}."
         announce(trainer, type(self).__name__, "start", sentence, brief=brief)
-        if trainer.is_global_zero and (reason := self.idle_reason(trainer, pl_module)):
+        # Lazy modules only delay the measurements.
+        if reason and trainer.is_global_zero and not any(map(is_lazy, pl_module.parameters())):
             warn_no_effect(f"{type(self).__name__} is idle: {reason}")
 
     def _interval_in_steps(self, trainer: Trainer) -> float:
@@ -446,18 +453,16 @@ class Monitor(Callback):
             count: Steps or epochs at which the measurement is charged; by default those that are done.
             spent: Seconds already spent on preparing it.
         """
-        if self._is_waiting:
-            return
         count = self._count(trainer) if count is None else count
         self._decided_at = step = trainer.global_step
         self._is_final = last or step >= self._run_length
         seconds, progress = self._agreed_progress(trainer)
         choice = self.schedule.choose(count, seconds, 1.0 if self._is_final else progress)
-        if choice is None:
+        if choice is None or self._is_waiting:
             return
         is_repeat = step == self._measured_at
         adds_nothing = is_repeat and not (last and self._was_partial())
-        if adds_nothing or self._unsupported or not self.can_measure(trainer, pl_module):
+        if adds_nothing or not self.can_measure(trainer, pl_module):
             self.schedule.skip(count)
             self._last_count = count
             return

@@ -24,9 +24,7 @@ StepSource: TypeAlias = Literal["microbatches", "ranks"]
 
 UNKNOWN = -1
 """Size of a batch whose samples cannot be counted."""
-UNCOUNTED = (
-    "the samples of a batch cannot be counted; set the monitor's `batch_size` to their number"
-)
+UNCOUNTED = "the samples of a batch cannot be counted; set the monitor's `batch_size`"
 
 
 class StepGradients:

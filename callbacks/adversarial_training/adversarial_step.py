@@ -132,14 +132,10 @@ class AdversarialStep:
             Words(f"`{'.'.join(places.inputs)}` of type {inputs.dtype}"),
             "Token ids cannot be perturbed: put `inputs_embeds` in the batch instead, or remove the callback.",
         )
-        num_targets = len(value_at(batch, places.targets))
-        expect(
-            len(inputs) <= num_targets,
-            "input_key",
-            "the key of inputs with one row per target",
-            Words(f"{len(inputs)} rows for {num_targets} targets"),
-            "Pad the samples to one shape in `collate_fn`, or remove the callback.",
-        )
+        num = len(value_at(batch, places.targets))
+        got = Words(f"{len(inputs)} rows for {num} targets")
+        remedy = "Pad the samples to one shape in `collate_fn`, or remove the callback."
+        expect(len(inputs) <= num, "input_key", "the key of one row per target", got, remedy)
         return places, ModelCall.of(
             self.module, batch, places.inputs, places.targets, self.forward_fn
         )

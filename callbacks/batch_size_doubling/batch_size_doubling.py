@@ -413,9 +413,7 @@ class BatchSizeDoubling(Callback):
             self._counted, self._growth = size or 1, None
             self._factor = self._prepare(trainer).factor(0, 0)
             trainer.accumulate_grad_batches *= self._factor
-            rank_zero_info(
-                f"BatchSizeDoubling: batches have {size} samples, not the loader's `batch_size` of 1."
-            )
+            rank_zero_info(f"BatchSizeDoubling: a batch has {size} samples; its loader declares 1.")
             self._log(trainer)
         elif declared and size is None:
             warn_outside_intended_use(

@@ -181,19 +181,14 @@ class InputSpanMonitor(Monitor):
         refuse_sharded_model(pl_module, type(self).__name__, remedy)
         self._candidates = self._small(find_layers(pl_module, self.include, self.exclude))
         self.layers = self._trainable()
-        if self.layers:
-            return
-        if not (self.include or self.exclude) and self.max_inputs == MAX_INPUTS:
-            self._unsupported = (
-                f"nothing can be measured, because no linear layer or convolution has at most {MAX_INPUTS} inputs; "
-                "raise `max_inputs`."
-            )
-            return
-        raise ValueError(
-            f"Expected `include`, `exclude` and `max_inputs` to leave InputSpanMonitor at least one linear layer "
-            f"or convolution, got {self.include}, {self.exclude} and {self.max_inputs} for "
-            f"{type(pl_module).__name__}. Widen the patterns, or raise `max_inputs`."
-        )
+        limit = None if self.max_inputs == MAX_INPUTS else self.max_inputs
+        with self.inferring(self.include, self.exclude, limit):
+            if not self.layers:
+                raise ValueError(
+                    f"Expected `include`, `exclude` and `max_inputs` to leave InputSpanMonitor at least one linear "
+                    f"layer or convolution, got {self.include}, {self.exclude} and {self.max_inputs} for "
+                    f"{type(pl_module).__name__}. Widen the patterns, or raise `max_inputs`."
+                )
 
     def _trainable(self) -> list[Layer]:
         trainable = [layer for layer in self._candidates if layer.matrices[0].is_trainable]
@@ -212,10 +207,6 @@ class InputSpanMonitor(Monitor):
                 "measure them."
             )
         return [layer for layer in layers if layer.name not in large]
-
-    def can_measure(self, trainer: Trainer, pl_module: LightningModule) -> bool:
-        """Return whether extra forward passes are possible."""
-        return self._obstacle(trainer, pl_module) is None
 
     def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Add up the inputs of every layer, and split its weight."""
@@ -238,10 +229,7 @@ class InputSpanMonitor(Monitor):
         }
 
     def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return how many layers are measured, or the reason why none are."""
-        obstacle = self._obstacle(trainer, pl_module)
-        if obstacle is not None:
-            return f"nothing can be measured, because {obstacle}."
+        """Return how many layers are measured."""
         return f"spans of the inputs of {_count(len(self.layers))}, from up to {self._num_batches} batches"
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
@@ -278,14 +266,15 @@ class InputSpanMonitor(Monitor):
         super().load_state_dict(state_dict)
         self.looks = copy.deepcopy(state_dict["looks"])
 
-    def _obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
+    def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
+        """Return why extra forward passes are not possible; ``None`` if they are."""
         if not holds_whole_model(trainer):
             return f"with {type(trainer.strategy).__name__} ranks may have models of their own; use `ddp`"
-        return obstacle_to_extra_batches(trainer, pl_module, self.loss_fn)
+        return self._unsupported or obstacle_to_extra_batches(trainer, pl_module, self.loss_fn)
 
     def _collect(self, trainer: Trainer, pl_module: LightningModule) -> list[InputGram]:
         """Return the Gram matrices of the inputs over the batches of all ranks."""
-        loader: DataLoader[Any] = trainer.train_dataloader  # type: ignore[assignment]  # see `_obstacle`
+        loader: DataLoader[Any] = trainer.train_dataloader  # type: ignore[assignment]  # see `obstacle`
         # So that augmentation and dropout are those of the last measurement.
         seed_transforms(trainer.global_rank, training_devices(trainer))
         batches = spread_batches(trainer, loader, self.max_batches)

@@ -222,18 +222,15 @@ class RankMonitor(Monitor):
             lora_updates=True,
         )
         self.matrices = self._wanted()
-        if not (self.matrices or self.include or self.exclude) and self.min_side == MIN_SIDE:
-            self._unsupported = (
-                f"no weight matrix has {MIN_SIDE} rows and columns; lower `min_side`."
-            )
-        elif not self.matrices:
-            patterns = {"include": self.include, "exclude": self.exclude}
-            given = "".join(f", `{k}`={v!r}" for k, v in patterns.items() if v is not None)
-            raise ValueError(
-                "Expected RankMonitor to find a weight matrix with at least `min_side` rows and columns "
-                f"(`min_side`={self.min_side}{given}), got none in {type(pl_module).__name__}. "
-                f"Lower `min_side`{' or widen the patterns' if given else ''}."
-            )
+        patterns = {"include": self.include, "exclude": self.exclude}
+        given = "".join(f", `{k}`={v!r}" for k, v in patterns.items() if v is not None)
+        with self.inferring(given or None, None if self.min_side == MIN_SIDE else self.min_side):
+            if not self.matrices:
+                raise ValueError(
+                    "Expected RankMonitor to find a weight matrix with at least `min_side` rows and columns "
+                    f"(`min_side`={self.min_side}{given}), got none in {type(pl_module).__name__}. "
+                    f"Lower `min_side`{' or widen the patterns' if given else ''}."
+                )
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Choose the matrices, prepare the bound and take the first measurement."""

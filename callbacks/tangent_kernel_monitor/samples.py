@@ -72,7 +72,7 @@ class Problem:
         targets: Those of the samples that are used, which are the first ones.
         layout: The labels, if the outputs must be converted to logits with the classes last.
         max_batch_size: Most samples whose activations fit in one pass.
-        training: Submodules that run in training mode, although the kernel switches to evaluation mode.
+        training: Submodules that stay in training mode; in evaluation mode a model may return probabilities.
     """
 
     model: ModelCall
@@ -143,10 +143,7 @@ def pose_problem(
 
 
 def _parts_to_train(problem: Problem) -> tuple[nn.Module, ...]:
-    """Return the submodules that keep training mode; none unless each sample then has deterministic logits of its own.
-
-    In evaluation mode a model may return something else, such as probabilities.
-    """
+    """Return the submodules that keep training mode; none unless each sample then has its own, deterministic logits."""
     module, device = problem.model.module, problem.inputs.device
     evaluate_layers(module)
     trial = replace(problem, training=tuple(part for part in module.modules() if part.training))

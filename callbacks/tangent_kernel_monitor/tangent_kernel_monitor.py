@@ -214,8 +214,6 @@ class TangentKernelMonitor(Monitor):
 
     def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Measure the residual and forecast its decay. Runs on every rank; the values of rank 0 are used."""
-        if self._obstacle(trainer) is not None:
-            return {}
         step, scales = descent_step(trainer, pl_module, self.lr)
         with (
             side_effect_free(pl_module, train_mode=True, loader=trainer.train_dataloader),
@@ -306,10 +304,7 @@ class TangentKernelMonitor(Monitor):
         return found
 
     def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return what is measured, or the reason why nothing can be measured."""
-        obstacle = self._obstacle(trainer)
-        if obstacle is not None:
-            return f"nothing can be measured, because {obstacle}."
+        """Return what is measured."""
         step, _ = descent_step(trainer, pl_module, self.lr)
         only = "" if step else f", without a forecast, because {self._no_step(trainer)}"
         samples = f"{self._num_used or f'up to {self.num_samples}'} training samples"
@@ -325,9 +320,7 @@ class TangentKernelMonitor(Monitor):
         """Describe what further steps would learn, and whether the learning rate is too high."""
         few, now = self.too_few(trainer, self._num_looks), self.last
         if now is None:
-            reason = self._obstacle(trainer)
-            because = f", because {reason}." if reason else f".{few}"
-            return f"no error was measured{because}"
+            return f"no error was measured.{few}"
         if not math.isfinite(now.residual):
             return f"at step {now.time} the outputs of the network were not finite.{few}"
         begin = f"at step {now.time} the residual is {now.residual:.3g}"
@@ -355,11 +348,11 @@ class TangentKernelMonitor(Monitor):
             f"largest curvature is {stability:.3g}; above {now.step.limit:.3g} the error {grows}.{advice}{few}"
         )
 
-    def _obstacle(self, trainer: Trainer) -> str | None:
+    def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
         """Return the reason why nothing can be measured; ``None`` if there is none."""
         if self._num_used == 0:
             return f"a single sample has more than {MAX_OUTPUTS} outputs; use shorter sequences"
-        return obstacle_to_samples(trainer)
+        return self._unsupported or obstacle_to_samples(trainer)
 
     @staticmethod
     def _no_step(trainer: Trainer) -> str:

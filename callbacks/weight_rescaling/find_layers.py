@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from fnmatch import fnmatchcase
 from typing import Any
 
@@ -13,7 +13,7 @@ from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signatu
 
 from lightning_sgd._inputs.validation import expect, warn_at_user_line, warn_no_effect
 from lightning_sgd._run.random_states import random_states_kept
-from lightning_sgd._tensors.batches import clone_batch
+from lightning_sgd._tensors.batches import clone_batch, loss_of
 from lightning_sgd._tensors.distributed import gather_texts
 from lightning_sgd.callbacks._monitoring.extra_batches import evaluate_layers, side_effect_free
 from lightning_sgd.callbacks._monitoring.module_state import training_devices
@@ -120,5 +120,4 @@ def _run(trainer: Trainer, module: LightningModule, batch: Any, batch_idx: int) 
     step: Callable[..., object] = module.training_step if is_automatic else module.validation_step
     takes_index = is_param_in_hook_signature(step, "batch_idx", min_args=2)
     with trainer.precision_plugin.train_step_context():
-        output = step(batch, batch_idx) if takes_index else step(batch)
-    return output.get("loss") if isinstance(output, Mapping) else output
+        return loss_of(step(batch, batch_idx) if takes_index else step(batch))

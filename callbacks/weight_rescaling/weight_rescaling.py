@@ -205,9 +205,8 @@ class WeightRescaling(Callback):
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
     ) -> None:
         """Examine the module once all other hooks have prepared the batch."""
-        observe(trainer).before_next_step(
-            partial(self._prepare, trainer, pl_module, batch, batch_idx)
-        )
+        request = partial(self._prepare, trainer, pl_module, batch, batch_idx)
+        observe(trainer).requests.append(request)
 
     def _prepare(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int

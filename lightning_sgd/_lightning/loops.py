@@ -5,13 +5,14 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
-from lightning.pytorch import Trainer
+from lightning.pytorch import Callback, Trainer
 from lightning.pytorch.loops.fit_loop import _FitLoop
 from lightning.pytorch.trainer.states import TrainerFn
 
-from lightning_sgd._lightning.patches import assign, require
+from lightning_sgd._lightning.patches import Patches, assign, require
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from types import FrameType
 
 
@@ -83,6 +84,25 @@ def progress_trackers(trainer: Trainer) -> list[Any]:
         epoch_loop.automatic_optimization.optim_progress,
         epoch_loop.manual_optimization.optim_step_progress,
     ]
+
+
+def hook_name(owner: object, hook: str) -> str:
+    """Return the name under which Lightning profiles a hook of a callback or of the module."""
+    if isinstance(owner, Callback):
+        return f"[Callback]{owner.state_key}.{hook}"
+    return f"[LightningModule]{type(owner).__name__}.{hook}"
+
+
+def watch_hooks(
+    trainer: Trainer,
+    patches: Patches,
+    on_batch: Callable[[Any], None],
+    after: Callable[[str], None],
+) -> None:
+    """Report each batch before its ``on_*_batch_start`` hooks, and each :func:`hook_name` after its call."""
+    logs, profiler = require(trainer, "_logger_connector"), require(trainer, "profiler")
+    patches.wrap(logs, "on_batch_start", lambda start, x, *rest: start(x, *rest) or on_batch(x))
+    patches.wrap(profiler, "stop", lambda stop, name: stop(name) or after(name))
 
 
 def calling_trainer() -> Trainer | None:

@@ -7,7 +7,6 @@ from typing import Any, cast
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.core.mixins.hparams_mixin import HyperparametersMixin
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
-from lightning.pytorch.utilities.model_helpers import is_overridden
 
 from lightning_sgd._lightning.patches import assign, require
 
@@ -28,13 +27,6 @@ def is_compiled(module: object) -> bool:
 def before_batch_transfer(module: LightningModule, batch: Any) -> Any:
     """Run ``on_before_batch_transfer`` of the module or its data module on a training batch."""
     return require(module, "_on_before_batch_transfer")(batch, dataloader_idx=0)
-
-
-def datamodule_with_transfer_hooks(trainer: Trainer) -> object:
-    """Return the data module if it has batch-transfer hooks of its own; otherwise ``None``."""
-    datamodule = require(trainer, "datamodule")
-    hooks = "on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer"
-    return datamodule if any(is_overridden(hook, datamodule) for hook in hooks) else None
 
 
 def logs_hyperparameters(owner: HyperparametersMixin) -> bool:

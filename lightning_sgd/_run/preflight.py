@@ -92,9 +92,8 @@ def examine_run(trainer: Trainer) -> Iterator[Finding]:
     yield _about_batches(trainer)
     check_folders(trainer)
     yield from examine_settings(trainer)
-    # Only where the user has chosen a plug-in that cares about resuming; `lightning-sgd doctor` always checks.
-    callbacks: list[Any] = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
-    if _is_ours(trainer.strategy) or any(isinstance(c, KeepsRandomStates) for c in callbacks):
+    # Only for users who have chosen a plug-in that deals with resuming; `lightning-sgd doctor` always checks.
+    if _is_ours(trainer.strategy) or about_random_states(trainer).level == "ok":
         yield about_position(CombinedLoader(trainer.train_dataloader).flattened)
         yield about_random_states(trainer)
 

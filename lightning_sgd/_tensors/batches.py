@@ -29,6 +29,7 @@ Place: TypeAlias = tuple[str, ...]
 
 IGNORE_INDEX = -100
 """Label of the positions that the loss ignores."""
+EXPECTED_MODEL = "Expected a model that maps inputs to logits"
 
 _MAX_DEPTH = 8  # objects may refer to each other
 _MAX_FIELDS = 3  # n entries with n rows each count as fields up to this n, and as samples beyond
@@ -36,7 +37,6 @@ _SCALARS = (str, bytes, Number, np.generic)
 _MAIN_INPUTS = ("pixel_values", "input_values", "input_features", "inputs_embeds", "input_ids")
 _TOKENS = ("0", "inputs", "tokens", "x")
 _LABELS = ("labels", "label", "targets", "target", "y")
-_EXPECTED_MODEL = "Expected a model that maps inputs to logits"
 
 
 # Structure.
@@ -215,15 +215,9 @@ def num_samples(batch: Any) -> int | None:
 
 
 def batch_size_of(batch: Any, loader: object = None, declared: int | None = None) -> int | None:
-    """Count the samples of a batch by reconciling its shapes with the size that its loader declares.
+    """Count the samples of a batch, by reconciling its shapes with the loader's or another ``declared`` size.
 
-    Args:
-        batch: The batch.
-        loader: Where it comes from.
-        declared: Replaces the loader's batch size.
-
-    Returns:
-        The number of samples, or ``None`` if the two cannot be reconciled.
+    The result is ``None`` if the two cannot be reconciled.
 
     Example:
         >>> import torch
@@ -516,13 +510,8 @@ def _model_in(module: nn.Module, input_name: str, argument: str) -> nn.Module:
     raise _call_error(argument, f"{type(module).__name__} defines no `forward`")
 
 
-def is_call_error(error: Exception) -> bool:
-    """Return whether an error comes from a model whose call was inferred."""
-    return str(error).startswith(_EXPECTED_MODEL)
-
-
 def _call_error(argument: str, reason: str) -> ValueError:
     return ValueError(
-        f"{_EXPECTED_MODEL}, but {reason}. Set `{argument}` to a function of the module and "
+        f"{EXPECTED_MODEL}, but {reason}. Set `{argument}` to a function of the module and "
         "the inputs that returns the logits."
     )

@@ -33,7 +33,10 @@ def effective_batch_size(trainer: Trainer) -> int:
 
             lr = base_lr * min(effective_batch_size(self.trainer), critical) / critical
     """
-    return samples_per_step(trainer, _batch_size(_only_train_loader(trainer)))
+    size = loader_batch_size(_only_train_loader(trainer))
+    remedy = "Let a torch DataLoader make the batches, or give the loader this attribute."
+    expect(size is not None, "train_dataloader.batch_size", "an integer", size, remedy)
+    return samples_per_step(trainer, size or 0)
 
 
 def samples_per_step(trainer: Trainer, batch_size: int) -> int:
@@ -63,15 +66,3 @@ def _only_train_loader(trainer: Trainer) -> object:
         "With several, compute the size that you mean yourself.",
     )
     return combined.flattened[0]
-
-
-def _batch_size(loader: object) -> int:
-    batch_size = loader_batch_size(loader)
-    expect(
-        isinstance(batch_size, int),
-        "train_dataloader.batch_size",
-        "an integer",
-        batch_size,
-        "Let a torch DataLoader make the batches, or give the loader this attribute.",
-    )
-    return int(batch_size or 0)

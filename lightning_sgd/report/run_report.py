@@ -20,7 +20,6 @@ from lightning_sgd.report.tables import (
     comparison,
     differences,
     events_table,
-    findings_table,
     metrics_table,
     replicas_table,
     results_panel,
@@ -64,11 +63,11 @@ def report(run: str | Path, console: Console | None = None) -> None:
         events_table(findings.events),
         replicas_table(replicas),
         results_panel(log.metrics),
-        findings_table(findings.plugins),
     ):
         if part is not None:
             console.print(part)
-    for line in lines:
+    said = ((name, each.get("end") or each.get("start")) for name, each in findings.plugins.items())
+    for line in (*(f"{name}: {text}" for name, text in said if text), *lines):
         text = spell(printable(line), console.encoding)
         console.print(text, markup=False, highlight=False, soft_wrap=True)
 

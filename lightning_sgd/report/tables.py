@@ -29,8 +29,6 @@ if TYPE_CHECKING:
 MAX_ROWS = 60
 """Maximum number of metrics shown in the terminal."""
 MAX_EVENTS = 20
-MAX_FINDING = 2000
-"""Maximum number of characters of a finding."""
 
 
 def settings_table(settings: Mapping[str, str]) -> Table:
@@ -69,21 +67,6 @@ def metrics_table(metrics: Mapping[str, Series]) -> Table | None:
         table.add_row(Name(name), _number(summary.first), *values, _number(summary.last))
     if len(shown) < len(names):
         table.caption = f"{len(names) - len(shown):,} more metrics are in the HTML report"
-    return table if table.row_count else None
-
-
-def findings_table(plugins: Mapping[str, Mapping[str, str]]) -> Table | None:
-    """Make a table of each plug-in's closing message, or else its start message; ``None`` if there is none.
-
-    Args:
-        plugins: Messages by name of the plug-in.
-    """
-    table = Table(header_style="bold")
-    table.add_column("Plug-in", style="cyan", overflow="fold")
-    table.add_column("Finding", overflow="fold")
-    for name, messages in list(plugins.items())[:MAX_ROWS]:
-        if text := messages.get("end") or messages.get("start"):
-            table.add_row(Text(shortened(name)), Text(text[:MAX_FINDING]))
     return table if table.row_count else None
 
 

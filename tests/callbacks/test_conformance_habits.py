@@ -28,6 +28,8 @@ IDLE_WITH = {
 }
 REJECTED = {
     ("AdversarialTraining", "graphs"): "Pad the samples",
+    ("PrioritySampling", "wrapping"): "a plain DataLoader",
+    ("PrioritySampling", "graphs"): "Subset",
     ("PrioritySampling", "stream"): "map-style",
 }
 """Callbacks that change training do not stand by idly; by callback and loader, the remedy in their error."""

@@ -214,9 +214,7 @@ def test_the_batch_of_a_step_counts_accumulated_batches(tmp_path, caplog):
 def test_what_stands_in_the_way_is_said(tmp_path, caplog):
     first, last = lines_of(tmp_path, caplog, watch(), TwoOptimizers(sgd))
     assert "nothing can be measured, because manual optimization requires `loss_fn`" in first
-    assert last.endswith(
-        "no gradient noise was measured, because manual optimization requires `loss_fn`."
-    )
+    assert last.endswith("nothing was measured, because manual optimization requires `loss_fn`.")
     own = watch(loss_fn=lambda module, batch: loss_of(module.net, batch))
     _, last = lines_of(tmp_path, caplog, own, TwoOptimizers(sgd))
     assert "noise scale" in last

@@ -151,7 +151,7 @@ def test_a_step_with_too_few_gradients_is_not_tested(tmp_path, caplog):
     first, last = lines_of(caplog)
     assert "nothing can be measured, because a step has 19 gradients" in first
     assert "the tests need 20" in first
-    assert last.startswith("GaussianityMonitor: no gradient noise was measured, because a step has")
+    assert last.startswith("GaussianityMonitor: nothing was measured, because a step has")
 
 
 # What is said
@@ -256,7 +256,7 @@ def test_what_stands_in_the_way_is_said(tmp_path, caplog, module, data, reason):
     lines = lines_of(caplog)
     assert "nothing can be measured, because " in lines[0]
     assert reason in lines[0]
-    assert lines[1] == lines[0].replace("nothing can be measured", "no gradient noise was measured")
+    assert lines[1] == lines[0].replace("can be measured", "was measured")
 
 
 class _Rows(Stream):

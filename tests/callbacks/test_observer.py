@@ -11,12 +11,13 @@ from support.training import trainer
 from support.watching import assert_equal
 from torch import nn
 from torch.nn.functional import cross_entropy, dropout
-from torch.utils.data import DataLoader
+from torch.utils.data import BatchSampler, DataLoader, RandomSampler, default_collate
 
 from lightning_sgd import (
     BatchSizeDoubling,
     CriticalBatchSizeMonitor,
     InputSpanMonitor,
+    PrioritySampling,
     RankMonitor,
     ResumableDataLoader,
     TailAveraging,
@@ -223,3 +224,15 @@ def test_the_workers_of_a_wrapped_loader_are_not_reset(tmp_path):
         return fit(tmp_path, *callbacks, loader=loader).lightning_module.state_dict()
 
     assert_equal(weights(noise()), weights(), "the weights")
+
+
+@pytest.mark.parametrize("others", [(), (PrioritySampling,)], ids=["alone", "priorities"])
+def test_a_sampler_that_yields_batches_declares_their_size(tmp_path, others):
+    class ByBatch(list):
+        def __getitem__(self, rows):
+            return default_collate([list.__getitem__(self, row) for row in rows])
+
+    data = ByBatch(centered())
+    loader = DataLoader(data, None, sampler=BatchSampler(RandomSampler(data), 16, False))
+    fit(tmp_path, monitor := noise(), *(kind(save_figure=False) for kind in others), loader=loader)
+    assert (monitor.batch_of_step, monitor.times) == (16, [0, 2, 4])

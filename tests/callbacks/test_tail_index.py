@@ -289,7 +289,7 @@ def test_what_stands_in_the_way_is_said(tmp_path, caplog, module, data, reason):
         in lines[0]
     )
     assert reason in lines[0]
-    assert lines[1] == lines[0].replace("nothing can be measured", "no gradient noise was measured")
+    assert lines[1] == lines[0].replace("can be measured", "was measured")
 
 
 def test_a_function_of_ones_own_serves_manual_optimization(tmp_path):

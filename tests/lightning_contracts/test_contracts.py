@@ -28,7 +28,6 @@ from torch.utils.data import DataLoader
 from lightning_sgd._lightning import (
     checkpoints,
     cli,
-    hooks,
     launchers,
     loops,
     modules,
@@ -65,8 +64,8 @@ def patches():
 
 def make_trainer(**settings):
     """Return a trainer; settings that begin with ``on_`` are hooks."""
-    given = {name: settings.pop(name) for name in list(settings) if name.startswith("on_")}
-    return Trainer(**{**QUIET, "callbacks": [LambdaCallback(**given)], **settings})
+    hooks = {name: settings.pop(name) for name in list(settings) if name.startswith("on_")}
+    return Trainer(**{**QUIET, "callbacks": [LambdaCallback(**hooks)], **settings})
 
 
 def record(patches, owner, name, events):
@@ -610,7 +609,7 @@ def test_hooks_of_a_batch_are_seen_one_by_one_before_that_of_the_strategy(patche
     (callback,) = trainer.callbacks
     callback.on_train_batch_start = lambda _, __, batch, index: events.append(id(batch))
     names = [
-        hooks.hook_name(owner, f"on_{stage}_batch_start")
+        loops.hook_name(owner, f"on_{stage}_batch_start")
         for stage in ("train", "validation")
         for owner in (callback, module)
     ]
@@ -618,22 +617,10 @@ def test_hooks_of_a_batch_are_seen_one_by_one_before_that_of_the_strategy(patche
     def after_hook(name):
         events.extend([name] * (name in names))
 
-    hooks.watch_hooks(trainer, patches, lambda batch: events.append(id(batch)), after_hook)
+    loops.watch_hooks(trainer, patches, lambda batch: events.append(id(batch)), after_hook)
     record(patches, trainer.strategy, "on_train_batch_start", events)
     record(patches, trainer.strategy, "teardown", events)
     trainer.fit(module)
     batch, validation = events[0], events[5]
     training = [batch, batch, *names[:2], "on_train_batch_start"]
     assert events == [*training, validation, *names[2:], "teardown"]
-
-
-def test_a_data_module_with_transfer_hooks_is_found():
-    class Transfers(BoringDataModule):
-        def on_after_batch_transfer(self, batch, dataloader_idx):
-            return batch
-
-    for data in (None, BoringDataModule(), Transfers()):
-        trainer = make_trainer()
-        trainer.fit(BoringModel(), datamodule=data)
-        expected = data if isinstance(data, Transfers) else None
-        assert modules.datamodule_with_transfer_hooks(trainer) is expected

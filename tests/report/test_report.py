@@ -373,4 +373,4 @@ def test_findings_are_printed_with_and_without_a_log(tmp_path, has_log):
     assert "watches" in out.getvalue()
     assert "begins" not in out.getvalue()
     assert ("has no metrics.csv" in out.getvalue()) != has_log
-    assert "is [bold]heavy" in (folder / "report.html").read_text(encoding="utf-8")
+    assert "Is [bold]heavy" in (folder / "report.html").read_text(encoding="utf-8")
