@@ -32,9 +32,11 @@ def check_selectable(batch: Any, num_rows: int) -> None:
     for place, tensor in tensors_in(batch).items():
         owner = value_at(batch, place[:-1])
         # In a batch of graphs, for example, the rows of one tensor are nodes and those of another are edges.
-        is_custom = not isinstance(owner, (Tensor, Mapping, tuple, list)) and not is_dataclass(
-            owner
-        )
+        is_custom = not isinstance(owner, (Tensor, Mapping, tuple, list))
+        if is_dataclass(owner):
+            # Its other tensors are constants, unless it is a collection of samples without any rows.
+            has_rows = any(each.shape[:1] == (num_rows,) for each in tensors_in(owner).values())
+            is_custom = hasattr(owner, "__len__") and not has_rows
         if is_custom and hasattr(owner, "to") and tensor.ndim and len(tensor) != num_rows:
             raise ValueError(
                 f"Expected every tensor of {type(owner).__name__} to have one row for each of the {num_rows} samples "

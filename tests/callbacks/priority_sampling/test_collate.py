@@ -176,7 +176,7 @@ def mixed_up(items):
 @pytest.mark.parametrize("num_workers", [0, 2])
 def test_rows_of_several_samples_are_refused(tmp_path, num_workers):
     data = loader(collate_fn=mixed_up, num_workers=num_workers)
-    message = r"`collate_fn` to be one that builds each row from a single sample, got rows that mix .*on_after_batch_transfer"
+    message = r"builds each row from a single sample, got rows that mix .*on_after_batch_transfer"
     with pytest.raises(ValueError, match=message):
         fit(tmp_path, quiet(), data=data, watch=False)
 

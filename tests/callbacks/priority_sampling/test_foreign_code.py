@@ -116,6 +116,22 @@ def test_a_selection_rejects_fields_that_it_cannot_recompute(tmp_path):
         select(tmp_path, Graphs)
 
 
+@dataclass
+class Nodes:
+    x: torch.Tensor
+
+    def __len__(self):
+        return B
+
+    def to(self, device):
+        return self
+
+
+def test_a_selection_rejects_a_dataclass_of_graphs(tmp_path):
+    with pytest.raises(ValueError, match="every tensor of Nodes to have one row"):
+        select(tmp_path, lambda items: (Nodes(torch.ones(30)), *default_collate(items)))
+
+
 class Preprocesses(Linear):
     def on_train_batch_start(self, batch, batch_idx):
         batch[1].mul_(3)
