@@ -35,8 +35,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 BLUE, ORANGE, GREY = "#0072B2", "#D55E00", "#555555"
-CLOSE = 3.0
-"""Largest ratio between a noise scale and a batch size that are called close."""
+CLOSE = 3.0  # largest ratio between a noise scale and a batch size that are called close
 UNCERTAIN = ". That is too uncertain to recommend a batch size."
 
 

@@ -120,6 +120,14 @@ def test_declared_and_actual_batch_sizes_are_reconciled(batch, loader, size):
     assert batches.batch_size_of(batch, loader) == size
 
 
+def test_a_batch_that_can_clone_itself_does():
+    class Graphs(SimpleNamespace):
+        def clone(self):
+            return "a copy with its inner references"
+
+    assert batches.clone_batch([Graphs(x=X)]) == ["a copy with its inner references"]
+
+
 def test_rows_of_packed_sequences_and_strings():
     batch = pack_sequence([Y[:1], Y, Y[:2]], enforce_sorted=False), ("a", "b", "c")
     packed, names = batches.take_rows(batch, torch.tensor([2, 0]), 3)

@@ -362,10 +362,7 @@ def side_effect_free(
 
 
 def evaluate_layers(module: nn.Module) -> None:
-    """Put normalization and dropout layers in evaluation mode, inside :func:`side_effect_free`.
-
-    Other modules keep their mode, on which their control flow and their outputs may depend.
-    """
+    """Put normalization and dropout layers in evaluation mode; other modules may branch on theirs."""
     for part in module.modules():
         is_dropout = not part._modules and _DROPOUT.search(type(part).__name__)
         if is_dropout or isinstance(part, _TORCH_LAYERS):

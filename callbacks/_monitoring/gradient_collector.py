@@ -29,14 +29,10 @@ from lightning_sgd.callbacks._monitoring.extra_batches import (
     obstacle_to_extra_batches,
     side_effect_free,
 )
+from lightning_sgd.callbacks._monitoring.messages import UNCOUNTED
 from lightning_sgd.callbacks._monitoring.module_state import snapshot_bytes, training_devices
 from lightning_sgd.callbacks._monitoring.replicas import common_weights, ranks_agree
-from lightning_sgd.callbacks._monitoring.step_gradients import (
-    UNCOUNTED,
-    UNKNOWN,
-    StepGradients,
-    gather_interleaved,
-)
+from lightning_sgd.callbacks._monitoring.step_gradients import StepGradients, gather_interleaved
 from lightning_sgd.functional.noise.gradient_sample import (
     Columns,
     Coordinates,
@@ -260,7 +256,7 @@ class GradientCollector:
     def _own_gradients(
         self, trainer: Trainer, pl_module: LightningModule, budget: Budget | None
     ) -> Tensor:
-        """Return a row for each of this rank's batches: its gradient, then its size; NaN if there is no loss."""
+        """Return a row for each of this rank's batches: its gradient, then its size or -1; NaN without a loss."""
         coordinates = self.coordinates(pl_module)
         loader: DataLoader[Any] = trainer.train_dataloader  # type: ignore[assignment]  # see `obstacle`
         size = self.batch_size or loader_batch_size(loader)
@@ -279,7 +275,7 @@ class GradientCollector:
             num_samples = drawn_size or batch_size_of(batch, loader, declared) or self.batch_size
             gradient = gradient_of(trainer, pl_module, batch, self.loss_fn)
             if gradient is not None:
-                row[:-1], row[-1] = coordinates.of(gradient), num_samples or UNKNOWN
+                row[:-1], row[-1] = coordinates.of(gradient), num_samples or -1
             row[-1].item()  # waits for the device
             return time.perf_counter() - begin
 
@@ -302,13 +298,13 @@ class GradientCollector:
         rows, sizes = table[:, :-1], table[:, -1]
         found, counts = sizes[sizes.isfinite()].unique(return_counts=True)
         size = int(found[counts.argmax()]) if len(found) else 0
-        is_usable = size != UNKNOWN and self.batch_size in (None, size)
+        is_usable = size > 0 and self.batch_size in (None, size)
         kept = rows[(sizes == size) & is_usable]
         sample = GradientSample(kept, size, coordinates.layers, step).finite()
         reason = "its gradients are not finite" if len(found) else "the steps return no loss"
         if len(found) and not is_usable:
             other = f"the data loader builds batches of {size}, so `batch_size` cannot be {self.batch_size}; remove it"
-            reason = UNCOUNTED if size == UNKNOWN else other
+            reason = UNCOUNTED if size < 0 else other
         if len(found) and int(counts.max()) < 2:
             reason = "no two batches have the same number of samples; raise `num_batches`"
         self.trouble = None if len(sample.rows) > 1 else (step, reason)

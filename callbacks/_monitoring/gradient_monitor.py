@@ -85,6 +85,11 @@ class GradientMonitor(Monitor):
         """Return the reason why a measurement cannot give a result; ``None`` if it can."""
         return self.collector.obstacle(trainer, pl_module)
 
+    def idle_reason(self, trainer: Trainer, pl_module: LightningModule) -> str:
+        """Return why this run has nothing to measure, which may be that its batch size is in doubt."""
+        _, reason = self.collector.trouble or (0, "")
+        return f"{reason}." if "`batch_size`" in reason else super().idle_reason(trainer, pl_module)
+
     def num_affordable(self, trainer: Trainer, pass_seconds: float) -> int:
         """Return how many gradients to collect, given the time of one forward and backward pass."""
         if self.schedule.begin is not None:
@@ -127,11 +132,9 @@ class GradientMonitor(Monitor):
 
     def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return how many gradients are collected, and why the first ones gave no result."""
-        if self.collector.trouble is not None:
-            step, reason = self.collector.trouble
-            sample = self.describe_sample(trainer, pl_module)
-            return f"{sample}, of which nothing could be measured at step {step}, because {reason}"
-        return self.describe_sample(trainer, pl_module)
+        sample, trouble = self.describe_sample(trainer, pl_module), self.collector.trouble
+        lost = ", of which nothing could be measured at step {}, because {}"
+        return sample + lost.format(*trouble) if trouble else sample
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return what was found, and what was not."""

@@ -16,6 +16,7 @@ NOTICEABLE_SECONDS, NOTICEABLE_BYTES = 2.0, 100e6
 """A measurement that takes this much is announced before it runs."""
 PROGRESS_SECONDS = 10.0
 """Time between two progress lines."""
+UNCOUNTED = "the samples of a batch cannot be counted; set the monitor's `batch_size`"
 
 
 def describe_cost(seconds: float, num_bytes: float) -> str:

@@ -17,14 +17,11 @@ from lightning_sgd._inputs.validation import expect
 from lightning_sgd._tensors.batches import batch_size_of
 from lightning_sgd._tensors.distributed import gather
 from lightning_sgd.callbacks._monitoring.extra_batches import loss_scale
+from lightning_sgd.callbacks._monitoring.messages import UNCOUNTED
 from lightning_sgd.callbacks._monitoring.replicas import ranks_agree
 from lightning_sgd.functional.noise.gradient_sample import Columns, GradientSample, wide_dtype
 
 StepSource: TypeAlias = Literal["microbatches", "ranks"]
-
-UNKNOWN = -1
-"""Size of a batch whose samples cannot be counted."""
-UNCOUNTED = "the samples of a batch cannot be counted; set the monitor's `batch_size`"
 
 
 class StepGradients:
@@ -101,7 +98,7 @@ class StepGradients:
     def begin_batch(self, trainer: Trainer, batch: Any, batch_idx: int) -> None:
         """Expect the backward pass of the next micro-batch, if its step is recorded."""
         if self._hooks is not None:
-            size = batch_size_of(batch, trainer.train_dataloader) or UNKNOWN
+            size = batch_size_of(batch, trainer.train_dataloader) or -1
             self._hooks.begin_batch(batch_idx % trainer.accumulate_grad_batches, size)
 
     def set_recording(self, is_on: bool) -> None:
@@ -135,7 +132,7 @@ class StepGradients:
         sample = sample.finite()
         is_lost = is_measured and len(sample.rows) < 2
         self.trouble = "its gradients are not finite" if is_lost else None
-        if size <= 0 and bool((sizes == UNKNOWN).any()):
+        if size <= 0 and bool((sizes < 0).any()):
             self.trouble = f"{UNCOUNTED}, with source='extra'"
         return sample if size > 0 and len(sample.rows) > 1 else None, hooks.seconds
 
@@ -161,7 +158,7 @@ class GradientHooks:
 
     Attributes:
         rows: Shape (num_rows, s); NaN where there was no backward pass.
-        sizes: Samples of each micro-batch; 0 where there was none.
+        sizes: Samples of each micro-batch; 0 where there was none, -1 where they cannot be counted.
         is_recording: Whether a backward pass of training is running.
         has_moved: Whether weights changed between the backward passes, as LBFGS or SAM change them.
         seconds: Time spent in the hooks.

@@ -153,8 +153,7 @@ def estimate_statistics(
     """Estimate means and variances at the present weights, by forward passes of training batches.
 
     Each is the mean over the batches, as ``torch.optim.swa_utils.update_bn`` computes it. The module has the mode of
-    training, but dropout layers are off, as they are where the statistics are used. Nothing else is changed, random
-    states included.
+    training, but dropout is off, as where the statistics are used. Nothing else is changed, random states included.
 
     Args:
         trainer: In training, on all ranks.

@@ -157,11 +157,11 @@ def clone_batch(batch: Any) -> Any:
     def clone(leaf: Any) -> Any:
         if isinstance(leaf, PackedSequence):
             return leaf._replace(data=leaf.data.clone())
-        if isinstance(leaf, Tensor):
+        if hasattr(type(leaf), "clone"):  # also graph batches, whose parts refer to each other
             return leaf.clone()
         return leaf.copy() if isinstance(leaf, (list, dict, np.ndarray)) else leaf
 
-    return map_leaves(clone, batch)
+    return map_leaves(clone, batch, is_leaf=lambda x: _is_leaf(x) or hasattr(type(x), "clone"))
 
 
 # Samples.
@@ -215,9 +215,7 @@ def num_samples(batch: Any) -> int | None:
 
 
 def batch_size_of(batch: Any, loader: object = None, declared: int | None = None) -> int | None:
-    """Count the samples of a batch, by reconciling its shapes with the loader's or another ``declared`` size.
-
-    The result is ``None`` if the two cannot be reconciled.
+    """Count samples by reconciling a batch with its loader's size, or ``declared``; ``None`` if they conflict.
 
     Example:
         >>> import torch

@@ -146,10 +146,10 @@ def test_the_noise_scale_does_not_depend_on_the_kind_of_mapping(tmp_path):
     assert found[0] == found[1]
 
 
-def test_an_unknown_batch_size_is_an_error(tmp_path):
+def test_an_unknown_batch_size_is_a_warning(tmp_path):
     ambiguous = tokens(partial(dict, weights=torch.ones(7)))
     run = trainer(tmp_path, callbacks=[CriticalBatchSizeMonitor()])
-    with pytest.raises(ValueError, match="Set `batch_size`"):
+    with pytest.warns(UserWarning, match="set the monitor's `batch_size`"):
         run.fit(Adapted(64), ambiguous)
 
 

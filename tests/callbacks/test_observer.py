@@ -196,7 +196,7 @@ def test_the_remedy_for_a_stream_works(tmp_path):
     assert monitor.batch_of_step == 32
 
 
-def test_the_remedy_for_an_unknown_batch_size_works(tmp_path, caplog):
+def test_the_remedy_for_an_unknown_batch_size_works(tmp_path):
     def run(monitor):
         loader = habits.graphs()
         batches = [list(range(k, k + 16)) for k in range(0, 64, 16)]
@@ -204,9 +204,8 @@ def test_the_remedy_for_an_unknown_batch_size_works(tmp_path, caplog):
         fit(tmp_path, monitor, data=habits.rows(), module=habits.Habits, loader=loader)
         return monitor.batch_of_step
 
-    with caplog.at_level("INFO"):
+    with pytest.warns(NoEffectWarning, match="set the monitor's `batch_size`"):
         assert run(noise()) is None
-    assert "set the monitor's `batch_size`" in caplog.text
     assert run(noise(batch_size=16)) == 16
 
 
@@ -234,5 +233,10 @@ def test_a_sampler_that_yields_batches_declares_their_size(tmp_path, others):
 
     data = ByBatch(centered())
     loader = DataLoader(data, None, sampler=BatchSampler(RandomSampler(data), 16, False))
-    fit(tmp_path, monitor := noise(), *(kind(save_figure=False) for kind in others), loader=loader)
+    fit(
+        tmp_path,
+        monitor := noise(),
+        *(kind(warmup_epochs=0, save_figure=False) for kind in others),
+        loader=loader,
+    )
     assert (monitor.batch_of_step, monitor.times) == (16, [0, 2, 4])

@@ -234,7 +234,7 @@ class Stream(IterableDataset):
 )
 def test_samples_that_cannot_be_drawn_are_no_error(tmp_path, caplog, data, reason):
     with caplog.at_level(logging.INFO):
-        fit(tmp_path, watch(), data=data(), num_steps=2)
+        trainer(tmp_path, callbacks=[watch()], max_steps=2).fit(Linear(), data())
     said = [text for text in caplog.messages if text.startswith("TangentKernelMonitor")]
     assert len(said) == 2
     assert all(reason in text for text in said)
