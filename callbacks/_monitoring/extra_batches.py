@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import random
+import re
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -12,10 +13,13 @@ from typing import Any, TypeAlias
 
 import numpy as np
 import torch
+from lightning.fabric.utilities.data import sized_len
 from lightning.fabric.utilities.seed import pl_worker_init_function
 from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch.trainer.states import RunningStage
 from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _NormBase
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -25,10 +29,16 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from lightning_sgd._lightning.modules import before_batch_transfer
+from lightning_sgd._lightning.modules import attached_trainer, before_batch_transfer
 from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._run.observer import TRAIN, VALIDATION, observer_of
 from lightning_sgd._run.random_states import random_states, set_random_states
-from lightning_sgd._tensors.batches import clone_batch, loader_batch_size, loss_of
+from lightning_sgd._tensors.batches import (
+    clone_batch,
+    has_plain_batches,
+    loader_batch_size,
+    loss_of,
+)
 from lightning_sgd._tensors.devices import seed_torch, to_host
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._monitoring.module_state import iterator_in, module_state_kept
@@ -40,6 +50,10 @@ LossFunction: TypeAlias = Callable[[LightningModule, Any], Tensor]
 
 BACKOFF = 16.0
 """Divides the loss scale after an overflow; more than a GradScaler's 2, because every try takes a pass."""
+SINGLE_LOADER = "pass a single `DataLoader` over a map-style data set to `fit`"
+
+_TORCH_LAYERS = _NormBase, nn.RNNBase, nn.MultiheadAttention, nn.RReLU
+_DROPOUT = re.compile("Drop|StochasticDepth")
 
 
 def seed_transforms(seed: int, devices: Iterable[torch.device]) -> None:
@@ -53,9 +67,8 @@ def obstacle_to_extra_batches(
     trainer: Trainer,
     pl_module: LightningModule,
     loss_fn: LossFunction | None,
-    batch_size: int | None = None,
 ) -> str | None:
-    """Return the reason why batches cannot be drawn or have no known loss; ``None`` if there is none."""
+    """Return why batches cannot be drawn or have no known loss, with a remedy; ``None`` if there is none."""
     if loss_fn is None and not pl_module.automatic_optimization:
         return "manual optimization requires `loss_fn`"
     takes_iterator = is_param_in_hook_signature(
@@ -65,14 +78,10 @@ def obstacle_to_extra_batches(
         return "`training_step` takes an iterator, which requires `loss_fn`"
     loader = trainer.train_dataloader
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
-        return "batches can be drawn from a single DataLoader with a map-style data set only"
-    is_other = batch_size is not None and batch_size != loader_batch_size(loader)
-    is_plain = isinstance(loader, PriorityDataLoader) or _has_plain_batches(loader)
-    if is_other and not (is_plain or draws_from_all_rows(trainer, loader)):
-        return f"the data loader builds its own batches, so `batch_size` cannot be {batch_size}"
+        return f"extra batches cannot be drawn from a stream or from other kinds of loaders; {SINGLE_LOADER}"
     kind = iterator_in(pl_module) if loss_fn is None else None
     if kind is not None:
-        return f"the module holds a {kind}, which an extra pass would advance irreversibly"
+        return f"the module holds a {kind}, which an extra pass would advance irreversibly; set `loss_fn`"
     return None
 
 
@@ -80,15 +89,15 @@ def draws_from_all_rows(trainer: Trainer, loader: DataLoader[Any]) -> bool:
     """Return whether training takes batches from all rows of the data set alike, and any process can read these."""
     if trainer.overfit_batches or _has_worker_init(loader):  # type: ignore[attr-defined]  # set by a connector
         return False
-    sampler, dataset = _sampler(loader), _sized(loader.dataset)
+    sampler, length = _sampler(loader), sized_len(loader.dataset)
     if isinstance(loader, PriorityDataLoader) or type(sampler) is PrioritySampler:
         return True
-    if not _has_plain_batches(loader):
+    if not has_plain_batches(loader):
         return False
     if type(sampler) is DistributedSampler:
-        return len(_sized(sampler.dataset)) == len(dataset)
+        return sized_len(sampler.dataset) == length
     known = type(sampler) in (RandomSampler, RepeatableSampler, SequentialSampler)
-    return known and len(sampler.data_source) == len(dataset)
+    return known and len(sampler.data_source) == length
 
 
 def extra_batches(
@@ -156,26 +165,22 @@ def _own_share(
     """Yield as many batches as each rank takes: of these rows, or of the loader itself where rows mean nothing."""
     if not draws_from_all_rows(trainer, loader):
         for batch in islice(_iteration(trainer, loader, size), num_each):
-            yield to_device(batch, trainer)
+            yield prepare_batch(batch, trainer)
         return
     for number, rows in enumerate(draws):
         if number % trainer.world_size == trainer.global_rank:
-            yield to_device(load_samples(loader, rows), trainer)
+            yield prepare_batch(load_samples(loader, rows), trainer)
 
 
 def _iteration(trainer: Trainer, loader: DataLoader[Any], size: int | None) -> Iterator[Any]:
     """Yield the batches of a copy of the loader, epoch after epoch; of complete batches if there are any."""
     if isinstance(loader, PriorityDataLoader):  # a copy would consume the draws of training
         loader = loader.without_priorities(shuffle=True)
-    clone = copy.copy(loader)
-    if isinstance(clone, ResumableDataLoader):
-        clone._indices = copy.copy(clone._indices)
-    # Not by assignment, which DataLoader forbids after construction.
-    own = vars(clone)
-    own["_iterator"], own["persistent_workers"] = None, False
-    if size is not None and _has_plain_batches(loader):
+    clone = _independent_copy(loader)
+    if size is not None and has_plain_batches(loader):
         sampler = _sampler(loader)
         is_enough = not hasattr(sampler, "__len__") or size <= len(sampler)
+        own = vars(clone)
         own["batch_sampler"] = BatchSampler(sampler, size, drop_last=is_enough)
         if isinstance(clone, ResumableDataLoader):  # keeps a reference to the old one
             clone._indices.indices = own["batch_sampler"]
@@ -192,21 +197,21 @@ def _iteration(trainer: Trainer, loader: DataLoader[Any], size: int | None) -> I
             return
 
 
+def _independent_copy(loader: DataLoader[Any]) -> DataLoader[Any]:
+    """Copy a loader, and those that it wraps, so that an iteration does not reset the workers of training."""
+    clone = copy.copy(loader)
+    if isinstance(clone, ResumableDataLoader):
+        clone._indices = copy.copy(clone._indices)
+    # Not by assignment, which DataLoader forbids after construction.
+    own = vars(clone)
+    own |= {name: _independent_copy(x) for name, x in own.items() if isinstance(x, DataLoader)}
+    own["_iterator"], own["persistent_workers"] = None, False
+    return clone
+
+
 def _sampler(loader: DataLoader[Any]) -> Any:
     # Where the user gives a batch sampler, `loader.sampler` is not in use.
     return getattr(loader.batch_sampler, "sampler", loader.sampler)
-
-
-def _sized(dataset: Any) -> Any:
-    """Return a data set, as something that has a length, which torch's type does not promise."""
-    return dataset
-
-
-def _has_plain_batches(loader: DataLoader[Any]) -> bool:
-    """Return whether batches are groups of what the sampler yields, collated, and nothing else."""
-    kind = type(loader)
-    same = kind.__iter__ is DataLoader.__iter__ and kind._get_iterator is DataLoader._get_iterator
-    return (same or kind is ResumableDataLoader) and type(loader.batch_sampler) is BatchSampler
 
 
 def _has_worker_init(loader: DataLoader[Any]) -> bool:
@@ -334,19 +339,34 @@ def _replaced(module: nn.Module, replacements: dict[nn.Parameter, nn.Parameter])
 def side_effect_free(
     module: LightningModule, train_mode: bool, loader: DataLoader[Any] | None = None
 ) -> Iterator[None]:
-    """Restore afterwards what forward passes and loading change, and discard what they log.
+    """Set up the conditions of a training step; restore afterwards what passes change, and discard what they log.
 
     Args:
         module: The module.
-        train_mode: Whether dropout and batch normalisation behave as in training, or as in evaluation.
+        train_mode: Whether each submodule has the mode of the last training step, or evaluation mode.
         loader: The data loader from which batches are taken.
     """
-    with module_state_kept(module, loader), Patches() as patches:
+    trainer = attached_trainer(module)
+    observer = observer_of(trainer)
+    modes = observer.modes if observer else {}
+    owners = observer.preprocessors(TRAIN) + observer.preprocessors(VALIDATION) if observer else []
+    datamodule = None if loader is None else getattr(trainer, "datamodule", None)
+    with module_state_kept(module, loader, owners, datamodule), Patches() as patches:
         patches.replace(module, "log", _log_nothing)
         patches.replace(module, "log_dict", _log_nothing)
+        if trainer is not None:  # steps and transfer hooks branch on `trainer.training`
+            patches.replace(trainer.state, "stage", RunningStage.TRAINING)
         for part in module.modules():
-            part.training = part.training and train_mode
+            part.training = train_mode and modes.get(part, part.training)
         yield
+
+
+def evaluate_layers(module: nn.Module) -> None:
+    """Put normalization and dropout layers in evaluation mode; other modules may branch on theirs."""
+    for part in module.modules():
+        is_dropout = not part._modules and _DROPOUT.search(type(part).__name__)
+        if is_dropout or isinstance(part, _TORCH_LAYERS):
+            part.training = False
 
 
 def _log_nothing(*_: Any, **__: Any) -> None:
@@ -369,12 +389,19 @@ def _training_loss(module: LightningModule, batch: Any) -> Tensor | None:
 def load_samples(loader: DataLoader[Any], indices: list[int]) -> Any:
     """Load a batch of these samples as a worker of the loader does."""
     dataset: Any = loader.dataset
-    whole = getattr(dataset, "__getitems__", None)
+    reads_batches = getattr(loader, "reads_batches", False)
+    whole = dataset.__getitem__ if reads_batches else getattr(dataset, "__getitems__", None)
     return loader.collate_fn(whole(indices) if whole else [dataset[index] for index in indices])
 
 
+def prepare_batch(batch: Any, trainer: Trainer) -> Any:
+    """Turn a loaded batch into what the step receives, inside :func:`side_effect_free`."""
+    batch, observer = to_device(batch, trainer), observer_of(trainer)
+    return observer.preprocess(batch) if observer else batch
+
+
 def to_device(batch: Any, trainer: Trainer) -> Any:
-    """Prepare a batch as the training loop does: convert its precision, and run the batch-transfer hooks."""
+    """Transfer a batch as the training loop does: convert its precision, and run the batch-transfer hooks."""
     batch = trainer.precision_plugin.convert_input(batch)
     batch = before_batch_transfer(trainer.lightning_module, batch)
     return trainer.strategy.batch_to_device(batch, dataloader_idx=0)

@@ -67,7 +67,7 @@ class GradientMonitor(Monitor):
             max_overhead,
             default_every_n_steps=default_every_n_steps,
         )
-        self.collector = collector
+        self.collector, self.takes_passes = collector, collector.takes_passes
         if collector.takes_passes:
             self.schedule.sizes = self._sizes(num_ranks=1)
         self.log_layers, self.save_figure = log_layers, save_figure
@@ -85,9 +85,10 @@ class GradientMonitor(Monitor):
         """Return the reason why a measurement cannot give a result; ``None`` if it can."""
         return self.collector.obstacle(trainer, pl_module)
 
-    def can_measure(self, trainer: Trainer, pl_module: LightningModule) -> bool:
-        """Return whether there is no :meth:`obstacle`."""
-        return self.obstacle(trainer, pl_module) is None
+    def idle_reason(self, trainer: Trainer, pl_module: LightningModule) -> str:
+        """Return why this run has nothing to measure, which may be that its batch size is in doubt."""
+        _, reason = self.collector.trouble or (0, "")
+        return f"{reason}." if "`batch_size`" in reason else super().idle_reason(trainer, pl_module)
 
     def num_affordable(self, trainer: Trainer, pass_seconds: float) -> int:
         """Return how many gradients to collect, given the time of one forward and backward pass."""
@@ -130,15 +131,10 @@ class GradientMonitor(Monitor):
         return {**self.collector.settings, "loss_fn": loss_fn, **super().identity()}
 
     def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return how many gradients are collected, or the reason why none are."""
-        obstacle = self.obstacle(trainer, pl_module)
-        if obstacle is None and self.collector.trouble is not None:
-            step, reason = self.collector.trouble
-            sample = self.describe_sample(trainer, pl_module)
-            return f"{sample}, of which nothing could be measured at step {step}, because {reason}"
-        if obstacle is not None:
-            return f"nothing can be measured, because {obstacle}."
-        return self.describe_sample(trainer, pl_module)
+        """Return how many gradients are collected, and why the first ones gave no result."""
+        sample, trouble = self.describe_sample(trainer, pl_module), self.collector.trouble
+        lost = ", of which nothing could be measured at step {}, because {}"
+        return sample + lost.format(*trouble) if trouble else sample
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return what was found, and what was not."""
@@ -154,10 +150,8 @@ class GradientMonitor(Monitor):
             if not lost and self.times[-1] + 1 < trainer.global_step and self.collector.steps:
                 few += " The last step was not recorded; `source='extra'` always measures the final model."
             return f"{self.describe_findings()}{few}"
-        # After a measurement without a result, more would not help: the start message has the reason.
-        is_possible = self.can_measure(trainer, pl_module)
-        has_not_looked = is_possible and self.schedule.begin is None
-        return f"no gradient noise was measured.{few if has_not_looked else lost}"
+        # After a measurement without a result, more would not help.
+        return f"no gradient noise was measured.{few if self.schedule.begin is None else lost}"
 
     def publish(self, trainer: Trainer) -> str:
         """Publish the figure, if there is something to draw."""

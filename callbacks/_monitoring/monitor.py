@@ -6,21 +6,25 @@ import math
 import time
 from abc import abstractmethod
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import Timer
 from lightning.pytorch.utilities import rank_zero_info
+from torch.nn.parameter import is_lazy
 
 from lightning_sgd._compat.aliases import without_duplicates
-from lightning_sgd._inputs.validation import expect, expect_lightning
+from lightning_sgd._inputs.validation import expect, expect_lightning, warn_no_effect
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._run.log import announce, keep_metrics, log_metrics, logger_names
+from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import ENOUGH_LOOKS, preflight
 from lightning_sgd._run.random_states import random_states_kept
+from lightning_sgd._tensors.batches import EXPECTED_MODEL
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._monitoring import messages
 from lightning_sgd.callbacks._monitoring.figures import Logged, draw_logged
@@ -63,6 +67,8 @@ class Monitor(Callback):
     """Whether it keeps what :meth:`plot` draws itself; otherwise the values are kept that it logs."""
     measures_weights: ClassVar[bool] = True
     """Whether the final measurement needs the model that training returns, such as the average of Local SGD."""
+    takes_passes: bool = False
+    """Whether it runs the module on extra batches, and so needs to observe the real steps."""
 
     def __init__(
         self,
@@ -99,6 +105,9 @@ class Monitor(Callback):
         self._seconds_before = 0.0  # training time until the clock started, less measurements since
         self._clock_start: float | None = None
         self._restored = False
+        self._preprocessing: set[str] = set()  # shared with the observer
+        self._unsupported: str | None = None  # why this run cannot be measured
+        self._is_waiting = False  # for the first step, whose hooks prepare batch and module
         self._logged: Logged = {}
         self._worker_results = WorkerResults()
 
@@ -122,10 +131,27 @@ class Monitor(Callback):
 
     def can_measure(self, trainer: Trainer, pl_module: LightningModule) -> bool:
         """Return whether a measurement could give a result now, the same on all ranks; if not, it is skipped."""
-        return True
+        return self.obstacle(trainer, pl_module) is None
+
+    def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
+        """Return why nothing can be measured, with a remedy, to follow "because"; ``None`` if something can."""
+        return self._unsupported
+
+    @contextmanager
+    def inferring(self, *arguments: object) -> Iterator[None]:
+        """Make the block's rejection of the module or its data an :meth:`obstacle`, unless an argument is set."""
+        try:
+            yield
+        except (ValueError, RuntimeError) as error:
+            is_rejection = isinstance(error, ValueError) or str(error).startswith(EXPECTED_MODEL)
+            if not is_rejection or any(each is not None for each in arguments):
+                raise
+            self._unsupported = str(error).replace("Expected", "it expected", 1).removesuffix(".")
 
     def idle_reason(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return why this run has nothing to measure, once training has started; empty if it has."""
+        if obstacle := self.obstacle(trainer, pl_module):
+            return f"nothing can be measured, because {obstacle}."
         sentence = self.describe_start(trainer, pl_module)
         return sentence if sentence.endswith(".") else ""
 
@@ -176,6 +202,8 @@ class Monitor(Callback):
 
     def conclude(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Save the figure or table, and return the whole end message; called on all ranks."""
+        if not self._last_values and (obstacle := self.obstacle(trainer, pl_module)):
+            return f"nothing was measured, because {obstacle}."
         found = self.describe_end(trainer, pl_module)
         return f"{found}{self._describe_overhead()}{self.publish(trainer)}"
 
@@ -220,7 +248,11 @@ class Monitor(Callback):
             self.schedule.reset()
             self._last_count, self._last_kind, self._seconds_before = None, None, 0.0
             self._logged, self._last_values, self._measured_at = {}, {}, None
+            self._preprocessing = set()
             self.reset()
+        self._unsupported = None
+        if self.takes_passes:
+            self._preprocessing = observe(trainer, self._preprocessing).preprocessing
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Make the first measurement, unless the run is resumed, and print the start message."""
@@ -229,15 +261,13 @@ class Monitor(Callback):
         # After resuming, the next measurement may be far away, and EarlyStopping fails without a value.
         keep_metrics(trainer, self._last_values)
         self._clock_start = time.perf_counter()
-        if self._last_count is None:
-            self._look_if_affordable(trainer, pl_module)
-        sentence = brief = self.describe_start(trainer, pl_module)
-        if not sentence.endswith("."):  # a whole one says why there is nothing to measure
-            what = f"{sentence}, {self._describe_interval(trainer)}"
-            cost = messages.describe_budget(self.schedule, self._num_bytes)
-            sentence = f"{what}{cost}; values go to {logger_names(trainer)}."
-            brief = f"{what}."
-        announce(trainer, type(self).__name__, "start", sentence, brief=brief)
+        hooks = "on_train_start", "on_train_epoch_start", "on_train_batch_start"
+        is_first = self.takes_passes and self._last_count is None
+        self._is_waiting = is_first and any(map(observe(trainer).user_hooks, hooks))
+        if self._is_waiting:
+            observe(trainer).requests.append(partial(self._start, trainer, pl_module))
+        else:
+            self._start(trainer, pl_module)
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, *args: Any, **kwargs: Any
@@ -289,6 +319,7 @@ class Monitor(Callback):
             "seconds": self._seconds(),
             "schedule": self.schedule.state_dict(),
             "last_values": dict(self._last_values),
+            **({"preprocessing": sorted(self._preprocessing)} if self._preprocessing else {}),
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -302,6 +333,7 @@ class Monitor(Callback):
         self._seconds_before = state_dict["seconds"]
         self.schedule.load_state_dict(state_dict["schedule"])
         self._last_values = dict(state_dict.get("last_values", {}))
+        self._preprocessing = set(state_dict.get("preprocessing", ()))
 
     # For messages.
 
@@ -360,6 +392,23 @@ class Monitor(Callback):
 
     # Mechanism.
 
+    def _start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Make the first measurement, unless there is one, and say what is measured, or warn that nothing is."""
+        self._is_waiting = False
+        if self._last_count is None:
+            self._look_if_affordable(trainer, pl_module)
+        reason, obstacle = self.idle_reason(trainer, pl_module), self.obstacle(trainer, pl_module)
+        sentence = brief = reason if obstacle else self.describe_start(trainer, pl_module)
+        if not sentence.endswith("."):  # a whole one says why there is nothing to measure
+            what = f"{sentence}, {self._describe_interval(trainer)}"
+            cost = messages.describe_budget(self.schedule, self._num_bytes)
+            sentence = f"{what}{cost}; values go to {logger_names(trainer)}."
+            brief = f"{what}."
+        announce(trainer, type(self).__name__, "start", sentence, brief=brief)
+        # Lazy modules only delay the measurements.
+        if reason and trainer.is_global_zero and not any(map(is_lazy, pl_module.parameters())):
+            warn_no_effect(f"{type(self).__name__} is idle: {reason}")
+
     def _interval_in_steps(self, trainer: Trainer) -> float:
         if self.unit == "step":
             return self.schedule.every
@@ -409,7 +458,7 @@ class Monitor(Callback):
         self._is_final = last or step >= self._run_length
         seconds, progress = self._agreed_progress(trainer)
         choice = self.schedule.choose(count, seconds, 1.0 if self._is_final else progress)
-        if choice is None:
+        if choice is None or self._is_waiting:
             return
         is_repeat = step == self._measured_at
         adds_nothing = is_repeat and not (last and self._was_partial())

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import Any
 
 import torch
 from lightning.pytorch import LightningModule, Trainer
+from torch.utils.checkpoint import CheckpointFunction, checkpoint
 
 from lightning_sgd._lightning.loops import data_source
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd.callbacks._monitoring.extra_batches import side_effect_free
+from lightning_sgd.callbacks._monitoring.extra_batches import evaluate_layers, side_effect_free
 
 
 def replace_train_dataloader(
@@ -20,8 +22,20 @@ def replace_train_dataloader(
     patches.wrap(data_source(trainer), "dataloader", lambda original: replace(original()))
 
 
+def avoid_reentrant_checkpoints(patches: Patches) -> None:
+    """Run gradient checkpoints in their non-reentrant form, which has equal gradients and does not hide its graph."""
+
+    def apply(original: Callable[..., Any], function: Any, keeps_rng: bool, *args: Any) -> Any:
+        if not any(getattr(each, "requires_grad", False) for each in args):
+            return original(function, keeps_rng, *args)  # only the other form would have gradients
+        return checkpoint(function, *args, use_reentrant=False, preserve_rng_state=keeps_rng)
+
+    patches.wrap(CheckpointFunction, "apply", apply)
+
+
 @contextmanager
 def side_effect_free_eval(module: LightningModule) -> Iterator[None]:
-    """Evaluate without gradients, and restore what a training step changes: buffers, statistics; logs are dropped."""
-    with side_effect_free(module, train_mode=False), torch.no_grad():
+    """Run the step's training branch without gradients, dropout or batch statistics, and restore what it changes."""
+    with side_effect_free(module, train_mode=True), torch.no_grad():
+        evaluate_layers(module)
         yield

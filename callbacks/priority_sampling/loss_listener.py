@@ -1,40 +1,40 @@
-"""Find out in the first step which part of a module the losses come from, and track only its outputs afterwards."""
+"""Run training steps under a recorder of their losses, intercepting as few torch calls as possible."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 import torch
 from lightning.pytorch import LightningModule
-from lightning.pytorch.utilities import rank_zero_warn
+from lightning.pytorch.strategies import DDPStrategy, SingleDeviceStrategy
 from torch import Tensor, nn
-from torch.utils.hooks import RemovableHandle
 
-from lightning_sgd._tensors.batches import map_leaves
+from lightning_sgd._inputs.validation import warn_at_user_line
+from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._tensors.batches import loss_of
+from lightning_sgd.callbacks.priority_sampling.borrowed import avoid_reentrant_checkpoints
 from lightning_sgd.functional.layers import is_linear
-from lightning_sgd.sampling.loss_recorder import (
-    LossInterceptor,
-    LossRecorder,
-    TrackedTensor,
-    recording,
-)
+from lightning_sgd.sampling.loss_graph import LossGraph
+from lightning_sgd.sampling.loss_recorder import LossInterceptor, LossRecorder, recording
+
+_LESS_BIAS = "The gradient is biased towards hard samples; raise `uniform_mix` to reduce that."
 
 
 class LossListener:
-    """Runs training steps with a recorder of their losses.
+    """Runs training steps with a recorder of their losses. No hook outlives a step.
 
-    In the first step every function of torch is intercepted, which takes some microseconds each, and every part of the
-    module has a hook. If the inputs of the losses are outputs of a part, only a hook on that part tracks them from then
-    on, which costs next to nothing. Otherwise all functions are intercepted in every step.
+    The first step intercepts every torch call, which takes some microseconds each. If the inputs of its losses are
+    outputs of submodules, later steps intercept only the calls after one of those has returned. If the recorder
+    knows none of its losses, they intercept nothing.
     """
 
     def __init__(self, module: LightningModule) -> None:
         self.module = module
-        self._handles: list[RemovableHandle] = []
-        self._outputs: list[tuple[nn.Module, Tensor]] = []
-        self._recorder: LossRecorder | None = None
-        self._is_settled = self._is_explicit = False
+        self._is_settled = self._uses_graph = self._warned = False
+        self._sources: list[nn.Module] | None = None  # ``None`` to intercept the whole step
         self.logged: frozenset[int] | None = frozenset()
         """Losses of the last step that are only logged; ``None`` if that changes from step to step."""
 
@@ -47,93 +47,144 @@ class LossListener:
             step: What to run.
             batch: Its argument.
             recorder: Records the losses.
-            is_trial: The module is restored afterwards, hooks included, so that nothing can be found out.
+            is_trial: An extra pass, from which nothing is inferred about later steps.
         """
-        if not self._is_settled and not is_trial:
-            output = self._first(step, batch, recorder)
-        elif self._is_explicit or self._handles:
-            self._recorder = None if self._is_explicit else recorder
-            try:
-                with recording(recorder):
-                    output = step(batch)
-            finally:
-                self._recorder = None
-            recorder.drop_unreached(output)
-            is_lost = output is not None and not recorder.num_losses and not recorder.was_missed
-            if is_lost and self._handles and not is_trial:
-                self._listen_everywhere(recorder)
-        else:
-            with recording(recorder), LossInterceptor(recorder):
-                output = step(batch)
-            recorder.drop_unreached(output)
+        is_first = not self._is_settled and not is_trial
+        parts = list(_visible_parts(self.module)) if is_first else []
+        weight_rest = partial(self._weight_rest, recorder, is_first, is_trial)
+        with (
+            Patches() as patches,
+            recording(recorder),
+            self._intercepting(recorder),
+            _outputs_of(parts) as outputs,
+        ):
+            self._patch(patches, recorder, weight_rest)
+            output = step(batch)
+        recorder.drop_unreached(output)
+        if self.module.automatic_optimization or is_trial:
+            weight_rest(loss_of(output))
         if not is_trial:
-            self._compare_logged(recorder)
-        return map_leaves(_untracked, output)
-
-    def stop(self) -> None:
-        """Remove all hooks."""
-        for handle in self._handles:
-            handle.remove()
-        self._handles, self._outputs = [], []
-        self._is_settled = self._is_explicit = False
-
-    def _first(self, step: Callable[[Any], Any], batch: Any, recorder: LossRecorder) -> Any:
-        parts = list(_visible_parts(self.module))
-        self._handles = [part.register_forward_hook(self._note) for part in parts]
-        try:
-            with recording(recorder), LossInterceptor(recorder):
-                output = step(batch)
-            recorder.drop_unreached(output)
-            sources = [self._source_of(tensor) for tensor in recorder.inputs]
-        finally:
-            self.stop()
-        if recorder.num_losses:
-            self._is_settled, self._is_explicit = True, not sources  # by `priority_mean` alone
-            found = dict.fromkeys(source for source in sources if source is not None)
-            if sources and None not in sources:
-                self._handles = [part.register_forward_hook(self._mark) for part in found]
+            self._adapt(recorder, outputs)
         return output
 
-    def _compare_logged(self, recorder: LossRecorder) -> None:
-        if self.logged is None or not recorder.unreached ^ self.logged:
-            return
-        if recorder.logged <= recorder.unreached:
-            self.logged = frozenset(recorder.unreached)
-            return
-        self.logged = None
-        rank_zero_warn(
-            "PrioritySampling did not weight a loss in this batch: `training_step` returned it, but only logged "
-            "it in the previous batch. From now on, logged losses are weighted too."
-        )
+    def _patch(
+        self, patches: Patches, recorder: LossRecorder, weight_rest: Callable[[Any], None]
+    ) -> None:
+        strategy = self.module.trainer.strategy
 
-    def _note(self, part: nn.Module, inputs: Any, output: Any) -> None:
-        if isinstance(output, Tensor):
-            self._outputs.append((part, output))
+        def backward(original: Callable[..., Any], loss: Tensor, *args: Any, **kwargs: Any) -> Any:
+            weight_rest(loss)
+            return original(loss, *args, **kwargs)
 
-    def _mark(self, part: nn.Module, inputs: Any, output: Any) -> Any:
-        recorder = self._recorder
-        if recorder is None or not isinstance(output, Tensor):
+        if not self.module.automatic_optimization:
+            patches.wrap(strategy, "backward", backward)
+        may_use_graph = self._uses_graph or not self._is_settled
+        is_static = getattr(strategy.model, "static_graph", False)  # all steps must equal the first
+        if recorder.score == "grad_norm" or (may_use_graph and not is_static):
+            avoid_reentrant_checkpoints(patches)
+
+    def _weight_rest(
+        self, recorder: LossRecorder, is_first: bool, is_trial: bool, loss: Any
+    ) -> None:
+        graph = recorder.weight_rest(loss)
+        self._uses_graph |= graph is not None
+        if is_trial:
+            if graph is not None and graph.outputs:
+                recorder.gradients.measure(graph)
+        elif not self._warned and (recorder.num_losses or recorder.gradients.has_scores):
+            problem = self._problem(graph, loss if is_first else None, recorder.num_samples)
+            if problem:
+                self._warned = True
+                warn_at_user_line(f"PrioritySampling {problem}")
+
+    def _problem(self, graph: LossGraph | None, first_loss: Any, num_samples: int) -> str:
+        """Say why the weights do not remove the bias. The costly checks run on the first loss only."""
+        if graph is not None and not graph.is_complete:
+            return (
+                "cannot weight a term of the loss, which has no row for each sample or is scaled by a parameter after "
+                f"its reduction. {_LESS_BIAS}"
+            )
+        if getattr(first_loss, "grad_fn", None) is None:
+            return ""
+        # Sharded models communicate in every backward pass.
+        can_probe = isinstance(self.module.trainer.strategy, (SingleDeviceStrategy, DDPStrategy))
+        is_coupled = graph is not None and can_probe and graph.couples_samples()
+        if is_coupled or LossGraph(first_loss, num_samples).compares_samples():
+            return (
+                "cannot weight the loss exactly, because it is not a sum over samples, as with a contrastive loss or a "
+                f"root of the batch's mean. {_LESS_BIAS}"
+            )
+        if graph is not None and graph.has_ambiguous_rows():
+            return (
+                f"takes the first dimension of an output of shape ({num_samples}, {num_samples}, ...) for the batch. "
+                "To have that verified, choose a batch size that differs from the sequence length."
+            )
+        return ""
+
+    def _adapt(self, recorder: LossRecorder, outputs: list[tuple[nn.Module, Tensor]]) -> None:
+        """Decide what the next steps intercept, and which of their losses are only logged."""
+        if not self._is_settled:
+            self._is_settled = bool(recorder.num_losses or recorder.gradients.has_scores)
+            if recorder.num_losses:
+                self._sources = _sources_of(recorder.inputs, outputs)
+            elif self._is_settled and not recorder.gradients.measures_losses:
+                self._sources = []
+        elif self._sources and recorder.has_other_terms and not recorder.num_losses:
+            self._sources, recorder.was_missed = None, True  # the step took another code path
+        if self.logged is not None:
+            is_steady = recorder.logged <= recorder.unreached
+            self.logged = frozenset(recorder.unreached) if is_steady else None
+
+    @contextmanager
+    def _intercepting(self, recorder: LossRecorder) -> Iterator[None]:
+        interceptor, is_on = LossInterceptor(recorder), False
+
+        def begin(part: nn.Module, inputs: Any, output: Any) -> None:
+            nonlocal is_on
+            if recorder.score == "last_layer" and is_linear(part):
+                recorder.note_linear(inputs[0], output, part.bias is not None)
+            if not is_on and not torch.compiler.is_compiling():
+                is_on = True
+                stack.enter_context(interceptor)
+
+        with ExitStack() as stack:
+            if self._sources is None:
+                stack.enter_context(interceptor)
+            for part in self._sources or ():
+                stack.enter_context(part.register_forward_hook(begin))
+            yield
+
+
+@contextmanager
+def _outputs_of(parts: list[nn.Module]) -> Iterator[list[tuple[nn.Module, Tensor]]]:
+    """Collect the tensors that submodules return, innermost first."""
+    outputs: list[tuple[nn.Module, Tensor]] = []
+    num_modes = torch._C._len_torch_function_stack()
+
+    def note(part: nn.Module, _: Any, output: Any) -> None:
+        # A mode can begin neither in compiled code nor inside another mode, since modes form a stack.
+        if torch.compiler.is_compiling():
+            return
+        if isinstance(output, Tensor) and torch._C._len_torch_function_stack() == num_modes:
+            outputs.append((part, output))
+
+    with ExitStack() as stack:
+        for part in parts:
+            stack.enter_context(part.register_forward_hook(note))
+        yield outputs
+
+
+def _sources_of(
+    tensors: list[Tensor], outputs: list[tuple[nn.Module, Tensor]]
+) -> list[nn.Module] | None:
+    """Return the submodules that returned the tensors or their bases; ``None`` if one has no such source."""
+    sources = []
+    for tensor in tensors:
+        parts = [part for part, output in outputs if output is tensor or output is tensor._base]
+        if not parts:
             return None
-        marked = output.as_subclass(TrackedTensor)
-        if recorder.score == "last_layer" and is_linear(part):
-            recorder.note_linear(inputs[0], marked, part.bias is not None)
-        return marked
-
-    def _source_of(self, tensor: Tensor) -> nn.Module | None:
-        """Return the innermost part that returned the tensor, or the tensor of which it is a view."""
-        for part, output in self._outputs:
-            if output is tensor or (tensor._base is not None and tensor._base is output):
-                return part
-        return None
-
-    def _listen_everywhere(self, recorder: LossRecorder) -> None:
-        self.stop()
-        self._is_settled = True
-        recorder.was_missed = True
-        rank_zero_warn(
-            "PrioritySampling did not find the loss of a batch, because `training_step` took another code path than "
-            "in the first batch; that batch had no weights. It now intercepts every torch call, which is slower."
-        )
+        sources.append(parts[0])
+    return list(dict.fromkeys(sources))
 
 
 def _visible_parts(module: nn.Module) -> Iterator[nn.Module]:
@@ -143,7 +194,3 @@ def _visible_parts(module: nn.Module) -> Iterator[nn.Module]:
         is_script = isinstance(child, torch.jit.ScriptModule)
         if not is_script and type(child).__name__ != "OptimizedModule":
             yield from _visible_parts(child)
-
-
-def _untracked(leaf: Any) -> Any:
-    return leaf.as_subclass(Tensor) if isinstance(leaf, TrackedTensor) else leaf

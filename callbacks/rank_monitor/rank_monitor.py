@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 NORM: Literal["frobenius_norm"] = "frobenius_norm"
+MIN_SIDE = 8
 SIZES = Sizes(full=16, smallest=4, final=16)
 """In sixteenths of the work. With less than a quarter, a mean would consist almost entirely of old values."""
 
@@ -116,7 +117,7 @@ class RankMonitor(Monitor):
         include_frozen: Also measure frozen matrices, and include them in the means.
 
     Raises:
-        ValueError: If an argument is out of range, or there is no matrix to watch.
+        ValueError: If an argument is out of range, or the selection that was set leaves no matrix.
 
     Example:
         >>> from lightning.pytorch import Trainer
@@ -146,7 +147,7 @@ class RankMonitor(Monitor):
         tol_norm: SpectralNorm = "fro",
         include: Sequence[str] | None = None,
         exclude: Sequence[str] | None = None,
-        min_side: int = 8,
+        min_side: int = MIN_SIDE,
         every_n_steps: int | None = None,
         every_n_epochs: int | None = None,
         full_every_n_looks: int = 10,
@@ -221,17 +222,21 @@ class RankMonitor(Monitor):
             lora_updates=True,
         )
         self.matrices = self._wanted()
-        if not self.matrices:
-            patterns = {"include": self.include, "exclude": self.exclude}
-            given = "".join(f", `{k}`={v!r}" for k, v in patterns.items() if v is not None)
-            raise ValueError(
-                "Expected RankMonitor to find a weight matrix with at least `min_side` rows and columns "
-                f"(`min_side`={self.min_side}{given}), got none in {type(pl_module).__name__}. "
-                f"Lower `min_side`{' or widen the patterns' if given else ''}."
-            )
+        patterns = {"include": self.include, "exclude": self.exclude}
+        given = "".join(f", `{k}`={v!r}" for k, v in patterns.items() if v is not None)
+        with self.inferring(given or None, None if self.min_side == MIN_SIDE else self.min_side):
+            if not self.matrices:
+                raise ValueError(
+                    "Expected RankMonitor to find a weight matrix with at least `min_side` rows and columns "
+                    f"(`min_side`={self.min_side}{given}), got none in {type(pl_module).__name__}. "
+                    f"Lower `min_side`{' or widen the patterns' if given else ''}."
+                )
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Choose the matrices, prepare the bound and take the first measurement."""
+        if self._unsupported:
+            super().on_train_start(trainer, pl_module)
+            return
         free_gathered_weights(pl_module)  # the bound looks for the parameters of the optimizers
         self._track(self._restored_matrices(pl_module) or self._wanted())
         if not self.include_frozen and not any(matrix.is_trainable for matrix in self._selected):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from fnmatch import fnmatchcase
 from typing import Any
 
@@ -13,8 +13,9 @@ from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signatu
 
 from lightning_sgd._inputs.validation import expect, warn_at_user_line, warn_no_effect
 from lightning_sgd._run.random_states import random_states_kept
+from lightning_sgd._tensors.batches import clone_batch, loss_of
 from lightning_sgd._tensors.distributed import gather_texts
-from lightning_sgd.callbacks._monitoring.extra_batches import side_effect_free
+from lightning_sgd.callbacks._monitoring.extra_batches import evaluate_layers, side_effect_free
 from lightning_sgd.callbacks._monitoring.module_state import training_devices
 from lightning_sgd.callbacks.weight_rescaling.normalized_layers import (
     NormalizedLayer,
@@ -55,13 +56,16 @@ def find_layers(
     def evaluate(change: Callable[[], object]) -> list[Output]:
         with (
             random_states_kept(training_devices(trainer)),
-            side_effect_free(module, train_mode=False),
+            side_effect_free(module, train_mode=module.automatic_optimization),
             torch.no_grad(),
             # Compiled modules call no hooks.
             torch.compiler.set_stance("force_eager"),
         ):
+            evaluate_layers(module)
             change()
-            return record_outputs(module, lambda: _run(trainer, module, batch, batch_idx))
+            return record_outputs(
+                module, lambda: _run(trainer, module, clone_batch(batch), batch_idx)
+            )
 
     outputs = evaluate(lambda: None)
     is_first = candidates is None
@@ -116,5 +120,4 @@ def _run(trainer: Trainer, module: LightningModule, batch: Any, batch_idx: int) 
     step: Callable[..., object] = module.training_step if is_automatic else module.validation_step
     takes_index = is_param_in_hook_signature(step, "batch_idx", min_args=2)
     with trainer.precision_plugin.train_step_context():
-        output = step(batch, batch_idx) if takes_index else step(batch)
-    return output.get("loss") if isinstance(output, Mapping) else output
+        return loss_of(step(batch, batch_idx) if takes_index else step(batch))

@@ -67,7 +67,8 @@ def report(run: str | Path, console: Console | None = None) -> None:
     ):
         if part is not None:
             console.print(part)
-    for line in lines:
+    said = ((name, each.get("end") or each.get("start")) for name, each in findings.plugins.items())
+    for line in (*(f"{name}: {text}" for name, text in said if text), *lines):
         text = spell(printable(line), console.encoding)
         console.print(text, markup=False, highlight=False, soft_wrap=True)
 
@@ -135,7 +136,7 @@ def _where(
 ) -> list[str]:
     """Make one line per file of the report."""
     return [
-        f"metrics  {log.source}",
+        f"metrics  {log.source if log.metrics else 'none'}",
         f"config   {log.config_file or 'none was saved'}",
         f"plot     {_plot(log)}",
         f"report   {_page(log, settings, findings, skipped)}",

@@ -211,13 +211,13 @@ def test_the_batch_of_a_step_counts_accumulated_batches(tmp_path, caplog):
 def test_what_stands_in_the_way_is_said(tmp_path, caplog):
     first, last = lines_of(tmp_path, caplog, watch(), TwoOptimizers(sgd))
     assert "nothing can be measured, because manual optimization requires `loss_fn`" in first
-    assert last == "CriticalBatchSizeMonitor: no gradient noise was measured."
+    assert last.endswith("nothing was measured, because manual optimization requires `loss_fn`.")
     own = watch(loss_fn=lambda module, batch: loss_of(module.net, batch))
     _, last = lines_of(tmp_path, caplog, own, TwoOptimizers(sgd))
     assert "noise scale" in last
 
 
-def test_without_a_known_batch_size_nothing_is_compared(tmp_path, caplog):
+def test_the_batches_of_a_stream_tell_their_size(tmp_path, caplog):
     class Stream(IterableDataset):
         def __iter__(self):
             return iter([[part[None] for part in sample] for sample in batches().dataset] * 2)
@@ -225,9 +225,8 @@ def test_without_a_known_batch_size_nothing_is_compared(tmp_path, caplog):
     loader = DataLoader(Stream(), batch_size=None)
     monitor = watch(source="microbatches")
     _, last = lines_of(tmp_path, caplog, monitor, None, loader, accumulate_grad_batches=8)
-    assert monitor.batch_of_step is None
+    assert monitor.batch_of_step == 8
     assert "noise scale" in last
-    assert "the batch size of" not in last
 
 
 PAYS = ": consider a larger batch. Batch size"
@@ -323,3 +322,9 @@ def test_it_looks_every_100_steps_by_default():
     assert CriticalBatchSizeMonitor().schedule.every == 100
     assert CriticalBatchSizeMonitor().schedule.max_overhead == 0.02
     assert CriticalBatchSizeMonitor(every_n_epochs=2).unit == "epoch"
+
+
+@pytest.mark.parametrize("batch_size", [8, 512 + 128])
+def test_a_wide_interval_does_not_make_a_noise_scale_close(batch_size):
+    found = recommend_batch_size(NoiseScale(191.0, 7.31, 700.0), batch_size)
+    assert found == ". That is too uncertain to recommend a batch size."

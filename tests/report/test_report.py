@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import math
 import os
 import sys
@@ -369,3 +370,20 @@ def test_a_difference_behind_many_settings_is_shown():
     settings = [describe_settings({"trainer": {"callbacks": one}}) for one in lists]
     cells = [str(next(iter(column.cells))) for column in differences("ab", settings).columns]
     assert cells == ["callbacks", "…, Last(beta=5)", "…, Last(beta=9)"]
+
+
+@pytest.mark.parametrize("has_log", [True, False])
+def test_findings_are_printed_with_and_without_a_log(tmp_path, has_log):
+    folder = tmp_path / "version_0"
+    folder.mkdir()
+    done, cut = {"start": "begins", "end": "is [bold]heavy"}, {"start": "watches"}
+    findings = {"plugins": {"TailIndexMonitor": done, "RankMonitor": cut}}
+    (folder / "findings.json").write_text(json.dumps(findings), encoding="utf-8")
+    if has_log:
+        (folder / "metrics.csv").write_text(LOG, encoding="utf-8")
+    report(tmp_path, Console(file=(out := io.StringIO()), width=100))
+    assert "is [bold]heavy" in out.getvalue()
+    assert "watches" in out.getvalue()
+    assert "begins" not in out.getvalue()
+    assert ("has no metrics.csv" in out.getvalue()) != has_log
+    assert "Is [bold]heavy" in (folder / "report.html").read_text(encoding="utf-8")
