@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from lightning_sgd._inputs.validation import Words, expect, is_whole
 from lightning_sgd._tensors.shards import is_sharded
-from lightning_sgd.strategies._comm.collectives import new_group
+from lightning_sgd.strategies._comm.groups import group_for
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -58,11 +58,13 @@ def make_mesh(size: int, device: torch.device, timeout: timedelta | None) -> Dev
     ranks = torch.arange(dist.get_world_size(), device="cpu").view(-1, size, 1)
     replica, position = divmod(dist.get_rank(), size)
     # Not `init_device_mesh`, in which every rank creates the groups of all others, and without our timeout.
-    members = ranks[:, position], ranks[replica], ranks[replica, position]
-    groups = [new_group(each.flatten().tolist(), timeout) for each in members]
-    return DeviceMesh.from_group(
-        groups, device.type, ranks, mesh_dim_names=(BETWEEN, INSIDE, "tensor_parallel")
-    )
+    members = {
+        BETWEEN: ranks[:, position],
+        INSIDE: ranks[replica],
+        "tensor_parallel": ranks[replica, position],
+    }
+    groups = [group_for(name, each.flatten().tolist(), timeout) for name, each in members.items()]
+    return DeviceMesh.from_group(groups, device.type, ranks, mesh_dim_names=tuple(members))
 
 
 def has_shards(module: nn.Module) -> bool:

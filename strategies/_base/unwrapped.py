@@ -87,6 +87,7 @@ from lightning_sgd.strategies._base.saved_weights import SavedWeights
 from lightning_sgd.strategies._base.traffic_log import TrafficLog
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.failures import ExchangeError, is_failed_exchange
+from lightning_sgd.strategies._comm.groups import retire_groups
 from lightning_sgd.strategies._comm.objects import broadcast
 from lightning_sgd.strategies._comm.replica_groups import ReplicaGroup
 
@@ -632,6 +633,8 @@ class UnwrappedStrategy(DDPStrategy, ABC):
 
     def on_exception(self, exception: BaseException) -> None:
         """Restore this rank's weights, abort the process groups, and report which rank failed."""
+        if self.exchange is not None:
+            retire_groups()
         self.close()
         self._checkpoints.release_random_states()
         if self.shared_stop is not None:

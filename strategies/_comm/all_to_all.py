@@ -10,12 +10,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
-from lightning_sgd.strategies._comm.collectives import (
-    Collectives,
-    Purpose,
-    new_group,
-    place,
-)
+from lightning_sgd.strategies._comm.collectives import Collectives, Purpose, place
 from lightning_sgd.strategies._comm.failures import describe_mismatch
 from lightning_sgd.strategies._comm.fingerprints import short_hash
 from lightning_sgd.strategies._comm.in_flight import InFlight, start_messages
@@ -60,7 +55,7 @@ class AllToAll(Collectives):
         self._is_gloo = dist.get_backend(self.group) == "gloo"
         # Not `objects`: collectives are matched by their order, and there a rank that is a batch ahead has begun one
         # more. Ranks in different exchanges would hang instead of comparing their metadata.
-        self._control = None if self._is_gloo else new_group(self.ranks, timeout, "gloo")
+        self._control = None if self._is_gloo else self._group("control", timeout, "gloo")
 
     @property
     def control_group(self) -> dist.ProcessGroup:

@@ -19,7 +19,6 @@ from torch.distributed.distributed_c10d import (
     _abort_process_group,
     _get_default_group,
     _get_process_group_store,
-    _world,
 )
 
 from lightning_sgd._tensors.distributed import MAX_BYTES, gather, gather_bytes
@@ -39,6 +38,7 @@ from lightning_sgd.strategies._comm.failures import (
     is_failed_exchange,
 )
 from lightning_sgd.strategies._comm.fingerprints import checksums, short_hash
+from lightning_sgd.strategies._comm.groups import exists, group_for
 from lightning_sgd.strategies._comm.in_flight import (
     InFlight,
     PendingAny,
@@ -129,20 +129,26 @@ class Collectives:
         self._between: Collectives | None = None
         self._parent: Collectives | None = None
         # Creating a group is collective: all ranks do it in this order.
-        self.group = new_group(self.ranks, timeout)
+        self.group = self._group("payload", timeout)
         on_device = device is not None and device.type != "cpu"
         self._is_nccl = on_device and dist.get_backend(self.group) != "gloo"
         self.background = self.group
         if in_background:
             # Two NCCL groups in flight can deadlock. In the given group, the collectives of metrics and callbacks
             # queue behind ours instead, in the same order on all ranks.
-            self.background = self.world if self._is_nccl else new_group(self.ranks, timeout)
+            self.background = self.world if self._is_nccl else self._group("background", timeout)
         # Objects travel on the CPU, whatever the backend of tensors is.
-        self.objects = new_group(self.ranks, timeout, "gloo")
+        self.objects = self._group("objects", timeout, "gloo")
         self.failure_reports = FailureReports(self.rank, self.num_ranks, self.store)
         self._queue: DeviceQueue | None = None
         if device is not None and on_device:
             self._queue = DeviceQueue(device, self.failure_reports, timeout or default_pg_timeout)
+
+    def _group(
+        self, role: str, timeout: timedelta | None, backend: str | None = None
+    ) -> dist.ProcessGroup:
+        # By class too: a level may have the same ranks as its parent.
+        return group_for((type(self).__name__, role), self.ranks, timeout, backend)
 
     def split(self, inside: ReplicaGroup | None, between: Collectives) -> None:
         """Add the two levels of communication, whose traffic and failures count as those of this object."""
@@ -166,7 +172,7 @@ class Collectives:
     @property
     def is_valid(self) -> bool:
         """Whether the given process group still exists."""
-        return getattr(self, "world", None) in _world.pg_map
+        return exists(getattr(self, "world", None))
 
     @property
     def control_group(self) -> dist.ProcessGroup:
@@ -527,17 +533,6 @@ class Collectives:
             self.abort()
             self.failure_reports.linger()
         raise ExchangeError(message)
-
-
-def new_group(
-    ranks: Sequence[int], timeout: timedelta | None, backend: str | None = None
-) -> dist.ProcessGroup:
-    """Create a process group of some global ranks; all ranks create their disjoint groups at the same time."""
-    is_part = len(ranks) < dist.get_world_size()
-    group: dist.ProcessGroup = dist.new_group(
-        list(ranks) if is_part else None, timeout, backend, use_local_synchronization=is_part
-    )
-    return group
 
 
 def place(purpose: int, step: int) -> str:

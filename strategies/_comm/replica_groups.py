@@ -15,7 +15,7 @@ from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffer
 from lightning_sgd.functional.distributed.quantization import BLOCK
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
 from lightning_sgd.strategies._comm.all_to_all import all_gather_single
-from lightning_sgd.strategies._comm.collectives import Collectives, Purpose, new_group
+from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import short_hash
 from lightning_sgd.strategies._comm.in_flight import (
     InFlight,
@@ -158,7 +158,7 @@ class Counterparts(Collectives):
         self._replica, self.slices = inside, Slices(None if is_sharded else inside)
         self._uses_host = in_background and self._is_nccl
         if in_background:
-            self.background = new_group(self.ranks, timeout, "gloo")
+            self.background = self._group("background", timeout, "gloo")
         self._in_background = in_background
 
     def start_packed(

@@ -1,0 +1,51 @@
+"""Process groups that pass from one strategy to the next, so that a sweep does not accumulate threads and sockets.
+
+They end with the default group, as DDP's does. Destroying them after a run would not be safe: a sharded module and
+``save_checkpoint`` still use them, and torch names a subgroup after the number of existing groups, so that a successor
+would find stale addresses in the store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+from typing import TYPE_CHECKING
+from weakref import WeakValueDictionary
+
+import torch.distributed as dist
+from torch.distributed.distributed_c10d import _world
+
+if TYPE_CHECKING:
+    from datetime import timedelta
+
+# Weak, because `destroy_process_group` closes only groups that nobody else holds.
+_groups: WeakValueDictionary[Hashable, dist.ProcessGroup] = WeakValueDictionary()
+
+
+def group_for(
+    role: Hashable, ranks: Sequence[int], timeout: timedelta | None, backend: str | None = None
+) -> dist.ProcessGroup:
+    """Return a process group of some global ranks; all ranks ask for their disjoint groups at the same time.
+
+    Args:
+        role: Tells apart groups of the same ranks that are in use at the same time.
+        ranks: Its members.
+        timeout: How long a rank waits for the others.
+        backend: Default: that of the default group.
+    """
+    key = (role, tuple(ranks), timeout, backend)
+    if not exists(_groups.get(key)):
+        is_part = len(ranks) < dist.get_world_size()
+        _groups[key] = dist.new_group(
+            list(ranks) if is_part else None, timeout, backend, use_local_synchronization=is_part
+        )
+    return _groups[key]
+
+
+def exists(group: dist.ProcessGroup | None) -> bool:
+    """Tell whether a group has not been destroyed."""
+    return group in _world.pg_map
+
+
+def retire_groups() -> None:
+    """Give no later strategy the present groups, in which an interrupted run may have left operations pending."""
+    _groups.clear()
