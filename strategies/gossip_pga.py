@@ -241,9 +241,9 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
     def _average(self, replica: Replica) -> None:
         for tensor in replica.extra_tensors:
             tensor.copy_(self._losses[replica.index].value)
-            if self._inside is not None:
-                self._inside.meet(Purpose.ROUND, replica.num_steps)
-                self._inside.mean_([tensor], Purpose.ROUND, replica.num_steps)
+            if self._layout.inside is not None:
+                self._layout.inside.meet(Purpose.ROUND, replica.num_steps)
+                self._layout.inside.mean_([tensor], Purpose.ROUND, replica.num_steps)
         moved = self.average(replica, measure=True)
         assert moved is not None
         self._moved[replica.index] = moved
@@ -259,12 +259,11 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
             )
         self._periods[replica.index].update(replica.num_steps, loss)
 
-    def on_train_end(self) -> None:
-        """Apply pending messages, then leave the mean on every rank."""
+    def _finish_training(self) -> None:
+        """Receive pending messages, which do not change the mean."""
         # A rank that ended earlier would close the connections of its neighbours.
         for mixer in self._mixers:
-            mixer.apply()
-        super().on_train_end()
+            mixer.receive()
 
     def own_metrics(self) -> dict[str, float]:
         """Return the distance from the mean at the last global average, and the adaptive period."""
@@ -387,7 +386,7 @@ class Mixer:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
-        self.num_rounds, self._flat = state["num_rounds"], self.replica.flat
+        self.num_rounds, self._flat, self._change = state["num_rounds"], self.replica.flat, None
         if state["change"] is not None:
             pairs = zip(state["change"], self._flat.buffers, strict=True)
             self._change = [change.to(buffer.device) for change, buffer in pairs]

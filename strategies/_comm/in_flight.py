@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from threading import Thread
-from typing import TYPE_CHECKING
 
 import torch.distributed as dist
 from torch import Tensor
 
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
-
-if TYPE_CHECKING:
-    from lightning_sgd.strategies._comm.collectives import Purpose
 
 
 class ThreadedWork:
@@ -53,14 +48,12 @@ class InFlight:
     Attributes:
         step: Optimizer steps when they were started.
         works: Handles to wait for.
-        since: ``time.monotonic()`` when they were started.
         on_device: Whether they run in the queue of a device, as with NCCL.
     """
 
     step: int
     on_device: bool = False
     works: list[dist.Work | ThreadedWork] = field(default_factory=list)
-    since: float = field(default_factory=time.monotonic)
 
     def wait(self) -> None:
         """Wait until all operations have finished; with NCCL, it is the device that waits, not the host."""
@@ -86,15 +79,6 @@ class PendingMean(InFlight):
 
     flat: FlatBuffers
     wires: list[Tensor]  # what is sent: the buffers, or this rank's slices of them
-
-
-@dataclass(eq=False, kw_only=True)
-class PendingPacked(InFlight):
-    """An all-reduce of bytes; without a ``result`` if ``places``, the purposes and steps of all ranks, differ."""
-
-    purpose: Purpose
-    places: Tensor | None = None
-    result: Tensor | None = None
 
 
 @dataclass(eq=False, kw_only=True)

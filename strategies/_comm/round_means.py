@@ -9,7 +9,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
+from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, difference
 from lightning_sgd.functional.distributed.quantization import (
     BLOCK,
     Compression,
@@ -17,8 +17,8 @@ from lightning_sgd.functional.distributed.quantization import (
     pack_with_feedback_,
 )
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
-from lightning_sgd.strategies._comm.in_flight import PendingMean, PendingPacked
-from lightning_sgd.strategies._comm.replica_groups import Slices
+from lightning_sgd.strategies._comm.in_flight import PendingMean
+from lightning_sgd.strategies._comm.replica_groups import PendingPacked, Slices
 
 
 class Peers(Protocol):
@@ -116,8 +116,8 @@ class CompressedMean(ExactMean):
     @torch.no_grad()
     def start(self, flat: FlatBuffers, origin: Sequence[Tensor], step: int) -> None:
         """Quantize the displacement, and start averaging it."""
-        if flat.views:
-            torch._foreach_sub_(flat.views, list(origin))
+        for view, begin in zip(flat.views, origin, strict=True):
+            view.copy_(difference(view, begin))
         peers, pending = self.peers, []
         for index, buffer in enumerate(flat.buffers):
             per_rank = -(-peers.slices.length(buffer) // (peers.num_ranks * BLOCK))
