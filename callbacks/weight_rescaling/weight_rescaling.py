@@ -197,8 +197,9 @@ class WeightRescaling(Callback):
         refuse_training(trainer, pl_module, self.settings)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Forget an earlier run."""
+        """Forget an earlier run, and start observing the steps."""
         preflight(trainer, self)
+        observe(trainer)
         self._reset()
 
     def on_train_batch_start(

@@ -51,8 +51,7 @@ class StepObserver:
         self.modes: dict[nn.Module, bool] = {}
         self.requests: list[Callable[[], None]] = []
         self._trainer: Any = trainer  # connectors set attributes that the class does not declare
-        self._called: set[str] = set()
-        self._announced: set[str] = set()
+        self._called, self._announced = set[str](), set[str]()
         self._waiting: list[str] = []  # hooks that the current batch has yet to pass
         self._has_changed: Callable[[], bool] = bool
         self._batch: Any = None
