@@ -24,12 +24,14 @@ import torch
 from support import devices  # before Lightning
 
 # isort: split
+from lightning.fabric.plugins.environments import lightning as lightning_environment
 from lightning.fabric.utilities import data as lightning_data
 from lightning.fabric.utilities import registry
 from lightning_utilities.core.inheritance import get_all_subclasses
 from support import persistent_ranks, tiers
 from support.compatibility import COMPLETE, FILE, PAIRS
 from support.markers import forbid_processes, limit_separate_jobs, only_in_full_matrix
+from support.rank_processes import reserve_port
 from support.warm_up import release_free_memory, warm_up_training
 
 from lightning_sgd.catalogue import CATALOGUE, find
@@ -40,6 +42,7 @@ hypothesis.settings.load_profile("no deadline")
 
 # Every Trainer scans all installed packages for callbacks, which takes as long as a small run.
 registry.entry_points = cache(registry.entry_points)
+lightning_environment.find_free_network_port = reserve_port
 
 ROOT = Path(__file__).resolve().parent.parent
 

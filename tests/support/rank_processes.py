@@ -8,7 +8,8 @@ import signal
 import socket
 import time
 import traceback
-from contextlib import contextmanager
+from collections import deque
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 
@@ -115,3 +116,14 @@ def reserved_port():
         holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         holder.bind(("127.0.0.1", 0))
         yield holder.getsockname()[1]
+
+
+_reservations = deque()
+
+
+def reserve_port():
+    """Stand in for Lightning's search, whose free port another connection may take before rank 0 listens on it."""
+    _reservations.append(ExitStack())
+    if len(_reservations) > 8:
+        _reservations.popleft().close()
+    return _reservations[-1].enter_context(reserved_port())
