@@ -96,8 +96,8 @@ def hook_name(owner: object, hook: str) -> str:
 def watch_hooks(
     trainer: Trainer,
     patches: Patches,
-    on_batch: Callable[[Any], None],
-    after: Callable[[str], None],
+    on_batch: Callable[[Any], object],
+    after: Callable[[str], object],
 ) -> None:
     """Report each batch before its ``on_*_batch_start`` hooks, and each :func:`hook_name` after its call."""
     logs, profiler = require(trainer, "_logger_connector"), require(trainer, "profiler")
