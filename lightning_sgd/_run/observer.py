@@ -89,7 +89,7 @@ class StepObserver:
                 self._announced.add(name)
                 rank_zero_info(
                     f"lightning-sgd: `{name}` preprocesses batches, so it is also called for extra batches. Its "
-                    "object's attributes are restored afterwards; other side effects are not undone."
+                    "object's attributes and the learning rates are restored afterwards; other side effects are not."
                 )
             call = getattr(owner, hook)
             context = (trainer, trainer.lightning_module) if isinstance(owner, Callback) else ()

@@ -94,6 +94,16 @@ def test_hooks_give_the_results_of_preprocessed_data(tmp_path, caplog, hook):
     assert caplog.text.count(f"`{hook.__name__}.on_train_batch_start` preprocesses batches") == 1
 
 
+def test_a_preprocessing_hook_that_also_schedules_does_not_change_training(tmp_path):
+    class WarmsUp(habits.Center):
+        def on_train_batch_start(self, trainer, pl_module, batch, batch_idx):
+            super().on_train_batch_start(trainer, pl_module, batch, batch_idx)
+            trainer.optimizers[0].param_groups[0]["lr"] *= 1.5
+
+    runs = [fit(tmp_path, *more, WarmsUp(), data=habits.rows()) for more in ([noise()], [])]
+    assert_equal(*(run.lightning_module.state_dict() for run in runs), "the weights")
+
+
 def test_a_hook_that_prepares_the_module_for_a_batch_is_called_too(tmp_path):
     class Stores(Model):
         def on_train_batch_start(self, batch, batch_idx):
