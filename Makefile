@@ -15,7 +15,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr $(CORES) + 1)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo elastic finetune tables check test test-rest test-all test-devices test-gpu matrix lint docs oldest bench netlab netlab-transformer bench-elastic examples defaults study reproduce build installs clean
+.PHONY: help demo elastic finetune tables check test test-rest test-all test-cpu test-devices test-gpu matrix lint docs oldest bench netlab netlab-transformer bench-elastic examples defaults study reproduce build installs clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -76,7 +76,9 @@ endif
 test-rest: test-devices ## Run what test-all adds to test
 	$(PYTEST) -m "not core" --durations=30
 
-test-all: test-devices ## Run every test, with a covering subset of each matrix
+test-all: test-cpu test-devices ## Run every test, with a covering subset of each matrix
+
+test-cpu: $(VENV)/.dev
 	$(PYTEST) --durations=30
 
 test-devices: $(VENV)/.dev ## Run the device tests for CUDA and MPS, in simulation where the hardware is absent

@@ -351,11 +351,7 @@ def side_effect_free(
     modes = observer.modes if observer else {}
     owners = observer.preprocessors(TRAIN) + observer.preprocessors(VALIDATION) if observer else []
     datamodule = None if loader is None else getattr(trainer, "datamodule", None)
-    with (
-        module_state_kept(module, loader, owners, datamodule),
-        _schedules_kept(trainer),
-        Patches() as patches,
-    ):
+    with module_state_kept(module, loader, owners, datamodule), Patches() as patches:
         patches.replace(module, "log", _log_nothing)
         patches.replace(module, "log_dict", _log_nothing)
         if trainer is not None:  # steps and transfer hooks branch on `trainer.training`
@@ -363,22 +359,6 @@ def side_effect_free(
         for part in module.modules():
             part.training = train_mode and modes.get(part, part.training)
         yield
-
-
-@contextmanager
-def _schedules_kept(trainer: Trainer | None) -> Iterator[None]:
-    """Restore the parameter groups and schedulers, which a hook or step may advance, as for a warm-up."""
-    dicts: list[dict[str, Any]] = []
-    if trainer is not None:
-        dicts += [group for optimizer in trainer.optimizers for group in optimizer.param_groups]
-        dicts += [vars(config.scheduler) for config in trainer.lr_scheduler_configs]
-    saved = [dict(each) for each in dicts]
-    try:
-        yield
-    finally:
-        for each, entries in zip(dicts, saved, strict=True):
-            each.clear()
-            each.update(entries)
 
 
 def evaluate_layers(module: nn.Module) -> None:

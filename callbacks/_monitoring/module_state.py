@@ -12,13 +12,14 @@ from typing import Any, TypeAlias
 
 import numpy as np
 import torch
-from lightning.pytorch import Callback, LightningDataModule, Trainer
+from lightning.pytorch import Callback, LightningDataModule, LightningModule, Trainer
 from lightning.pytorch.loggers import Logger
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
+from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from lightning_sgd._lightning.modules import is_compiled
+from lightning_sgd._lightning.modules import attached_trainer, is_compiled
 from lightning_sgd.callbacks._monitoring.copy_on_write import copy_on_write, restore_all
 
 Undo: TypeAlias = Callable[[], object]
@@ -68,8 +69,8 @@ def module_state_kept(
     - ``torch.Generator``, NumPy's generators and ``random.Random`` their old state,
     - lists, dictionaries, sets, deques and queues their old entries, attributes their old values.
 
-    Of the loader, its samplers, its data set, the callbacks and the data module the same, but for the content of the
-    tensors and arrays of data set and data module.
+    Of the loader, its samplers, its data set, the callbacks, the data module, the parameter groups and the schedulers
+    the same, but for the content of the tensors and arrays of data set and data module.
     Open files and iterators cannot be restored, see :func:`iterator_in`; nor can state outside of Python objects.
 
     Memory: a copy of all these tensors and arrays, and of the entries of containers, until the end of the block.
@@ -85,9 +86,8 @@ def module_state_kept(
             undo += _undo(_reached([loader], seen))
         data_attributes = getattr(datamodule, "__dict__", {})
         transforms = [each for each in data_attributes.values() if isinstance(each, nn.Module)]
-        state = list(
-            _reached([module, *(vars(x) for x in callbacks if x is not module), *transforms], seen)
-        )
+        others = [*(vars(x) for x in callbacks if x is not module), *transforms]
+        state = list(_reached([module, *others, *_schedules(module)], seen))
         undo += _undo(_reached([data_attributes], seen), with_tensors=False)
         watched = _watched(state)
         undo += _undo(state, watched=watched)
@@ -95,6 +95,15 @@ def module_state_kept(
             yield
     finally:
         restore_all(undo)
+
+
+def _schedules(module: nn.Module) -> list[object]:
+    """List the parameter groups and schedulers, which a hook or step may advance, as for a warm-up."""
+    trainer = attached_trainer(module) if isinstance(module, LightningModule) else None
+    if trainer is None:
+        return []
+    schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+    return [*(optimizer.param_groups for optimizer in trainer.optimizers), *schedulers]
 
 
 def snapshot_bytes(module: nn.Module) -> int:
@@ -147,7 +156,7 @@ def _reached(roots: Iterable[Any], seen: dict[int, Any]) -> Iterator[Any]:
 def _is_no_state(value: object) -> bool:
     if isinstance(value, (nn.Module, Tensor, Dataset, Sampler, DataLoader, *_CONTAINERS)):
         return False
-    if isinstance(value, _GENERATORS):
+    if isinstance(value, (LRScheduler, *_GENERATORS)):
         return False
     return isinstance(value, _NOT_STATE) or type(value).__module__.partition(".")[0] in _LIBRARIES
 

@@ -21,8 +21,11 @@ from lightning_sgd._inputs.validation import (
     expect_one_of,
     expect_whole,
     warn_no_effect,
+    warn_outside_intended_use,
 )
 from lightning_sgd._lightning.checkpoints import make_state_key
+from lightning_sgd._lightning.loops import before_end_hooks
+from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._run.log import announce
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import HasReplicas, SharesWeights
@@ -143,7 +146,7 @@ class TailAveraging(Callback):
         self.use_for = entries
         self._weights = AveragedWeights(kind, decay)
         self._statistics = AverageStatistics()
-        self._swapped = SwappedTensors()
+        self._swapped, self._patches = SwappedTensors(), Patches()
         self._worker_results = WorkerResults()
         self._weights_only = WeightsOnlyCheckpoints()
         self._is_resumed = False
@@ -306,8 +309,8 @@ class TailAveraging(Callback):
         if trainer.local_rank == 0:
             self._worker_results.leave({**self.state_dict(), "last_weights": self._last_weights})
 
-    # Evaluation. Between the hooks of the strategy, which may put a model of its own in place; and so that hooks of the
-    # module for the end of the epoch still find the average.
+    # Evaluation. Inside the swaps of a strategy or of the user's EMA, whatever the order of the callbacks; and so that
+    # hooks for the end of the epoch still find the average.
 
     def on_validation_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Put the average in place."""
@@ -451,13 +454,24 @@ class TailAveraging(Callback):
             )
             return
         self._put_in_place(trainer, pl_module)
+        placed = sample_weights(named_tensors(pl_module), list(self._swapped.own)[:1])
+        before_end_hooks(trainer, self._patches, partial(self._restore_weights, pl_module, placed))
         if not is_fit:
             rank_zero_info(
                 f"TailAveraging: the weights are the average of {count_iterates(self._weights.num_updates)}. Remove "
                 f"'{entry}' from `use_for` to use the last weights."
             )
 
+    def _restore_weights(self, pl_module: LightningModule, placed: Mapping[str, Tensor]) -> None:
+        if not has_weights(named_tensors(pl_module), placed):
+            warn_outside_intended_use(
+                "A hook replaced the weights while TailAveraging's average was in place, and TailAveraging undoes "
+                "that. If the hook swaps in an EMA, remove one of the two averages, or set `use_for=()`."
+            )
+        self._end_evaluation()
+
     def _end_evaluation(self) -> None:
+        self._patches.remove()
         if not self._is_held:
             self._swapped.swap_out()
 

@@ -105,6 +105,17 @@ def watch_hooks(
     patches.wrap(profiler, "stop", lambda stop, name: stop(name) or after(name))
 
 
+def before_end_hooks(trainer: Trainer, patches: Patches, function: Callable[[], object]) -> None:
+    """Call a function after the running evaluation's last ``on_*_epoch_end``, and before its first ``on_*_end``."""
+
+    def call_first(hooks: Callable[[], None]) -> None:
+        function()
+        hooks()
+
+    name = "_on_predict_end" if trainer.predicting else "_on_evaluation_end"
+    patches.wrap(require(trainer, "_active_loop"), name, call_first)
+
+
 def calling_trainer() -> Trainer | None:
     """Return the trainer whose fit loop is on the call stack, for code that is not told, such as a data loader."""
     frame: FrameType | None = sys._getframe()

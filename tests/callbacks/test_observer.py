@@ -7,6 +7,7 @@ import torch
 from lightning.pytorch import Callback, LightningDataModule, LightningModule
 from lightning.pytorch.callbacks import ModelCheckpoint
 from support import callback_habits as habits
+from support.habits import EMA, SwapsForValidation
 from support.training import trainer
 from support.watching import assert_equal
 from torch import nn
@@ -94,11 +95,16 @@ def test_hooks_give_the_results_of_preprocessed_data(tmp_path, caplog, hook):
     assert caplog.text.count(f"`{hook.__name__}.on_train_batch_start` preprocesses batches") == 1
 
 
+@pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
 def test_a_preprocessing_hook_that_also_schedules_does_not_change_training(tmp_path):
     class WarmsUp(habits.Center):
         def on_train_batch_start(self, trainer, pl_module, batch, batch_idx):
             super().on_train_batch_start(trainer, pl_module, batch, batch_idx)
-            trainer.optimizers[0].param_groups[0]["lr"] *= 1.5
+            self.scheduler.step()
+            trainer.optimizers[0].param_groups[0]["momentum"] += 0.1
+
+        def on_train_start(self, trainer, pl_module):
+            self.scheduler = torch.optim.lr_scheduler.LambdaLR(trainer.optimizers[0], float)
 
     runs = [fit(tmp_path, *more, WarmsUp(), data=habits.rows()) for more in ([noise()], [])]
     assert_equal(*(run.lightning_module.state_dict() for run in runs), "the weights")
@@ -250,3 +256,21 @@ def test_a_sampler_that_yields_batches_declares_their_size(tmp_path, others):
         loader=loader,
     )
     assert (monitor.batch_of_step, monitor.times) == (16, [0, 2, 4])
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["EMA first", "EMA last"])
+def test_tail_averaging_nests_inside_the_swap_of_an_ema(tmp_path, order):
+    def final(*more):
+        ema = SwapsForValidation()
+        run = fit(tmp_path, *[ema, *more][::order], max_epochs=3)
+        return [*map(torch.detach, run.lightning_module.parameters()), *ema.shadow]
+
+    assert_equal(final(TailAveraging(start=0)), final(), "the weights and their EMA")
+
+
+def test_a_swap_that_tail_averaging_would_undo_is_reported(tmp_path):
+    class Inside(EMA):
+        on_validation_epoch_start = on_validation_epoch_end = EMA.swap
+
+    with pytest.warns(UserWarning, match="A hook replaced the weights"):
+        fit(tmp_path, Inside(), TailAveraging(start=0))

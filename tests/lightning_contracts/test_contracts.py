@@ -622,3 +622,21 @@ def test_hooks_of_a_batch_are_seen_one_by_one_before_that_of_the_strategy(patche
     batch, validation = events[0], events[5]
     training = [batch, batch, *names[:2], "on_train_batch_start"]
     assert events == [*training, validation, *names[2:], "teardown"]
+
+
+@pytest.mark.parametrize("entry", ["fit", "validate", "test", "predict"])
+def test_a_function_runs_between_the_two_kinds_of_end_hooks(patches, entry):
+    stage, events = {"fit": "validation", "validate": "validation"}.get(entry, entry), []
+    hooks = Callback()
+
+    def start(trainer, _):
+        loops.before_end_hooks(trainer, patches, lambda: events.append("function"))
+
+    setattr(hooks, f"on_{stage}_epoch_start", start)
+    setattr(hooks, f"on_{stage}_end", lambda *_: events.append("first end hook"))
+    module = BoringModel()
+    setattr(module, f"on_{stage}_epoch_end", lambda: events.append("last epoch end hook"))
+    limits = {f"limit_{name}_batches": 1 for name in ("train", "val", "test", "predict")}
+    run = make_trainer(callbacks=[hooks], max_epochs=1, num_sanity_val_steps=0, **limits)
+    getattr(run, entry)(module)
+    assert events == ["last epoch end hook", "function", "first end hook"]
