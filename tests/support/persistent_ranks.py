@@ -112,9 +112,7 @@ class Rank:
         self.pid = os.fork()
         if not self.pid:
             try:
-                for rank in (self, *pool.ranks):
-                    rank.connection.close()
-                pool.ranks.clear()
+                self.connection.close()
                 _serve(theirs)
             finally:
                 os._exit(0)
@@ -154,6 +152,15 @@ class Pool:
 
 
 pool = Pool()
+
+
+def _forget_ranks():
+    """Two processes must not talk to one rank."""
+    while pool.ranks:
+        pool.ranks.pop().connection.close()
+
+
+os.register_at_fork(after_in_child=_forget_ranks)
 
 
 def _serve(connection):
