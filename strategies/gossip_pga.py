@@ -241,9 +241,9 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
     def _average(self, replica: Replica) -> None:
         for tensor in replica.extra_tensors:
             tensor.copy_(self._losses[replica.index].value)
-            if self._inside is not None:
-                self._inside.meet(Purpose.ROUND, replica.num_steps)
-                self._inside.mean_([tensor], Purpose.ROUND, replica.num_steps)
+            if self._layout.inside is not None:
+                self._layout.inside.meet(Purpose.ROUND, replica.num_steps)
+                self._layout.inside.mean_([tensor], Purpose.ROUND, replica.num_steps)
         moved = self.average(replica, measure=True)
         assert moved is not None
         self._moved[replica.index] = moved

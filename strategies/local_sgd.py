@@ -223,7 +223,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         super().setup(trainer)
         self._make_means(self.fragments)
         make = self.make_outer
-        if self._is_sharded:
+        if self._layout.is_sharded:
             refuse_on_shards(make)
         if make is None and self.compression is not None and self._peers is not None:
             make = partial(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Sequence, Set
 from itertools import zip_longest
 
 import torch
@@ -31,6 +31,31 @@ MAX_LAYOUT_BYTES = 2**24
 
 BUCKET_BYTES = 2**25
 """Size of the buckets in which weights are broadcast."""
+
+
+def start_equal(
+    exchange: Collectives, module: torch.nn.Module, restored: Set[str] | None, *, verify: bool
+) -> None:
+    """Give all ranks the same weights, or only ``verify`` that; ``restored`` names those of a resumed run."""
+    state = [*module.named_parameters(), *module.named_buffers()]
+    verify_equal_layouts(exchange, state)
+    if restored is None:
+        (verify_equal_weights if verify else broadcast_weights)(exchange, module)
+        return
+    # Each rank keeps what it has loaded. A frozen base that the checkpoint omits is treated as in a new run.
+    verify_trainable(exchange, module, [tensor for _, tensor in state if tensor.requires_grad])
+    omitted = {name for name, p in module.named_parameters() if not p.requires_grad} - restored
+    if omitted and not verify:
+        broadcast_weights(exchange, module, keep=dict(state).keys() - omitted)
+
+
+def verify_trainable(
+    exchange: Collectives | None, module: torch.nn.Module, tensors: Sequence[Tensor]
+) -> None:
+    """Raise unless all ranks pass the same parameters."""
+    if exchange is not None:
+        names = {id(param): name for name, param in module.named_parameters()}
+        verify_equal_layouts(exchange, [(names.get(id(x), "?"), x) for x in tensors])
 
 
 def broadcast_weights(

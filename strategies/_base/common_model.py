@@ -17,7 +17,7 @@ from lightning_sgd._inputs.validation import warn_no_effect
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, real, unique
 from lightning_sgd.functional.robust.robust_statistics import finite_median, most_frequent
 from lightning_sgd.strategies._base.replica import Replica, clone_all, copy_all_, state_tensors
-from lightning_sgd.strategies._base.saved_weights import with_copies
+from lightning_sgd.strategies._base.views import with_copies
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import checksums, layout

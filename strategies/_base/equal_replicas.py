@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from lightning.pytorch import Trainer
 from lightning.pytorch.strategies import Strategy
@@ -14,18 +14,14 @@ from torch.optim import Optimizer
 
 from lightning_sgd._inputs.validation import expect_one_of
 from lightning_sgd._run.checks import check_data_loader
-from lightning_sgd.strategies._base import checkpoint_format as checkpoints
 from lightning_sgd.strategies._base.agreement import agree_on_weights
+from lightning_sgd.strategies._base.checkpoints import contents
+from lightning_sgd.strategies._base.checkpoints.saved_weights import SavedWeights
 from lightning_sgd.strategies._base.common_model import AgreedBuffers, BufferRule
 from lightning_sgd.strategies._base.replica import Replica
-from lightning_sgd.strategies._base.replica_layout import RanksPerReplica
-from lightning_sgd.strategies._base.saved_weights import SavedWeights
-from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod, UnwrappedStrategy
+from lightning_sgd.strategies._base.unwrapped import UnwrappedStrategy
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Collectives
-
-if TYPE_CHECKING:
-    from datetime import timedelta
 
 
 class EqualReplicasStrategy(UnwrappedStrategy, ABC):
@@ -36,12 +32,7 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
 
     Args:
         buffers: How floating-point buffers are combined for evaluation and checkpoints.
-        initial_weights: ``broadcast`` those of rank 0, or ``verify`` that all ranks have the same.
-        sigterm_every_n_batches: How often all ranks agree whether to stop on SIGTERM; 0 for never.
-        process_group_backend: As of ``DDPStrategy``.
-        timeout: How long a rank waits for the others before it gives up.
-        start_method: How processes are started on one machine.
-        ranks_per_replica: How many consecutive ranks form a replica.
+        **settings: Those of the base class.
     """
 
     exchange: AllToAll | None
@@ -50,25 +41,8 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
     exchanged = "gradients"
     sends_messages = True
 
-    def __init__(
-        self,
-        *,
-        buffers: BufferRule,
-        initial_weights: InitialWeights,
-        sigterm_every_n_batches: int,
-        process_group_backend: str | None,
-        timeout: timedelta,
-        start_method: StartMethod,
-        ranks_per_replica: RanksPerReplica = 1,
-    ) -> None:
-        super().__init__(
-            initial_weights=initial_weights,
-            sigterm_every_n_batches=sigterm_every_n_batches,
-            process_group_backend=process_group_backend,
-            timeout=timeout,
-            start_method=start_method,
-            ranks_per_replica=ranks_per_replica,
-        )
+    def __init__(self, *, buffers: BufferRule, **settings: Any) -> None:
+        super().__init__(**settings)
         remedy = (
             "Use 'mean' to average buffers across ranks, or 'median' to tolerate a faulty rank."
         )
@@ -151,10 +125,6 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
 
     # Checkpoints.
 
-    @property
-    def _saved_copies(self) -> tuple[int, int]:
-        return 0, 0
-
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Return weights and agreed buffers; all ranks must call this together."""
         self.agree()
@@ -165,11 +135,11 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
             self._checkpoints.written = SavedWeights(state)
         return state
 
-    def rank_state(self, checkpoint: checkpoints.Checkpoint) -> checkpoints.Checkpoint:
+    def rank_state(self, checkpoint: contents.Checkpoint) -> contents.Checkpoint:
         """Return this rank's buffers and all else but weights and optimizer states, which are equal on all ranks."""
         buffers = dict(self._module.named_buffers(remove_duplicate=False))
         mine = super().rank_state(checkpoint)
-        return checkpoints.without_common(mine, self._module.state_dict().keys(), buffers.keys())
+        return contents.without_common(mine, self._module.state_dict().keys(), buffers.keys())
 
     def average_over_ranks(
         self, state: Mapping[str, Any], exchange: Collectives

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Literal, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, cast
 
 import torch
 from lightning.pytorch import Trainer
@@ -11,18 +11,13 @@ from lightning.pytorch.callbacks import GradientAccumulationScheduler
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import expect, expect_one_of, warn_no_effect
-from lightning_sgd.strategies._base.common_model import BufferRule
 from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
 from lightning_sgd.strategies._base.replica import GradientReplica, Replica
-from lightning_sgd.strategies._base.replica_layout import RanksPerReplica
-from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.replica_groups import ReplicaGroup
 
 if TYPE_CHECKING:
-    from datetime import timedelta
-
     from torch.distributed import ProcessGroup
 
 Workers: TypeAlias = Literal["rank", "micro_batch", "both"]
@@ -40,40 +35,15 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
 
     Args:
         workers: Whose gradients are combined.
-        buffers: How floating-point buffers are combined for evaluation and checkpoints.
-        initial_weights: ``broadcast`` those of rank 0, or ``verify`` that all ranks have the same.
-        sigterm_every_n_batches: How often all ranks agree whether to stop on SIGTERM; 0 for never.
-        process_group_backend: As of ``DDPStrategy``.
-        timeout: How long a rank waits for the others before it gives up.
-        start_method: How processes are started on one machine.
-        ranks_per_replica: How many consecutive ranks form a replica.
+        **settings: Those of the base class.
     """
 
     against_sync_batchnorm = (
         "It mixes activations of all ranks before gradients are compared; use GroupNorm."
     )
 
-    def __init__(
-        self,
-        *,
-        workers: Workers,
-        buffers: BufferRule,
-        initial_weights: InitialWeights,
-        sigterm_every_n_batches: int,
-        process_group_backend: str | None,
-        timeout: timedelta,
-        start_method: StartMethod,
-        ranks_per_replica: RanksPerReplica = 1,
-    ) -> None:
-        super().__init__(
-            buffers=buffers,
-            initial_weights=initial_weights,
-            sigterm_every_n_batches=sigterm_every_n_batches,
-            process_group_backend=process_group_backend,
-            timeout=timeout,
-            start_method=start_method,
-            ranks_per_replica=ranks_per_replica,
-        )
+    def __init__(self, *, workers: Workers, **settings: Any) -> None:
+        super().__init__(**settings)
         expect_one_of(workers, Workers, "workers", "The default is 'rank'.")
         self.workers = workers
         self._replicas: list[GradientReplica] = []
@@ -156,9 +126,9 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
 
     def agree(self) -> None:
         """Compare the weights of all ranks, and give those of the majority to the others."""
-        if self.can_exchange and self._inside is not None and self._peers is not None:
+        if self.can_exchange and self._layout.inside is not None and self._peers is not None:
             # A rank that is still training waits on one of these levels, and not in the group of all ranks.
-            self._inside.meet(Purpose.WEIGHTS, self._num_steps)
+            self._layout.inside.meet(Purpose.WEIGHTS, self._num_steps)
             self._peers.gather_hashes(0, Purpose.WEIGHTS, self._num_steps)
         super().agree()
 
@@ -173,7 +143,7 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         names = {id(param): name for name, param in self._module.named_parameters()}
         self._replicas = [
             GradientReplica(
-                index, optimizer, self.num_shards, names, self.count_buckets, self._inside
+                index, optimizer, self.num_shards, names, self.count_buckets, self._layout.inside
             )
             for index, optimizer in enumerate(self.optimizers)
         ]

@@ -93,7 +93,7 @@ class LocalGradientCheck:
         moves_gradients: Whether the strategy takes the gradients out of the module after each backward pass.
     """
 
-    def __init__(self, trainer: Trainer, *, moves_gradients: bool) -> None:
+    def __init__(self, trainer: Trainer, moves_gradients: bool) -> None:
         self._strategy = type(trainer.strategy).__name__
         self._seen: dict[Tensor, Version] = {}
         self._editor: str | None = None  # user code that runs between backward pass and step

@@ -14,14 +14,15 @@ from lightning_sgd._inputs.validation import Words, expect, expect_one_of
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
 from lightning_sgd.functional.distributed.quantization import Compression
-from lightning_sgd.strategies._base import checkpoint_format as checkpoints
+from lightning_sgd.strategies._base.agreement import verify_trainable
+from lightning_sgd.strategies._base.checkpoints import contents
 from lightning_sgd.strategies._base.common_model import (
     BufferPolicy,
     MeanModel,
     OptimizerStatePolicy,
 )
 from lightning_sgd.strategies._base.replica import Replica
-from lightning_sgd.strategies._base.replica_layout import RanksPerReplica, refuse_other_shards
+from lightning_sgd.strategies._base.replica_layout import refuse_other_shards
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod, UnwrappedStrategy
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.replica_groups import Counterparts, ReplicaGroup
@@ -29,8 +30,6 @@ from lightning_sgd.strategies._comm.roll_call import RollCall
 from lightning_sgd.strategies._comm.round_means import CompressedMean, ExactMean
 
 if TYPE_CHECKING:
-    from datetime import timedelta
-
     from torch.distributed import ProcessGroup
 
 __all__ = ["InitialWeights", "ParameterAveragingStrategy", "StartMethod"]
@@ -45,12 +44,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     Args:
         buffers: What happens to floating-point buffers when models are averaged.
         optimizer_state: What happens to each rank's optimizer state in a round.
-        initial_weights: ``broadcast`` those of rank 0, or ``verify`` that all ranks have the same.
-        sigterm_every_n_batches: How often all ranks agree whether to stop on SIGTERM; 0 for never.
-        process_group_backend: As of ``DDPStrategy``.
-        timeout: How long a rank waits for the others before it gives up.
-        start_method: How processes are started on one machine.
-        ranks_per_replica: How many consecutive ranks form a replica.
+        **settings: Those of the base class.
     """
 
     common_model: MeanModel | None
@@ -64,25 +58,9 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     )
 
     def __init__(
-        self,
-        *,
-        buffers: BufferPolicy,
-        optimizer_state: OptimizerStatePolicy,
-        initial_weights: InitialWeights,
-        sigterm_every_n_batches: int,
-        process_group_backend: str | None,
-        timeout: timedelta,
-        start_method: StartMethod,
-        ranks_per_replica: RanksPerReplica = 1,
+        self, *, buffers: BufferPolicy, optimizer_state: OptimizerStatePolicy, **settings: Any
     ) -> None:
-        super().__init__(
-            initial_weights=initial_weights,
-            sigterm_every_n_batches=sigterm_every_n_batches,
-            process_group_backend=process_group_backend,
-            timeout=timeout,
-            start_method=start_method,
-            ranks_per_replica=ranks_per_replica,
-        )
+        super().__init__(**settings)
         expect_one_of(buffers, BufferPolicy, "buffers", "The default is 'average'.")
         remedy = "The default is 'keep'."
         expect_one_of(optimizer_state, OptimizerStatePolicy, "optimizer_state", remedy)
@@ -132,7 +110,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             self._timeout,
             group=group,
             inside=inside,
-            is_sharded=self._is_sharded,
+            is_sharded=self._layout.is_sharded,
             in_background=self.in_background,
             device=self.root_device,
         )
@@ -170,20 +148,20 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     def _norm(self, parts: Iterable[Tensor]) -> float:
         """Combine norms of this rank's tensors into that of the replica; its ranks call this together."""
         norm = math.hypot(*map(float, parts))
-        if self._inside is None or not self._is_sharded:
+        if self._layout.inside is None or not self._layout.is_sharded:
             return norm
-        return math.sqrt(self._inside.add_up(norm**2, self._num_steps))
+        return math.sqrt(self._layout.inside.add_up(norm**2, self._num_steps))
 
     @property
     def _replaces_all_reduce(self) -> bool:
-        if self._inside is not None and not self._is_sharded:
+        if self._layout.inside is not None and not self._layout.is_sharded:
             return True
         return self.num_replicas > 1 and any(r.num_steps < self.warmup_steps for r in self.replicas)
 
     def before_step(self, replica: Replica) -> None:
         """Average the gradients inside the replica, unless FSDP2 has; during the warm-up, also between replicas."""
-        if self._inside is not None and not self._is_sharded:
-            average_inside(self._inside, replica)
+        if self._layout.inside is not None and not self._layout.is_sharded:
+            average_inside(self._layout.inside, replica)
         if replica.num_steps < self.warmup_steps and self._peers is not None:
             average_gradients(self._peers, replica)
 
@@ -202,8 +180,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         """Follow frozen and unfrozen layers, and check that all ranks do: rounds need equally long buffers."""
         before = replica.tensors
         replica.update()
-        if self._is_sharded and replica.tensors is not before:
-            refuse_other_shards(self._module, self._mesh, type(self).__name__)
+        if self._layout.is_sharded and replica.tensors is not before:
+            refuse_other_shards(self._module, self._layout.mesh, type(self).__name__)
         if self._roll_call is None or self.common_model is None:
             return
         if replica.tensors is before:
@@ -215,16 +193,20 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         )
         remedy = "Freeze and unfreeze layers on all ranks in the same step."
         expect(not absent, "requires_grad", "the same on all ranks", got, remedy)
-        self._verify_trainable(replica.tensors)
+        verify_trainable(self.exchange, self._module, replica.tensors)
         self.common_model.settle(replica, before, self._module)
 
     # Checkpoints.
+
+    @property
+    def _saved_copies(self) -> tuple[int, int]:
+        return self.num_replicas, 0
 
     def average_over_ranks(
         self, state: Mapping[str, Any], exchange: Collectives
     ) -> Mapping[str, Any]:
         """Average the floating-point tensors of a state dictionary over the ranks."""
-        return checkpoints.mean_over_ranks(state, exchange, self._num_steps)
+        return contents.mean_over_ranks(state, exchange, self._num_steps)
 
     def start_from_common(self) -> None:
         """Start every rank from the mean."""

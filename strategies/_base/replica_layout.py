@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
 import torch
 import torch.distributed as dist
+from lightning.pytorch import LightningModule
+from lightning.pytorch.utilities.model_helpers import is_overridden
 from torch import Tensor, nn
 
 from lightning_sgd._inputs.validation import Words, expect, is_whole
-from lightning_sgd._tensors.shards import is_sharded
+from lightning_sgd._lightning.model_parallel import set_device_mesh
+from lightning_sgd._tensors.shards import free_gathered_weights, is_sharded
+from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.groups import group_for
+from lightning_sgd.strategies._comm.replica_groups import ReplicaGroup
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -25,6 +31,53 @@ BETWEEN, INSIDE = "replica", "data_parallel"
 USE_THE_MESH = (
     'Call `fully_shard(..., mesh=self.device_mesh["data_parallel"])` in `configure_model`'
 )
+
+
+class ReplicaLayout:
+    """The device mesh of a strategy, and the two levels of communication that follow from it.
+
+    Attributes:
+        inside: The ranks of this rank's replica; ``None`` if it has one.
+        is_sharded: Whether FSDP2 had sharded the module when the ranks last connected.
+    """
+
+    def __init__(self, timeout: timedelta) -> None:
+        self.timeout, self.is_sharded = timeout, False
+        self.inside: ReplicaGroup | None = None
+        self.mesh: DeviceMesh | None = None
+        self._world: dist.ProcessGroup | None = None
+
+    def arrange(
+        self, module: LightningModule, size: int, device: torch.device, *, takes_shards: bool
+    ) -> None:
+        """Form replicas of ``size`` ranks, and give the mesh to a module that may shard itself."""
+        # Not for every module: the mesh costs process groups.
+        may_shard = is_overridden("configure_model", module) and dist.is_initialized()
+        is_needed = size > 1 or (may_shard and takes_shards)
+        if is_needed and self._world is not dist.group.WORLD:
+            self.mesh, self._world = make_mesh(size, device, self.timeout), dist.group.WORLD
+        if may_shard and self.mesh is not None:
+            set_device_mesh(module, self.mesh)
+
+    def split(
+        self,
+        exchange: Collectives,
+        size: int,
+        device: torch.device,
+        make_peers: Callable[[dist.ProcessGroup, ReplicaGroup | None], Collectives],
+    ) -> None:
+        """Add the levels inside and between replicas to the collectives of all ranks."""
+        between = exchange.world
+        if size > 1:
+            assert self.mesh is not None
+            between, group = self.mesh.get_group(BETWEEN), self.mesh.get_group(INSIDE)
+            self.inside = ReplicaGroup(self.timeout, group=group, device=device)
+        exchange.split(self.inside, make_peers(between, self.inside))
+
+    def reshard(self, module: nn.Module) -> None:
+        """Drop the full weights that FSDP2 keeps after a forward pass, which would hide changes to the shards."""
+        if self.mesh is not None:
+            free_gathered_weights(module)
 
 
 def expect_ranks_per_replica(value: object) -> None:

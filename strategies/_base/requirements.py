@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from datetime import timedelta
 from inspect import unwrap
 
 import torch
@@ -11,8 +12,9 @@ from lightning.pytorch.strategies import DDPStrategy
 from torch.nn import SyncBatchNorm
 from torch.nn.parameter import is_lazy
 
-from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd._inputs.validation import Words, expect, expect_whole, warn_no_effect
 from lightning_sgd._lightning.plugins import syncs_batchnorm
+from lightning_sgd.strategies._base.replica import Replica
 
 # By name: importing them takes longer than importing this package.
 WRAPPERS = ("FullyShardedDataParallel", "DistributedDataParallel", "DeepSpeedEngine")
@@ -41,22 +43,24 @@ ONE_GRADIENT = (
 RUN_ONE_BATCH = "Run one batch through the module in its constructor, under `torch.no_grad()`."
 
 
-def refuse_unsupported(
-    strategy: DDPStrategy, against_sync_batchnorm: str, *, takes_shards: bool
-) -> None:
+def expect_waiting_times(timeout: timedelta, sigterm_every_n_batches: int) -> None:
+    """Raise unless the timeout is positive, and the interval a non-negative integer."""
+    remedy = "For example, pass datetime.timedelta(minutes=30)."
+    is_long = isinstance(timeout, timedelta) and timeout > timedelta(0)
+    expect(is_long, "timeout", "a timedelta above 0", timeout, remedy)
+    remedy = "Use 1 to check after every batch, or 0 to disable the check."
+    expect_whole(sigterm_every_n_batches, 0, "sigterm_every_n_batches", remedy)
+
+
+def refuse_unsupported(strategy: DDPStrategy, why_unsynced: str, takes_shards: bool) -> None:
     """Raise if module, optimizers or trainer communicate by themselves, or steps take several gradients."""
     name = type(strategy).__name__
     module = strategy.lightning_module
     assert module is not None
     parts = list(module.modules())
     norms = [part for part in parts if isinstance(part, SyncBatchNorm)]
-    expect(
-        not syncs_batchnorm(strategy) and not norms,
-        "sync_batchnorm",
-        f"False with {name}",
-        True,
-        against_sync_batchnorm,
-    )
+    is_local = not syncs_batchnorm(strategy) and not norms
+    expect(is_local, "sync_batchnorm", f"False with {name}", True, why_unsynced)
     wrapped = _named(parts, WRAPPERS)
     remedy = f"{name} needs every rank to hold the whole module, unwrapped."
     expect(not wrapped, "model", "a plain module", wrapped, remedy)
@@ -87,6 +91,23 @@ def refuse_unsupported(
     got = Words(", ".join(type(optimizer).__name__ for optimizer in repeated))
     expected = f"limited to optimizers that evaluate their closure once per step with {name}"
     expect(not repeated, "configure_optimizers", expected, got, ONE_GRADIENT)
+
+
+def refuse_second_gradient(optimizer: torch.optim.Optimizer) -> None:
+    """Raise in an optimizer step that evaluates its closure once more."""
+    got = Words(f"a second call of the closure by {type(optimizer).__name__}")
+    expected = "limited to optimizers with one gradient per step"
+    expect(False, "configure_optimizers", expected, got, ONE_GRADIENT)
+
+
+def warn_of_unseen_steps(replicas: Sequence[Replica], name: str) -> None:
+    """Warn of an optimizer that has stepped without the strategy."""
+    for replica in replicas:
+        if replica.num_steps == 0 and replica.optimizer.state:
+            warn_no_effect(
+                f"{name} saw no step of optimizer {replica.index}. Call `step` of what "
+                "`self.optimizers()` returns, not of the torch optimizer itself."
+            )
 
 
 def refuse_gloo_on_devices(strategy: DDPStrategy) -> None:

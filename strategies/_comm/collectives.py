@@ -57,8 +57,6 @@ from lightning_sgd.strategies._comm.roll_call import RollCall
 if TYPE_CHECKING:
     from datetime import timedelta
 
-    from lightning_sgd.strategies._comm.replica_groups import ReplicaGroup
-
 _log = logging.getLogger(__name__)
 
 
@@ -125,7 +123,7 @@ class Collectives:
         self.store = _get_process_group_store(self.world)
         self.traffic = Traffic()
         self._in_flight: list[InFlight] = []
-        self.inside: ReplicaGroup | None = None
+        self.inside: Collectives | None = None
         self._between: Collectives | None = None
         self._parent: Collectives | None = None
         # Creating a group is collective: all ranks do it in this order.
@@ -150,7 +148,7 @@ class Collectives:
         # By class too: a level may have the same ranks as its parent.
         return group_for((type(self).__name__, role), self.ranks, timeout, backend)
 
-    def split(self, inside: ReplicaGroup | None, between: Collectives) -> None:
+    def split(self, inside: Collectives | None, between: Collectives) -> None:
         """Add the two levels of communication, whose traffic and failures count as those of this object."""
         self.inside, self._between = inside, between
         for level in self._levels:

@@ -6,15 +6,11 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from threading import Thread
-from typing import TYPE_CHECKING
 
 import torch.distributed as dist
 from torch import Tensor
 
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
-
-if TYPE_CHECKING:
-    from lightning_sgd.strategies._comm.collectives import Purpose
 
 
 class ThreadedWork:
@@ -86,15 +82,6 @@ class PendingMean(InFlight):
 
     flat: FlatBuffers
     wires: list[Tensor]  # what is sent: the buffers, or this rank's slices of them
-
-
-@dataclass(eq=False, kw_only=True)
-class PendingPacked(InFlight):
-    """An all-reduce of bytes; without a ``result`` if ``places``, the purposes and steps of all ranks, differ."""
-
-    purpose: Purpose
-    places: Tensor | None = None
-    result: Tensor | None = None
 
 
 @dataclass(eq=False, kw_only=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -17,12 +18,7 @@ from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
 from lightning_sgd.strategies._comm.all_to_all import all_gather_single
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import short_hash
-from lightning_sgd.strategies._comm.in_flight import (
-    InFlight,
-    PendingMean,
-    PendingPacked,
-    ThreadedWork,
-)
+from lightning_sgd.strategies._comm.in_flight import InFlight, PendingMean, ThreadedWork
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -124,6 +120,15 @@ class Slices:
             self.ranks.meet(purpose, step)
             part = self.ranks.join(part, purpose, step)
         buffer[HEADER:] = part[: len(buffer) - HEADER]
+
+
+@dataclass(eq=False, kw_only=True)
+class PendingPacked(InFlight):
+    """An all-reduce of bytes; without a ``result`` if ``places``, the purposes and steps of all ranks, differ."""
+
+    purpose: Purpose
+    places: Tensor | None = None
+    result: Tensor | None = None
 
 
 class Counterparts(Collectives):

@@ -17,8 +17,8 @@ from lightning_sgd.functional.distributed.quantization import (
     pack_with_feedback_,
 )
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
-from lightning_sgd.strategies._comm.in_flight import PendingMean, PendingPacked
-from lightning_sgd.strategies._comm.replica_groups import Slices
+from lightning_sgd.strategies._comm.in_flight import PendingMean
+from lightning_sgd.strategies._comm.replica_groups import PendingPacked, Slices
 
 
 class Peers(Protocol):

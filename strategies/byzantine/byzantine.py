@@ -274,7 +274,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
         self._overlapped = self._make_overlap()
         super().begin()
         unit = (
-            ("ranks" if self._inside is None else "replicas")
+            ("ranks" if self._layout.inside is None else "replicas")
             if self.workers == "rank"
             else "micro-batches"
         )
@@ -297,7 +297,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
         self.audit = None if peers is None else ShardAudit(peers)
 
     def _make_overlap(self) -> OverlappedAggregation | None:
-        if self.exchange is None or self.num_shards == 1 or self._inside is not None:
+        if self.exchange is None or self.num_shards == 1 or self._layout.inside is not None:
             return None
         # NCCL has no tags, and may deadlock if ranks start messages and other collectives in different orders.
         is_gloo = dist.get_backend(self.exchange.group) == "gloo" and self.root_device.type == "cpu"
@@ -317,7 +317,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
             return None
         # On one device micro-batches attack, otherwise ranks with all of theirs.
         count = self.num_workers if self.workers == "micro_batch" else self.num_replicas
-        is_lone = self._inside is not None and self.num_replicas == 1
+        is_lone = self._layout.inside is not None and self.num_replicas == 1
         expect(
             not is_lone,
             "attack",

@@ -29,7 +29,7 @@ from lightning_sgd.functional.distributed.outer_optimizer import (
 )
 from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.functional.distributed.traffic import Traffic
-from lightning_sgd.strategies._base.checkpoint_format import KEY
+from lightning_sgd.strategies._base.checkpoints.contents import KEY
 from lightning_sgd.strategies._base.outer_rounds import read_outer_settings, refuse_on_shards
 from lightning_sgd.strategies._base.parameter_averaging import (
     ParameterAveragingStrategy,
@@ -256,12 +256,12 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
     def make_common_model(self) -> CommittedModel:
         """Create the rounds and the link to the other replicas, which connects after the first step."""
         settings.check_module(self._trainer, self.optimizers)
-        if self._is_sharded:
+        if self._layout.is_sharded:
             refuse_on_shards(self.make_outer)
         traffic = Traffic() if self.exchange is None else self.exchange.traffic
         return CommittedModel(
             self.exchange,
-            Link(self._inside, self._is_sharded, traffic),
+            Link(self._layout.inside, self._layout.is_sharded, traffic),
             self._module,
             self.optimizers[0],
             self.make_outer,
@@ -282,7 +282,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         shared = {
             "num_replicas": self.num_replicas,
             "min_replicas": self._membership.min_replicas,
-            "ranks per replica": f"{self._replica_size}{', sharded' * self._is_sharded}",
+            "ranks per replica": f"{self._replica_size}{', sharded' * self._layout.is_sharded}",
             "period": self.period if isinstance(self.period, int) else self.schedule.table,
             "outer_optimizer": "average",
             "fragments": self.fragments,
@@ -421,15 +421,15 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
             )
         self._validated_rounds = rounds
         # Before the hooks of callbacks, so that one that validates a weight average can replace these weights.
-        self._reshard()
+        self._layout.reshard(self._module)
         with self._rounds.swapped_in():
             return original()
 
     def _average_finally(self) -> bool:
         """Take the final average, again if a callback has changed the weights since, and tell whether that worked."""
-        self._reshard()
-        if self._inside is not None:
-            self._inside.meet(Purpose.CONSENSUS, self._num_steps)
+        self._layout.reshard(self._module)
+        if self._layout.inside is not None:
+            self._layout.inside.meet(Purpose.CONSENSUS, self._num_steps)
         if self._running.anywhere(self._averaged != self._checksum(with_buffers=True)):
             self._averaged = None
         while not self._has_ended:

@@ -13,8 +13,7 @@ from torch import Tensor
 
 from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers
 from lightning_sgd.functional.distributed.traffic import Traffic, all_reduce_traffic, send_traffic
-from lightning_sgd.strategies._comm.in_flight import PendingPacked
-from lightning_sgd.strategies._comm.replica_groups import ReplicaGroup, Slices
+from lightning_sgd.strategies._comm.replica_groups import PendingPacked, ReplicaGroup, Slices
 from lightning_sgd.strategies.elastic_local_sgd.lighthouse import import_torchft, in_thread
 
 if TYPE_CHECKING:

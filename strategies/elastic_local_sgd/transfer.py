@@ -14,7 +14,7 @@ from torch import Tensor
 
 from lightning_sgd._tensors.shards import LocalRows, is_sharded, local_part, with_rows
 from lightning_sgd.strategies._base.checkpoints.trees import Place, map_leaves
-from lightning_sgd.strategies._base.saved_weights import view_of
+from lightning_sgd.strategies._base.views import view_of
 from lightning_sgd.strategies._comm.objects import UnreadableError, from_bytes, to_bytes
 from lightning_sgd.strategies.elastic_local_sgd.link import PIECE_BYTES
 

@@ -31,8 +31,8 @@ from lightning_sgd.functional.distributed.hogwild import (
 )
 from lightning_sgd.functional.robust.stacked_rows import all_finite
 from lightning_sgd.lr_schedulers.diminishing import DiminishingLR
-from lightning_sgd.strategies._base import checkpoint_format as checkpoints
-from lightning_sgd.strategies._base.agreement import broadcast_weights
+from lightning_sgd.strategies._base.agreement import broadcast_weights, verify_trainable
+from lightning_sgd.strategies._base.checkpoints import contents
 from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
 from lightning_sgd.strategies._base.preemption import SharedStop
 from lightning_sgd.strategies._base.replica import Replica
@@ -343,7 +343,11 @@ class HogwildStrategy(EqualReplicasStrategy):
             self.exchange.meet(Purpose.WEIGHTS, self._num_steps)
             if self.shared is not None:
                 self.shared.initial_states.adopt()  # state that only other ranks have used is saved too
-            self._verify_trainable([x for replica in self.replicas for x in replica.tensors])
+            verify_trainable(
+                self.exchange,
+                self._module,
+                [x for replica in self.replicas for x in replica.tensors],
+            )
 
     @contextmanager
     def private_weights(self) -> Iterator[None]:
@@ -373,7 +377,7 @@ class HogwildStrategy(EqualReplicasStrategy):
             self.agree()
         super().on_validation_end()
 
-    def rank_state(self, checkpoint: checkpoints.Checkpoint) -> checkpoints.Checkpoint:
+    def rank_state(self, checkpoint: contents.Checkpoint) -> contents.Checkpoint:
         """Return what differs from rank to rank: buffers, and optimizer states that are not shared."""
         part = super().rank_state(checkpoint)
         own = (

@@ -254,7 +254,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         super().setup(trainer)
         self._reset()
         self._make_means(self.fragments)
-        if self._is_sharded:
+        if self._layout.is_sharded:
             refuse_on_shards(self.make_outer)
         if self.make_outer is not None:
             self._delayed = [
@@ -265,7 +265,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
             self._anchors = [
                 Anchor(
                     self._means[replica.index][fragment],
-                    self._peers if self._is_sharded else self.exchange,
+                    self._peers if self._layout.is_sharded else self.exchange,
                     replica,
                     (fragment, self.fragments),
                     self.pullback,

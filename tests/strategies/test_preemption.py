@@ -17,7 +17,7 @@ from support.strategy_training import flat
 from support.training import trainer
 from support.waiting import HANG_TIMEOUT
 
-from lightning_sgd.strategies._base.checkpoint_format import KEY
+from lightning_sgd.strategies._base.checkpoints.contents import KEY
 
 pytestmark = [
     pytest.mark.ranks,

@@ -21,7 +21,7 @@ from lightning_sgd._run.checkpoint_checks import reject
 from lightning_sgd._system.files import Archive, Window
 from lightning_sgd.strategies._base.checkpoints.deferred import Deferred
 from lightning_sgd.strategies._base.checkpoints.trees import Place, filled, map_leaves
-from lightning_sgd.strategies._base.saved_weights import view_of
+from lightning_sgd.strategies._base.views import view_of
 
 METADATA, STRUCTURE = ".metadata", "structure"
 

@@ -13,8 +13,8 @@ from lightning_sgd._inputs.validation import expect, expect_switch
 from lightning_sgd._run.checkpoint_checks import check_checkpoint
 from lightning_sgd._run.manifest import is_distributed
 from lightning_sgd._system.files import atomic_path
-from lightning_sgd.strategies._base.checkpoint_files import load_verified
-from lightning_sgd.strategies._base.checkpoint_format import mean_model, refuse_malformed
+from lightning_sgd.strategies._base.checkpoints.contents import mean_model, refuse_malformed
+from lightning_sgd.strategies._base.checkpoints.files import load_verified
 from lightning_sgd.strategies._base.checkpoints.folders import FolderReader
 from lightning_sgd.strategies._base.checkpoints.placement import in_memory
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from lightning_sgd._run.checkpoint_checks import read_manifest, reject
 from lightning_sgd._run.manifest import MANIFEST, PARTS, Manifest
 from lightning_sgd._system.files import flush
-from lightning_sgd.strategies._base.checkpoint_format import KEY, Checkpoint, Layout, with_ranks
+from lightning_sgd.strategies._base.checkpoints.contents import KEY, Checkpoint, Layout, with_ranks
 from lightning_sgd.strategies._base.checkpoints.dcp_parts import METADATA, PartReader, write_part
 from lightning_sgd.strategies._base.checkpoints.pieces import Piece, assemble, sharded_places
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose

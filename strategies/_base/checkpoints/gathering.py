@@ -10,7 +10,7 @@ from lightning.fabric.utilities.apply_func import move_data_to_device
 from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor
 
-from lightning_sgd.strategies._base.checkpoint_format import KEY, Checkpoint, Layout, with_ranks
+from lightning_sgd.strategies._base.checkpoints.contents import KEY, Checkpoint, Layout, with_ranks
 from lightning_sgd.strategies._base.checkpoints.pieces import (
     COMMON,
     PART,

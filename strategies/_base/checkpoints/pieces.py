@@ -20,7 +20,7 @@ from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd._tensors.shards import LocalRows, first_row, is_sharded, local_part
 from lightning_sgd.strategies._base.checkpoints.deferred import Joined
 from lightning_sgd.strategies._base.checkpoints.trees import Place, filled, leaf_at, map_leaves
-from lightning_sgd.strategies._base.saved_weights import view_of
+from lightning_sgd.strategies._base.views import view_of
 
 COMMON, PART = "common", "part"
 

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lightning_sgd._tensors.shards import LocalRows, is_sharded, own_rows, with_rows
-from lightning_sgd.strategies._base.checkpoint_format import KEY
+from lightning_sgd.strategies._base.checkpoints.contents import KEY
 from lightning_sgd.strategies._base.checkpoints.deferred import Deferred, Joined, Saved, read
 from lightning_sgd.strategies._base.checkpoints.trees import Place, map_leaves
 

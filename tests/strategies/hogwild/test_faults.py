@@ -23,7 +23,7 @@ from support.waiting import HANG_SECONDS, HANG_TIMEOUT, short_timeout, wait_unti
 from torch.multiprocessing import ProcessExitedException, ProcessRaisedException
 
 from lightning_sgd import HogwildStrategy
-from lightning_sgd.strategies._base.checkpoint_format import KEY
+from lightning_sgd.strategies._base.checkpoints.contents import KEY
 from lightning_sgd.strategies.hogwild import shared_memory
 
 pytestmark = [

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from lightning_sgd._tensors.batches import tensors_in
 from lightning_sgd._tensors.shards import is_sharded, local_part
+from lightning_sgd.strategies._base.views import is_plain, view_of
 
 _TRAINER_STATE = ("optimizer_states", "callbacks", "loops", "hyper_parameters")
 
@@ -39,8 +40,8 @@ class SavedWeights:
             own: This rank's values by name; missing entries stay as they are.
             identical: Tensors to leave out, because the common checkpoint holds the value of every rank.
         """
-        views = {view_of(tensor) for tensor in identical if _is_plain(tensor)}
-        omitted = {k for k, x in self._entries.items() if _is_plain(x) and view_of(x) in views}
+        views = {view_of(tensor) for tensor in identical if is_plain(tensor)}
+        omitted = {k for k, x in self._entries.items() if is_plain(x) and view_of(x) in views}
         diverged = [name for name in own if name not in omitted]
 
         def replace(state: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -87,7 +88,7 @@ class SavedWeights:
 
 
 def _is_copy(entry: Any, original: Any) -> bool:
-    if not (_is_plain(entry) and _is_plain(original)) or entry.shape != original.shape:
+    if not (is_plain(entry) and is_plain(original)) or entry.shape != original.shape:
         return False
     is_same_kind = entry.is_floating_point() == original.is_floating_point()
     if not is_same_kind or is_sharded(entry) != is_sharded(original):
@@ -95,36 +96,3 @@ def _is_copy(entry: Any, original: Any) -> bool:
     # Shards only: comparing DTensors is a collective.
     entry, original = local_part(entry), local_part(original)
     return torch.equal(original.to(entry), entry)
-
-
-def with_copies(state: dict[str, Any], tensors: Collection[Tensor]) -> dict[str, Any]:
-    """Clone the entries of a state dictionary that share memory with ``tensors``; tied entries stay tied."""
-    if not tensors:
-        return state
-    storages = set(map(_storage_of, tensors))
-    copies: dict[tuple[object, ...], Tensor] = {}
-
-    def copy(entry: Any) -> Any:
-        if not _is_plain(entry) or _storage_of(entry) not in storages:
-            return entry
-        if view_of(entry) not in copies:
-            copies[view_of(entry)] = entry.detach().clone()
-        return copies[view_of(entry)]
-
-    return {name: copy(entry) for name, entry in state.items()}
-
-
-def _is_plain(entry: Any) -> bool:
-    is_dense = isinstance(entry, Tensor) and entry.layout == torch.strided
-    return is_dense and not torch.nn.parameter.is_lazy(entry)
-
-
-def view_of(tensor: Tensor) -> tuple[object, ...]:
-    """Identify a tensor by its memory: ``state_dict`` returns a new object for every name."""
-    memory = tensor.device, _storage_of(tensor), local_part(tensor).storage_offset()
-    return *memory, tensor.dtype, tensor.shape, tensor.stride()
-
-
-def _storage_of(tensor: Tensor) -> int:
-    storage = local_part(tensor).untyped_storage()
-    return storage.data_ptr() or id(storage)  # an empty shard has no address

@@ -18,7 +18,7 @@ from torch import Tensor
 from lightning_sgd._inputs.validation import InputError, Words, expect
 from lightning_sgd.strategies._base.checkpoints.deferred import Deferred, Mean
 from lightning_sgd.strategies._base.checkpoints.trees import Place
-from lightning_sgd.strategies._base.saved_weights import with_copies
+from lightning_sgd.strategies._base.views import with_copies
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 
 KEY = "lightning_sgd"

@@ -1,0 +1,247 @@
+"""Write one checkpoint for all ranks, and give each rank its part back."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from contextlib import nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from lightning.fabric.plugins import CheckpointIO, TorchCheckpointIO
+from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch.trainer.states import TrainerFn
+from lightning.pytorch.utilities import rank_zero_warn
+
+from lightning_sgd._inputs.validation import expect
+from lightning_sgd._lightning.checkpoints import CheckpointPath
+from lightning_sgd._lightning.model_parallel import materialize
+from lightning_sgd._lightning.modules import attached_trainer
+from lightning_sgd._run.checks import expect_distributed_target
+from lightning_sgd._run.manifest import Manifest, is_distributed
+from lightning_sgd._run.random_states import PendingRandomStates, random_states
+from lightning_sgd.strategies._base.checkpoints import contents
+from lightning_sgd.strategies._base.checkpoints.contents import KEY, Checkpoint, Layout
+from lightning_sgd.strategies._base.checkpoints.files import (
+    agree_on_loading,
+    can_map,
+    is_there,
+    load_on_all_ranks,
+    load_verified,
+    written_beside,
+)
+from lightning_sgd.strategies._base.checkpoints.folders import FolderReader, FolderWriter
+from lightning_sgd.strategies._base.checkpoints.gathering import gathered
+from lightning_sgd.strategies._base.checkpoints.pieces import COMMON, Piece, make_piece
+from lightning_sgd.strategies._base.checkpoints.placement import placed
+from lightning_sgd.strategies._base.checkpoints.saved_weights import SavedWeights
+from lightning_sgd.strategies._base.method import Method
+from lightning_sgd.strategies._comm.collectives import Collectives
+
+
+class Rank(NamedTuple):
+    """The rank that saves or loads. Its ``exchange`` is ``None`` if it is alone, or if a rank has failed."""
+
+    global_rank: int
+    world_size: int
+    layout: Layout
+    exchange: Collectives | None
+    module: LightningModule | None
+    device: torch.device
+    io: CheckpointIO
+
+
+class RankCheckpoints:
+    """Saves and loads the checkpoints of a strategy whose ranks each have a state of their own.
+
+    Args:
+        method: Provides the state through its checkpoint hooks.
+
+    Attributes:
+        written: The module's state dictionary in the checkpoint that is being collected.
+        is_awaited: Whether the ranks have yet to agree that all or none of them load a checkpoint.
+        restored: Names of the loaded weights, if they are this rank's own.
+    """
+
+    def __init__(self, method: Method) -> None:
+        self.method = method
+        self.written = SavedWeights({})
+        self.is_awaited = False
+        self.restored: frozenset[str] | None = None
+        self._has_warned_of_missing = False
+        self._random_states: PendingRandomStates | None = None
+        self._started = 0.0
+
+    def begin(self) -> None:
+        """Note that a run has connected its ranks, and may load a checkpoint next."""
+        self.is_awaited, self._started = True, time.time()
+
+    def expect_none(self, trainer: Trainer) -> None:
+        """Raise if other ranks have loaded a checkpoint, but this one has not."""
+        if self.is_awaited:
+            self.is_awaited = False
+            agree_on_loading(trainer)
+
+    # Saving.
+
+    def save(
+        self, rank: Rank, checkpoint: Checkpoint, filepath: CheckpointPath, options: Any | None
+    ) -> None:
+        """Write the common model, and under one more key what each rank needs to resume.
+
+        A run that fails before its first step overwrites no file, which may be the one it was resuming from.
+        """
+        if _has_failed_at_the_start(rank.module, checkpoint) and is_there(filepath):
+            rank_zero_warn(
+                f"{filepath} was not overwritten: the run failed before its first step and has nothing to save."
+            )
+            return
+        exchange, layout = rank.exchange, rank.layout
+        if exchange is None and layout.is_sharded and layout.ranks_per_replica > 1:
+            rank_zero_warn(
+                f"{filepath} was not saved: a rank has failed, and no rank holds the whole sharded model. Resume from "
+                "the previous checkpoint."
+            )
+            return
+        if rank.global_rank == 0 and rank.module is not None:
+            self._warn_of_missing_parameters(rank.module, checkpoint)
+        part = None
+        if "optimizer_states" in checkpoint and self.method.replicas:
+            checkpoint, part = self._with_own_part(rank, checkpoint)
+        self.written = SavedWeights({})
+        if exchange is None and rank.global_rank:
+            return
+        step = self.method._num_steps
+        if self.method.save_distributed_checkpoint:
+            remedy = "Distributed checkpoints take no options."
+            expect(options is None, "storage_options", "None", options, remedy)
+            expect_distributed_target(rank.io, filepath)
+            manifest = Manifest(
+                num_ranks=self.method.num_ranks,
+                num_parts=1 if exchange is None else exchange.num_ranks,
+                has_optimizer_states="optimizer_states" in checkpoint,
+                **layout._asdict(),
+            )
+            writer = FolderWriter(Path(filepath).expanduser(), exchange, step)
+            writer.save(partial(_piece, rank, checkpoint, part), manifest, self._started)
+            return
+        content: Checkpoint | None = checkpoint
+        if part is not None or layout.is_sharded:
+            piece = _piece(rank, checkpoint, part)
+            content = gathered(piece, exchange, layout, self.method.num_ranks, step)
+        if content is not None and rank.global_rank == 0:
+            is_ours = type(rank.io) is TorchCheckpointIO
+            with written_beside(filepath) if is_ours else nullcontext(filepath) as target:
+                rank.io.save_checkpoint(content, target, storage_options=options)
+
+    def _warn_of_missing_parameters(self, module: LightningModule, checkpoint: Checkpoint) -> None:
+        if self._has_warned_of_missing:
+            return
+        if names := self.written.missing_trainable(checkpoint, module):
+            self._has_warned_of_missing = True
+            rank_zero_warn(
+                f"The checkpoint omits {len(names)} of the trainable parameters, such as `{names[0]}`. Their training "
+                "is lost unless you save them elsewhere. In `on_save_checkpoint`, drop only parameters with "
+                "`requires_grad=False`."
+            )
+
+    def _with_own_part(self, rank: Rank, checkpoint: Checkpoint) -> tuple[Checkpoint, Checkpoint]:
+        """Return the common checkpoint, with the state that all replicas share, and the part of this rank."""
+        method, mine = self.method, self.method.rank_state(checkpoint)
+        state = {
+            "replicas": [replica.state_dict() for replica in method.replicas],
+            "random": random_states(rank.device),
+            "own": method.own_state(),  # waits for pending communication, before any further exchange
+        }
+        common = {**checkpoint, KEY: {"shared": method.shared_state()}}
+        if rank.exchange and (substitutes := self.written.substitutes(common["state_dict"])):
+            average = method.average_over_ranks(substitutes, rank.exchange)
+            common["state_dict"] = {**common["state_dict"], **average}
+        return common, contents.rank_part(mine, state)
+
+    # Loading.
+
+    def load(self, rank: Rank, path: CheckpointPath, weights_only: bool | None) -> Checkpoint:
+        """Read this rank's part to resume in the same layout, else the common model."""
+        trainer = attached_trainer(rank.module)
+        load = partial(self._load, rank, path, weights_only)
+        if trainer is None or not self.is_awaited or trainer.ckpt_path != path:
+            return load()  # called by the user, possibly on one rank only
+        self.is_awaited = False
+        # Lightning restores the weights before `setup` would allocate them.
+        materialize(trainer.lightning_module, rank.device)
+        return load_on_all_ranks(trainer, path, load)
+
+    def _load(self, rank: Rank, path: CheckpointPath, weights_only: bool | None) -> Checkpoint:
+        trainer, layout = attached_trainer(rank.module), rank.layout
+        is_fit = trainer is not None and trainer.state.fn == TrainerFn.FITTING
+        run = rank.world_size, self.method.own_keys, layout
+        is_mapped, position = False, None
+        if is_distributed(path):
+            folder = FolderReader(Path(path).expanduser(), weights_only)
+            saved = folder.checkpoint(only=rank.global_rank)
+            if not (is_fit and contents.is_complete(saved, *run)):
+                saved = folder.checkpoint()
+            if folder.layout == layout:
+                position = rank.global_rank % layout.ranks_per_replica
+        else:
+            saved = load_verified(rank.io, path, weights_only)
+            is_mapped = can_map(rank.io, path)
+        if is_fit:
+            contents.refuse_malformed(saved)
+            is_own = contents.is_complete(saved, *run)
+            self.restored = frozenset(saved.get("state_dict", ())) if is_own else None
+            mine = contents.for_rank(saved, rank.global_rank, *run)
+        else:
+            mine = saved if trainer is None else contents.for_evaluation(saved)
+        sharded = contents.sharded_in(saved)
+        return placed(mine, rank.module, sharded=sharded, position=position, is_mapped=is_mapped)
+
+    def restore(self, trainer: Trainer, checkpoint: Mapping[str, Any]) -> None:
+        """Restore the counts, random generators and state of the method, after the optimizers."""
+        state = checkpoint.get(KEY)
+        if state is None or not self.method.replicas:
+            return
+        for replica, saved in zip(self.method.replicas, state["replicas"], strict=True):
+            replica.load_state_dict(saved)
+        self.method.load_shared_state(state.get("shared", {}))
+        if "own" not in state:  # the checkpoint is of another layout
+            self.method.start_from_common()
+            return
+        self.method.mark_diverged()
+        self.method.load_own_state(state["own"])
+        self.release_random_states()
+        self._random_states = PendingRandomStates(trainer, state["random"], checkpoint)
+
+    def release_random_states(self) -> None:
+        """Forget the states of a training that had no first batch."""
+        if self._random_states is not None:
+            self._random_states.release()
+            self._random_states = None
+
+    def restore_random_states(self) -> None:
+        """Restore the random generators, if this is the first batch of a resumed run."""
+        if self._random_states is not None:
+            self._random_states.on_first_batch()
+            self._random_states = None
+
+
+def _piece(rank: Rank, common: Checkpoint, part: Checkpoint | None) -> Piece:
+    """Return what no other rank stores."""
+    size, borrowed = rank.layout.ranks_per_replica, None
+    if rank.global_rank % size and not rank.layout.is_sharded:
+        assert rank.module is not None
+        params = rank.module.named_parameters(remove_duplicate=False)
+        borrowed = {name for name, param in params if param.requires_grad}
+    piece = make_piece(common if rank.global_rank < size else None, part, borrowed)
+    return {**piece, COMMON: None} if rank.global_rank else piece
+
+
+def _has_failed_at_the_start(module: LightningModule | None, checkpoint: Checkpoint) -> bool:
+    if module is None or checkpoint["global_step"]:
+        return False
+    # Where processes were forked, Lightning handles their errors in the first one, whose module has no trainer.
+    trainer = attached_trainer(module)
+    return trainer is None or trainer.interrupted

@@ -1,0 +1,42 @@
+"""Tell tensors apart by their memory."""
+
+from collections.abc import Collection
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from lightning_sgd._tensors.shards import local_part
+
+
+def with_copies(state: dict[str, Any], tensors: Collection[Tensor]) -> dict[str, Any]:
+    """Clone the entries of a state dictionary that share memory with ``tensors``; tied entries stay tied."""
+    if not tensors:
+        return state
+    storages = set(map(_storage_of, tensors))
+    copies: dict[tuple[object, ...], Tensor] = {}
+
+    def copy(entry: Any) -> Any:
+        if not is_plain(entry) or _storage_of(entry) not in storages:
+            return entry
+        if view_of(entry) not in copies:
+            copies[view_of(entry)] = entry.detach().clone()
+        return copies[view_of(entry)]
+
+    return {name: copy(entry) for name, entry in state.items()}
+
+
+def is_plain(entry: Any) -> bool:
+    is_dense = isinstance(entry, Tensor) and entry.layout == torch.strided
+    return is_dense and not torch.nn.parameter.is_lazy(entry)
+
+
+def view_of(tensor: Tensor) -> tuple[object, ...]:
+    """Identify a tensor by its memory: ``state_dict`` returns a new object for every name."""
+    memory = tensor.device, _storage_of(tensor), local_part(tensor).storage_offset()
+    return *memory, tensor.dtype, tensor.shape, tensor.stride()
+
+
+def _storage_of(tensor: Tensor) -> int:
+    storage = local_part(tensor).untyped_storage()
+    return storage.data_ptr() or id(storage)  # an empty shard has no address
