@@ -259,12 +259,11 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
             )
         self._periods[replica.index].update(replica.num_steps, loss)
 
-    def on_train_end(self) -> None:
-        """Apply pending messages, then leave the mean on every rank."""
+    def _finish_training(self) -> None:
+        """Receive pending messages, which do not change the mean."""
         # A rank that ended earlier would close the connections of its neighbours.
         for mixer in self._mixers:
-            mixer.apply()
-        super().on_train_end()
+            mixer.receive()
 
     def own_metrics(self) -> dict[str, float]:
         """Return the distance from the mean at the last global average, and the adaptive period."""

@@ -16,11 +16,13 @@ from torch.optim import Optimizer
 from lightning_sgd._inputs.validation import warn_no_effect
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, real, unique
 from lightning_sgd.functional.robust.robust_statistics import finite_median, most_frequent
+from lightning_sgd.strategies._base.hook_edits import add_edit_, is_unedited
 from lightning_sgd.strategies._base.replica import Replica, clone_all, copy_all_, state_tensors
-from lightning_sgd.strategies._base.views import with_copies
+from lightning_sgd.strategies._base.views import copier, with_copies
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import checksums, layout
+from lightning_sgd.strategies._comm.roll_call import RollCall
 
 BufferPolicy: TypeAlias = Literal["average", "local", "rank0"]
 OptimizerStatePolicy: TypeAlias = Literal["keep", "reset", "average"]
@@ -41,11 +43,20 @@ class CommonModel(ABC):
 
     Attributes:
         identical: Frozen parameters and buffers that have been found equal on all ranks since the last batch.
+        roll_call: Finds out whether all ranks have edited their weights; without one, these are not combined.
     """
+
+    exchange: Collectives | None
 
     def __init__(self) -> None:
         # This rank's values of the replaced tensors, while the common values are in place.
         self._own: dict[Tensor, Tensor] | None = None
+        self._placed: dict[Tensor, Tensor] = {}  # the common values, to recognize edits of hooks
+        self._edited: dict[Tensor, Tensor] | None = (
+            None  # this rank's edits, while they are combined
+        )
+        self._unedited: list[int] | None = None
+        self.roll_call: RollCall | None = None
         self.identical: list[Tensor] = []
         self.is_closed = False
 
@@ -62,32 +73,98 @@ class CommonModel(ABC):
     def _load(self) -> None:
         """Replace the tensors by the common values; all ranks call this together."""
 
-    def _back_up(self, tensors: Sequence[Tensor]) -> None:
-        """Copy tensors before :meth:`_load` overwrites them, unless that is permanent."""
+    @abstractmethod
+    def _weights(self) -> list[Tensor]:
+        """List the tensors that are averaged if hooks edit them on all ranks."""
+
+    @property
+    @abstractmethod
+    def _step(self) -> int:
+        """Optimizer steps so far."""
+
+    def _back_up(self, tensors: Sequence[Tensor], common: Sequence[Tensor] = ()) -> None:
+        """Copy tensors before :meth:`_load` overwrites them with ``common``, unless that is permanent."""
         if self._own is not None:
             self._own |= {x: x.detach().clone() for x in tensors if x not in self._own}
+            self._placed.update(zip(tensors, common, strict=False))
 
     def snapshot(self, state: dict[str, Any]) -> dict[str, Any]:
         """Return a state dictionary that the next swap does not change; only replaced tensors are copied."""
-        return with_copies(state, self._own or ())
+        return with_copies(state, [*(self._own or ()), *(self._edited or ())])
+
+    def copier(self) -> Callable[[Any], Any]:
+        """Return a function that copies a value if the next swap would change it."""
+        return copier([*(self._own or ()), *(self._edited or ())])
 
     def swap_in(self) -> None:
         """Put the common values in place, unless they are there already."""
         if self._own is None and self.is_diverged:
-            self._own = {}
+            self._own, self._placed = {}, {}
             self._load()
+            self._placed |= {x: x.detach().clone() for x in self._own if x not in self._placed}
 
-    def swap_out(self) -> None:
-        """Restore this rank's own tensors, unless they are there already."""
-        if self._own is not None:
-            copy_all_(list(self._own), list(self._own.values()))
-            self._own = None
+    def swap_in_finally(self) -> None:
+        """Put the values in place that :meth:`finalize` will keep; a checkpoint can still save this rank's own."""
+        self.swap_in()
+        self._own = self._own or {}
+
+    def swap_out(self, *, keeps_edits: bool = False) -> None:
+        """Restore this rank's own tensors, unless they are there already; possibly with the edits of hooks."""
+        self.restore_edits()
+        for tensor, own in (self._own or {}).items():
+            if keeps_edits:
+                add_edit_(own, tensor, self._placed[tensor])
+            copy_all_([tensor], [own])
+        self._own, self._placed, self._unedited = None, {}, None
+
+    def watch_edits(self) -> None:
+        """Note the checksums of the model; :meth:`combine_edits` acts from now until the next :meth:`swap_out`."""
+        self._unedited = [] if self.roll_call is None else checksums(self._weights())
+
+    def combine_edits(self) -> None:
+        """Restore a common model after hooks have swapped in each rank's own, such as its EMA; a collective."""
+        if self._unedited is not None and self._edited is None and not self.is_closed:
+            self._edited = self._combine_edits()
+
+    def _combine_edits(self) -> dict[Tensor, Tensor]:
+        """Combine the edited tensors, and return their previous values."""
+        if self.exchange is None or self.roll_call is None:
+            return {}
+        weights = self._weights()
+        if checksums(weights) == self._unedited:
+            self.roll_call.pass_step()
+            return {}
+        if self.roll_call.find_absent():  # what only some ranks do stays with them, as under DDP
+            return {}
+        floating = [x for x in weights if real(x).is_floating_point()]
+        edited = {x: x.detach().clone() for x in self.exchange.differing(floating, self._step)}
+        for tensor in edited:  # one by one: a float64 buffer for a whole model may not fit
+            self.exchange.average_([tensor], Purpose.CONSENSUS, self._step)
+        return edited
+
+    def restore_edits(self) -> None:
+        """Undo :meth:`combine_edits`, so that hooks swap out what they swapped in."""
+        edited, self._edited = self._edited or {}, None
+        copy_all_(list(edited), list(edited.values()))
+
+    @contextmanager
+    def edits_combined(self) -> Iterator[None]:
+        """Combine the edits for a block, unless they are combined already."""
+        was_combined = self._edited is not None
+        self.combine_edits()
+        try:
+            yield
+        finally:
+            if not was_combined:
+                self.restore_edits()
 
     def finalize(self) -> None:
         """Put the common values in place for good, at the end of training."""
         if self._own is None and self.is_diverged:
             self._load()
-        self._own, self.is_closed = None, True
+        self.combine_edits()
+        self._own, self._placed, self._edited, self.is_closed = None, {}, None, True
+        self._unedited = None
 
     def close(self) -> None:
         """Restore this rank's own tensors and exchange nothing any more, because a rank has failed."""
@@ -95,24 +172,32 @@ class CommonModel(ABC):
         self.is_closed = True
 
     @contextmanager
-    def swapped_in(self) -> Iterator[None]:
+    def swapped_in(self, *, keeps_edits: bool = False) -> Iterator[None]:
         """Put the common values in place for a block, whichever were there before."""
-        was_in = self._own is not None
+        if self._own is not None or not self.is_diverged:
+            yield
+            return
         self.swap_in()
         try:
             yield
+            self.swap_out(keeps_edits=keeps_edits)
         finally:
-            if not was_in:
-                self.swap_out()
+            self.swap_out()
 
     @contextmanager
-    def own(self) -> Iterator[None]:
+    def own(self, *, keeps_edits: bool = False) -> Iterator[None]:
         """Put this rank's own tensors in place for a block, whichever were there before."""
+        kept = self._own
+        if kept and keeps_edits:
+            placed = self._placed
+            edited = [x for x in kept if not is_unedited(x, placed[x]).all()]
+            self._own = kept | {x: add_edit_(kept[x].clone(), x, placed[x]) for x in edited}
         self._trade_places()
         try:
             yield
         finally:
             self._trade_places()
+            self._own = kept
 
     def _trade_places(self) -> None:
         # One tensor at a time, so that saving during validation needs no further copy of the model.
@@ -131,7 +216,7 @@ class MeanModel(CommonModel):
         exchange: Connects the ranks; ``None`` on one rank, whose ``model_to_average`` is the mean.
         optimizers: The parameters of each make one replica.
         parameters: Parameters of the module.
-        buffers: Buffers of the module; only floating-point ones are averaged.
+        buffers: Returns the buffers of the module by name; only floating-point ones are averaged.
         model_to_average: Returns this rank's model as it enters the mean; ``None`` for the parameters themselves.
         buffer_policy: What happens to the buffers when models are averaged.
         state_policy: What happens to the optimizer state in a round.
@@ -142,7 +227,7 @@ class MeanModel(CommonModel):
         exchange: Collectives | None,
         optimizers: Sequence[Optimizer],
         parameters: Sequence[Tensor],
-        buffers: Sequence[Tensor],
+        buffers: Callable[[], Mapping[str, Tensor]],
         model_to_average: Callable[[Replica], Sequence[Tensor] | None],
         buffer_policy: BufferPolicy,
         state_policy: OptimizerStatePolicy,
@@ -152,8 +237,9 @@ class MeanModel(CommonModel):
         self.replicas = [Replica(index, optimizer) for index, optimizer in enumerate(optimizers)]
         self.model_to_average = model_to_average
         self.buffer_policy, self.state_policy = buffer_policy, state_policy
-        self._parameters, self._buffers = unique(parameters), unique(buffers)
-        self._varying: set[Tensor] = set()  # buffers that have differed between ranks
+        self._parameters, self._named_buffers = unique(parameters), buffers
+        self._has_buffers = bool(buffers())
+        self._varying_names: set[str] = set()  # of buffers that have differed between ranks
         self._buffers_diverged = False
         self._has_trained = False
         self.identical = self._presumed_constant()
@@ -180,9 +266,21 @@ class MeanModel(CommonModel):
 
     def mark_diverged(self) -> None:
         """Expect buffers to differ; the replicas record by themselves whether their weights do."""
-        self._buffers_diverged, self._has_trained = bool(self._buffers), True
+        self._buffers_diverged, self._has_trained = self._has_buffers, True
         if self.exchange is not None:
             self.identical = []
+
+    @property
+    def _buffers(self) -> list[Tensor]:
+        return unique(list(self._named_buffers().values()))
+
+    @property
+    def _varying(self) -> set[Tensor]:
+        return {x for name, x in self._named_buffers().items() if name in self._varying_names}
+
+    def _names(self, buffers: Sequence[Tensor]) -> set[str]:
+        wanted = set(buffers)
+        return {name for name, x in self._named_buffers().items() if x in wanted}
 
     def _presumed_constant(self) -> list[Tensor]:
         """List the frozen parameters, and the buffers that have not differed yet."""
@@ -208,7 +306,7 @@ class MeanModel(CommonModel):
             self._combine_buffers(
                 self.exchange, self.exchange.differing(buffers, step), Purpose.ROUND
             )
-            self._varying.difference_update(buffers)  # until a checksum differs again
+            self._varying_names -= self._names(buffers)  # until a checksum differs again
 
     def average(self, replica: Replica, *, measure: bool = False) -> Tensor | None:
         """Continue training from the mean of the weights; buffers and optimizer state as the policies say.
@@ -229,20 +327,27 @@ class MeanModel(CommonModel):
         """Continue with buffers and optimizer state as the policies say; the weights stay as they are."""
         if self.exchange is not None:
             if replica.index == 0 and self.buffer_policy != "local":
-                unknown = [
-                    x for x in self._buffers if x.is_floating_point() and x not in self._varying
-                ]
-                self._varying.update(self.exchange.differing(unknown, self._step))
+                varying = self._varying
+                unknown = [x for x in self._buffers if x.is_floating_point() and x not in varying]
+                self._varying_names |= self._names(self.exchange.differing(unknown, self._step))
                 self._average_buffers(self.exchange, Purpose.ROUND)
             self._average_state(self.exchange, replica)
 
     def finalize(self) -> None:
         """Leave the mean on all ranks."""
-        if self._own is None and not self.is_closed and not self._weights_differ:
-            self._compare_places()
+        self.swap_in_finally()
         super().finalize()
         for replica in self.replicas:
             replica.share()
+
+    def swap_in_finally(self) -> None:
+        """Put the mean in place, once all ranks have reached the end."""
+        if self._own is None and not self.is_closed and not self._weights_differ:
+            self._compare_places()
+        super().swap_in_finally()
+
+    def _weights(self) -> list[Tensor]:
+        return [*self._parameters, *(() if self.buffer_policy == "local" else self._buffers)]
 
     def _compare_places(self) -> None:
         """Find out a rank that ends with equal weights while others go on; the mean itself is not used."""
@@ -253,9 +358,9 @@ class MeanModel(CommonModel):
 
     def _load(self) -> None:
         for replica in self.replicas:
-            self._back_up([*replica.tensors, *replica.extra_tensors])
             source = self.model_to_average(replica)
             if source is not None or not replica.is_shared:
+                self._back_up(replica.flat.tensors, replica.flat.views)
                 self._average(self.exchange, replica, source, Purpose.CONSENSUS)
         if self.exchange is None:
             return
@@ -263,7 +368,7 @@ class MeanModel(CommonModel):
         compared = self._presumed_constant()
         differing = set(self.exchange.differing(compared, self._step))
         self.identical = [tensor for tensor in compared if tensor not in differing]
-        self._varying |= differing.intersection(self._buffers)
+        self._varying_names |= self._names(list(differing))
         self._average_buffers(self.exchange, Purpose.CONSENSUS)
         params = [p for p in self._parameters if p in differing and real(p).is_floating_point()]
         self._back_up(params)
@@ -287,7 +392,8 @@ class MeanModel(CommonModel):
         return moved
 
     def _average_buffers(self, exchange: Collectives, purpose: Purpose) -> None:
-        buffers = [x for x in self._buffers if x in self._varying and x.is_floating_point()]
+        varying = self._varying
+        buffers = [x for x in self._buffers if x in varying and x.is_floating_point()]
         self._back_up(buffers)
         if self.buffer_policy == "local":
             return
@@ -336,21 +442,25 @@ class AgreedBuffers(CommonModel):
 
     Args:
         exchange: Connects the ranks; ``None`` on one rank, where nothing happens.
-        buffers: Buffers of the module by name.
+        buffers: Returns the buffers of the module by name.
         rule: How floating-point buffers are combined; of others the most frequent value is taken.
         step: Returns the optimizer steps so far.
+        parameters: Parameters of the module.
     """
+
+    exchange: AllToAll | None
 
     def __init__(
         self,
         exchange: AllToAll | None,
-        buffers: Mapping[str, Tensor],
+        buffers: Callable[[], Mapping[str, Tensor]],
         rule: BufferRule,
         step: Callable[[], int],
+        parameters: Sequence[Tensor],
     ) -> None:
         super().__init__()
-        self.exchange, self.rule, self.step = exchange, rule, step
-        self.buffers = dict(buffers)
+        self.exchange, self.rule, self.step, self.parameters = exchange, rule, step, parameters
+        self.buffers, self._has_buffers = buffers, bool(buffers())
         self._is_diverged = False
 
     @property
@@ -360,14 +470,28 @@ class AgreedBuffers(CommonModel):
 
     def mark_diverged(self) -> None:
         """Expect buffers to differ, if there are any that are combined."""
-        self._is_diverged = bool(self.buffers) and self.rule != "local"
+        self._is_diverged = self._has_buffers and self.rule != "local"
         self.identical = []
 
     def _load(self) -> None:
-        agreed = self.agree(list(self.buffers.values()))
-        self.identical = [buffer for buffer in self.buffers.values() if buffer not in agreed]
-        self._back_up(list(agreed))
+        buffers = list(self.buffers().values())
+        agreed = self.agree(buffers)
+        self.identical = [buffer for buffer in buffers if buffer not in agreed]
+        self._back_up(list(agreed), list(agreed.values()))
         copy_all_(list(agreed), list(agreed.values()))
+
+    def _weights(self) -> list[Tensor]:
+        return list(self.parameters)
+
+    @property
+    def _step(self) -> int:
+        return self.step()
+
+    def _combine_edits(self) -> dict[Tensor, Tensor]:
+        agreed = self.agree(list(self.buffers().values())) if self.is_diverged else {}
+        edited = {buffer: buffer.clone() for buffer in agreed}
+        copy_all_(list(agreed), list(agreed.values()))
+        return edited | super()._combine_edits()
 
     def agree(self, tensors: Sequence[Tensor]) -> dict[Tensor, Tensor]:
         """Return the combined value of each tensor that differs between ranks; the others are not sent."""

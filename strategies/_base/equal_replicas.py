@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from abc import ABC
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from lightning.pytorch import Trainer
 from lightning.pytorch.strategies import Strategy
 from lightning.pytorch.trainer.states import TrainerFn
-from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_sgd._inputs.validation import expect_one_of
@@ -18,6 +18,7 @@ from lightning_sgd.strategies._base.agreement import agree_on_weights
 from lightning_sgd.strategies._base.checkpoints import contents
 from lightning_sgd.strategies._base.checkpoints.saved_weights import SavedWeights
 from lightning_sgd.strategies._base.common_model import AgreedBuffers, BufferRule
+from lightning_sgd.strategies._base.hook_edits import FollowedBuffers
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.unwrapped import UnwrappedStrategy
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
@@ -84,12 +85,10 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
 
     def make_common_model(self) -> AgreedBuffers:
         """Create the buffers on which all ranks agree; weights are equal anyway."""
+        buffers, params = FollowedBuffers(self._module), list(self._module.parameters())
         return AgreedBuffers(
-            self.exchange, self._named_buffers(), self.buffer_rule, lambda: self._num_steps
+            self.exchange, buffers, self.buffer_rule, lambda: self._num_steps, params
         )
-
-    def _named_buffers(self) -> dict[str, Tensor]:
-        return dict(self._module.named_buffers())
 
     # Training.
 
@@ -113,21 +112,24 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
         if self.can_exchange and self.exchange is not None:
             agree_on_weights(self.exchange, self._module, self.equal_optimizers, self._num_steps)
 
-    def on_validation_start(self) -> None:
-        """Validate the same weights and buffers on all ranks."""
+    @contextmanager
+    def _paused(self) -> Iterator[None]:
         self.agree()
-        super().on_validation_start()
+        yield
+
+    def _finish_training(self) -> None:
+        self.agree()
 
     def finalize(self) -> None:
         """Leave the same weights and buffers on every rank."""
-        self.agree()
+        if not self._evaluation.is_active:  # else they were compared before the hooks
+            self.agree()
         super().finalize()
 
     # Checkpoints.
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Return weights and agreed buffers; all ranks must call this together."""
-        self.agree()
         state = super().lightning_module_state_dict()
         if self.can_exchange:
             # The stored format is a plain dictionary, whether or not a buffer differs.
@@ -146,7 +148,7 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
     ) -> Mapping[str, Any]:
         """Replace the buffers of a state dictionary by agreed ones; weights are equal on all ranks."""
         common = self.common_model
-        names = [] if common is None else [name for name in common.buffers if name in state]
+        names = [] if common is None else [name for name in common.buffers() if name in state]
         if common is None or not names:
             return state
         agreed = common.agree([state[name] for name in names])

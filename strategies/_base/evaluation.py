@@ -1,41 +1,155 @@
-"""Show the common model to validation and checkpoints."""
+"""Show the common model to the hooks of validation, checkpoints and the end of training."""
 
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
+from lightning.pytorch import Trainer
 from torch.nn import Module
 
+from lightning_sgd._lightning.checkpoints import wrap_dump_checkpoint
+from lightning_sgd._lightning.patches import Patches
+from lightning_sgd.functional.distributed.traffic import Traffic
+from lightning_sgd.strategies._base.checkpoints.contents import Checkpoint
 from lightning_sgd.strategies._base.checkpoints.saved_weights import SavedWeights
+from lightning_sgd.strategies._base.checkpoints.trees import map_leaves
+from lightning_sgd.strategies._base.common_model import CommonModel
 from lightning_sgd.strategies._base.method import Method
 from lightning_sgd.strategies._base.replica_layout import ReplicaLayout
 
 
 class Evaluation:
-    """Swaps the common model of a method in and out."""
+    """Keeps the common model in place from the first hook of such a phase to the last.
+
+    Lightning calls a strategy's hooks after those of the user, at both ends of a phase, so swaps in the two would not
+    nest. The phases are wrapped instead.
+
+    Args:
+        method: Provides the common model.
+        layout: Reshards the module.
+    """
 
     def __init__(self, method: Method, layout: ReplicaLayout) -> None:
         self.method, self.layout = method, layout
+        self.is_active = False
+        self._patches, self._final_traffic = Patches(), Traffic()
+
+    def attach(self, trainer: Trainer) -> None:
+        """Wrap the phases of a training."""
+        self.detach()
+        self._module, loop = trainer.lightning_module, trainer.fit_loop.epoch_loop.val_loop
+        self._patches.wrap(loop, "run", self._validate)
+        self._patches.wrap(loop, "on_run_start", self._run_start_hooks)
+        self._patches.wrap(loop, "on_run_end", self._run_end_hooks)
+        self._patches.wrap(trainer.fit_loop, "on_run_end", self._end_training)
+        wrap_dump_checkpoint(self._patches, trainer, self._dump)
+
+    def detach(self) -> None:
+        """Restore Lightning's methods."""
+        self._patches.remove()
+
+    def count_final_average(self) -> None:
+        """Add its traffic, after the hooks of the end of training."""
+        if (traffic := self.method.traffic) is not None:
+            _add(traffic, self._final_traffic)
 
     def swap(self, module: Module, *, to_common: bool) -> None:
-        """Put the common model in place, or this rank's own."""
+        """Put the common model in place, or this rank's own, for a caller outside of the wrapped phases."""
         self.layout.reshard(module)
-        if (common := self.method.common_model) is not None:
-            common.swap_in() if to_common else common.swap_out()
+        if self.is_active or (common := self.method.common_model) is None:
+            return
+        if not to_common:
+            common.swap_out()
+        elif self.method._validates_common_model:
+            with self.method._paused():
+                common.swap_in()
 
-    def common_state(self, module: Module, *, has_failed: bool) -> dict[str, Any]:
+    def common_state(self, module: Module) -> dict[str, Any]:
         """Return the state dictionary of the common model; after a failure, that of this rank."""
         self.layout.reshard(module)
-        if (common := self.method.common_model) is None or has_failed:
+        if (common := self.method.common_model) is None or self.method._has_failed:
             return module.state_dict()
-        with common.swapped_in():
+        with nullcontext() if self.is_active else self.method._paused(), common.swapped_in():
             return common.snapshot(module.state_dict())
 
     def own_state(
-        self, module: Module, checkpoint: dict[str, Any], written: SavedWeights
-    ) -> dict[str, Any]:
+        self, module: Module, checkpoint: Checkpoint, written: SavedWeights
+    ) -> Checkpoint:
         """Return a checkpoint with this rank's own weights in place of the ``written`` common ones."""
-        common, own = self.method.common_model, {}
-        assert common is not None
-        if common.is_diverged:
-            with common.own():
+        common, own = self._common, {}
+        if common.is_diverged or self.is_active:
+            # The optimizer's state may belong to the edited weights. A hook that replaces them has undone its edits.
+            with common.own(keeps_edits=written.is_intact and not self.method._has_failed):
                 own = common.snapshot(module.state_dict())
         return written.for_rank(checkpoint, own, common.identical)
+
+    @property
+    def _common(self) -> CommonModel:
+        assert self.method.common_model is not None
+        return self.method.common_model
+
+    @contextmanager
+    def _active(self) -> Iterator[None]:
+        self.layout.reshard(self._module)
+        self.is_active = True
+        try:
+            yield
+        finally:
+            self.is_active = False
+
+    def _validate(self, original: Callable[[], Any]) -> Any:
+        # After an exception the strategy swaps out, once the callbacks have undone their own swaps.
+        with self.method._paused(), self._active():
+            if self.method._validates_common_model:
+                self._common.swap_in()
+                self._common.watch_edits()
+            results = original()
+            self.layout.reshard(self._module)
+            self._common.swap_out(keeps_edits=True)
+        return results
+
+    def _run_start_hooks(self, original: Callable[[], None]) -> None:
+        original()
+        self._common.combine_edits()
+
+    def _run_end_hooks(self, original: Callable[[], Any]) -> Any:
+        self.layout.reshard(self._module)
+        self._common.restore_edits()
+        return original()
+
+    def _end_training(self, original: Callable[[], None]) -> None:
+        traffic = self.method.traffic or Traffic()
+        before = traffic - Traffic()
+        with self._active():
+            self.method._finish_training()
+            self._common.swap_in_finally()
+            self._common.watch_edits()
+            # The final average belongs to no step, so monitors must not see it in their last interval.
+            self._final_traffic = traffic - before
+            _add(traffic, before - traffic)
+            original()
+
+    def _dump(self, original: Callable[..., Checkpoint], *args: Any, **kwargs: Any) -> Checkpoint:
+        if self.method._has_failed:
+            return original(*args, **kwargs)
+        common = self._common
+        if self.is_active:
+            self.layout.reshard(self._module)
+            with common.swapped_in(), common.edits_combined():
+                return self._detached(original(*args, **kwargs))
+        with self.method._paused(), self._active(), common.swapped_in(keeps_edits=True):
+            return self._detached(original(*args, **kwargs))
+
+    def _detached(self, checkpoint: Checkpoint) -> Checkpoint:
+        """Copy the weights that hooks have added, before they are swapped out."""
+        copy = self._common.copier()
+        detached: Checkpoint = map_leaves(
+            lambda place, leaf: leaf if place[0] == "optimizer_states" else copy(leaf), checkpoint
+        )
+        return detached
+
+
+def _add(traffic: Traffic, more: Traffic) -> None:
+    traffic.num_bytes += more.num_bytes
+    traffic.num_messages += more.num_messages
+    traffic.seconds += more.seconds

@@ -24,6 +24,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
 from typing import Any, ClassVar
 
@@ -91,6 +92,11 @@ class Method(ABC):
         return 1 if self.exchange is None else self.exchange.num_ranks
 
     @property
+    @abstractmethod
+    def _has_failed(self) -> bool:
+        """Whether a rank has failed, so that nothing can be exchanged."""
+
+    @property
     def _num_steps(self) -> int:
         return self.replicas[0].num_steps if self.replicas else 0
 
@@ -121,6 +127,18 @@ class Method(ABC):
     @abstractmethod
     def after_step(self, replica: Replica) -> None:
         """Communicate, or not, after an optimizer step of this rank; counts include this step."""
+
+    @property
+    def _validates_common_model(self) -> bool:
+        """Whether validation uses the common model, rather than each rank's own."""
+        return True
+
+    def _paused(self) -> AbstractContextManager[None]:
+        """Prepare all ranks for hooks that read and swap the weights: those of a validation or checkpoint."""
+        return nullcontext()
+
+    def _finish_training(self) -> None:
+        """Prepare all ranks for the hooks of the end of training."""
 
     def mark_diverged(self) -> None:
         """Expect ranks to differ from now on."""

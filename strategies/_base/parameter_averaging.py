@@ -21,12 +21,12 @@ from lightning_sgd.strategies._base.common_model import (
     MeanModel,
     OptimizerStatePolicy,
 )
+from lightning_sgd.strategies._base.hook_edits import FollowedBuffers
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.replica_layout import refuse_other_shards
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod, UnwrappedStrategy
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.replica_groups import Counterparts, ReplicaGroup
-from lightning_sgd.strategies._comm.roll_call import RollCall
 from lightning_sgd.strategies._comm.round_means import CompressedMean, ExactMean
 
 if TYPE_CHECKING:
@@ -50,7 +50,6 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     common_model: MeanModel | None
     compression: Compression | None = None
     warmup_steps = 0
-    _roll_call: RollCall | None = None
     _takes_shards = True
 
     against_sync_batchnorm = (
@@ -95,7 +94,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             self.exchange,
             self.optimizers,
             list(self._module.parameters()),
-            list(self._module.buffers()),
+            FollowedBuffers(self._module),
             self.model_to_average,
             self.buffer_policy,
             self.state_policy,
@@ -168,12 +167,13 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     def begin(self) -> None:
         """Reset everything for a new run."""
         super().begin()
-        if self.exchange is not None and self._timeout is not None:
-            self._roll_call = self.exchange.make_roll_call(self._timeout)
+        if self.exchange is not None and self.common_model is not None and self._timeout:
+            self.common_model.roll_call = self.exchange.make_roll_call(self._timeout)
 
     def teardown(self) -> None:
         """Free the buffers, and release the store of the process group."""
-        self._roll_call = None
+        if self.common_model is not None:
+            self.common_model.roll_call = None
         super().teardown()
 
     def _update_replica(self, replica: Replica) -> None:
@@ -182,12 +182,12 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         replica.update()
         if self._layout.is_sharded and replica.tensors is not before:
             refuse_other_shards(self._module, self._layout.mesh, type(self).__name__)
-        if self._roll_call is None or self.common_model is None:
+        if self.common_model is None or (roll_call := self.common_model.roll_call) is None:
             return
         if replica.tensors is before:
-            self._roll_call.pass_step()
+            roll_call.pass_step()
             return
-        absent = self._roll_call.find_absent()
+        absent = roll_call.find_absent()
         got = Words(
             f"a change on rank {self.global_rank} after step {replica.num_steps}, but none on ranks {absent}"
         )

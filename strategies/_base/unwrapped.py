@@ -146,6 +146,7 @@ class UnwrappedStrategy(DDPStrategy, Method):
         trainable = [tensor for replica in self.replicas for tensor in replica.tensors]
         agreement.verify_trainable(self.exchange, module, trainable)
         self._checkpoints.restored = None
+        self._evaluation.attach(trainer)
 
     def _setup_evaluation(self, trainer: Trainer) -> None:
         if not has_shards(self._module):
@@ -264,13 +265,15 @@ class UnwrappedStrategy(DDPStrategy, Method):
         requirements.warn_of_unseen_steps(self.replicas, type(self).__name__)
         self._layout.reshard(self._module)
         self.finalize()
+        self._evaluation.count_final_average()
         if self.shared_stop is not None:
             self.shared_stop.finish()
             self.shared_stop = None
         announce(self._trainer, type(self).__name__, "end", self._conclusion())
 
     def teardown(self) -> None:
-        """Free the buffers."""
+        """Free the buffers, and restore Lightning's methods."""
+        self._evaluation.detach()
         for replica in self.replicas:
             replica.release()
         if self.lightning_module is None or not has_shards(self._module):
@@ -312,7 +315,7 @@ class UnwrappedStrategy(DDPStrategy, Method):
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Return the state dictionary of the common model; all ranks must call this together."""
-        state = self._evaluation.common_state(self._module, has_failed=self._has_failed)
+        state = self._evaluation.common_state(self._module)
         self._checkpoints.written = SavedWeights(state)
         return state
 

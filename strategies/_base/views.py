@@ -1,6 +1,6 @@
 """Tell tensors apart by their memory."""
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Any
 
 import torch
@@ -11,19 +11,23 @@ from lightning_sgd._tensors.shards import local_part
 
 def with_copies(state: dict[str, Any], tensors: Collection[Tensor]) -> dict[str, Any]:
     """Clone the entries of a state dictionary that share memory with ``tensors``; tied entries stay tied."""
-    if not tensors:
-        return state
+    copy = copier(tensors)
+    return {name: copy(entry) for name, entry in state.items()} if tensors else state
+
+
+def copier(tensors: Collection[Tensor]) -> Callable[[Any], Any]:
+    """Return a function that clones what shares memory with ``tensors``, and returns all else as it is."""
     storages = set(map(_storage_of, tensors))
     copies: dict[tuple[object, ...], Tensor] = {}
 
     def copy(entry: Any) -> Any:
-        if not is_plain(entry) or _storage_of(entry) not in storages:
+        if not storages or not is_plain(entry) or _storage_of(entry) not in storages:
             return entry
         if view_of(entry) not in copies:
             copies[view_of(entry)] = entry.detach().clone()
         return copies[view_of(entry)]
 
-    return {name: copy(entry) for name, entry in state.items()}
+    return copy
 
 
 def is_plain(entry: Any) -> bool:

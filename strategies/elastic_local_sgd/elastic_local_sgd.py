@@ -420,10 +420,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
                 "metrics do not improve. Lower `period`, or validate less often."
             )
         self._validated_rounds = rounds
-        # Before the hooks of callbacks, so that one that validates a weight average can replace these weights.
-        self._layout.reshard(self._module)
-        with self._rounds.swapped_in():
-            return original()
+        return original()
 
     def _average_finally(self) -> bool:
         """Take the final average, again if a callback has changed the weights since, and tell whether that worked."""
@@ -437,8 +434,13 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
                 return False
         return True
 
+    def _finish_training(self) -> None:
+        self._average_finally()
+
     def on_train_end(self) -> None:
         """Leave the same weights in all replicas."""
+        self._layout.reshard(self._module)
+        self._rounds.swap_out(keeps_edits=True)
         if not self._average_finally():
             self._raise_if_timed_out()
             raise SIGTERMException(EXIT_CODE)

@@ -75,7 +75,7 @@ class CommittedModel(MeanModel):
         compression: Compression | None,
         buffer_policy: BufferPolicy,
     ) -> None:
-        tensors = list(module.parameters()), list(module.buffers())
+        tensors = list(module.parameters()), lambda: dict(module.named_buffers())
         super().__init__(exchange, [optimizer], *tensors, lambda _: None, buffer_policy, "keep")
         self.link, self.module, self.replica = link, module, self.replicas[0]
         self._make_outer = make_outer
@@ -194,11 +194,11 @@ class CommittedModel(MeanModel):
 
     def _load(self) -> None:
         buffers = dict(self.module.named_buffers())
-        values = {buffers[name]: x for name, x in self._committed_buffers.items()}
+        values = {buffers[k]: x for k, x in self._committed_buffers.items() if k in buffers}
         if self._final:
             values = self._final
         shared = [x for x in self._outer.weights if x not in values]
-        self._back_up([*shared, *values])
+        self._back_up([*shared, *values], [*self._outer.whole(shared), *values.values()])
         self._put_shared(shared)
         copy_all_(list(map(elements, values)), list(values.values()))
         replaced = {*shared, *values}

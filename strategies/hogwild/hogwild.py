@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, ClassVar
@@ -21,7 +21,6 @@ from lightning_sgd._inputs.validation import (
     warn_no_effect,
     warn_outside_intended_use,
 )
-from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._lightning.plugins import requested_devices
 from lightning_sgd.functional.distributed.flat_buffers import real
 from lightning_sgd.functional.distributed.hogwild import (
@@ -170,7 +169,6 @@ class HogwildStrategy(EqualReplicasStrategy):
         self._replicas: list[Replica] = []
         self._next_look, self._threads_before = 0.0, 0
         self._nonfinite_steps: list[int] = []
-        self._patches = Patches()
 
     def describe(self) -> str:
         """Describe how the parameters are updated."""
@@ -220,6 +218,9 @@ class HogwildStrategy(EqualReplicasStrategy):
     def _share(self, exchange: Collectives) -> None:
         if self.common_model is not None and self.common_model.is_closed:
             self.common_model = self.make_common_model()  # a finder has trained before
+        assert self.common_model is not None
+        # Ranks see different iterates, so the averages that their hooks keep differ.
+        self.common_model.roll_call = exchange.make_roll_call(self._layout.timeout)
         # Not earlier: checkpoints are loaded by now, and a sanity check has its own copy.
         optimizers = self.optimizers if self.share_optimizer_state else []
         self.shared = SharedModel(exchange, self._module, optimizers, buffers=self.share_buffers)
@@ -231,12 +232,6 @@ class HogwildStrategy(EqualReplicasStrategy):
                     f"DiminishingLR has `num_processes` = {planned}, but the run has {exchange.num_ranks} "
                     f"processes: set it to {exchange.num_ranks}."
                 )
-        # Callbacks such as WeightAveraging change the weights at the end, when others may still train.
-        self._patches.wrap(self._trainer.fit_loop, "on_run_end", self._leave_and_end)
-
-    def _leave_and_end(self, end: Callable[[], None]) -> None:
-        self._leave()
-        end()
 
     def _schedules(self) -> list[DiminishingLR]:
         found = [config.scheduler for config in self._trainer.lr_scheduler_configs]
@@ -362,20 +357,18 @@ class HogwildStrategy(EqualReplicasStrategy):
         finally:
             shared.attach()
 
-    def on_validation_start(self) -> None:
-        """Validate a copy, which the training of faster ranks does not change."""
-        super().on_validation_start()
+    @contextmanager
+    def _paused(self) -> Iterator[None]:
+        """Give the hooks of each rank a copy of the weights, and continue from that of rank 0."""
+        self.agree()
+        with self.private_weights():
+            yield
+            if self.shared is not None:
+                self.agree()  # slower ranks read frozen parameters from the shared memory
+                if self.is_global_zero:
+                    self.shared.weights.publish()
         if self.shared is not None:
-            self.shared.detach()
-            self.agree()  # all have copied
-
-    def on_validation_end(self) -> None:
-        """Continue in shared memory."""
-        if self.shared is not None:
-            self.shared.attach()
-            # Slower ranks still read frozen parameters from the shared memory, and this rank may unfreeze them next.
             self.agree()
-        super().on_validation_end()
 
     def rank_state(self, checkpoint: contents.Checkpoint) -> contents.Checkpoint:
         """Return what differs from rank to rank: buffers, and optimizer states that are not shared."""
@@ -397,7 +390,7 @@ class HogwildStrategy(EqualReplicasStrategy):
         assert self._filters is not None
         self._filters.set_state(state["filters"])
 
-    def _leave(self) -> None:
+    def _finish_training(self) -> None:
         """Leave the shared memory when all updates are made, each rank with a copy of the model."""
         if self.shared is not None:
             self.agree()
@@ -407,12 +400,11 @@ class HogwildStrategy(EqualReplicasStrategy):
         if self.shared is not None:
             self._nonfinite_steps = self.shared.board.nonfinite_steps.tolist()
             self.shared.close()
-            self._patches.remove()
         self.shared = None
 
     def finalize(self) -> None:
         """Make the weights identical on all ranks, even if a callback replaced them."""
-        self._leave()
+        self._finish_training()
         if self.can_exchange and self.exchange is not None:
             mine = weights_fingerprint(self._module)
             if not self.exchange.all_equal(mine, self._num_steps):
@@ -446,7 +438,9 @@ class HogwildStrategy(EqualReplicasStrategy):
         super().close()
 
     def teardown(self) -> None:
-        """Give the threads back."""
+        """Give the threads back, and release the store of the process group."""
+        if self.common_model is not None:
+            self.common_model.roll_call = None
         if self._threads_before:
             torch.set_num_threads(self._threads_before)
         super().teardown()

@@ -121,6 +121,13 @@ class SharedTensors:
             is_frozen = all(tensor in frozen for tensor in group)
             _move(group, storage if is_frozen else storage.clone())
 
+    def publish(self) -> None:
+        """Write the changes to this rank's private tensors to the shared memory."""
+        for group, storage in zip(self._groups, self._file.map(), strict=True):
+            for tensor in group:
+                if not torch.equal(shared := view_like(tensor, storage), tensor):
+                    shared.copy_(tensor.detach())
+
     def find_replaced(self) -> int | None:
         """Return the index of a tensor whose contents were replaced instead of changed in place, if there is one."""
         if not self.is_attached:

@@ -47,6 +47,7 @@ class SharedModel:
             named += module.named_buffers()
         self.names = [name for name, tensor in named if tensor.numel()]
         weights = [tensor for _, tensor in named]
+        self._module, self._buffers = module, dict(module.named_buffers()) if buffers else {}
         states, self.initial_states = existing_states(optimizers), InitialStates(optimizers)
         self._parameters = list(module.parameters())
         self._optimizers, self._num_params = optimizers, count_params(optimizers)
@@ -82,6 +83,10 @@ class SharedModel:
             "storage."
         )
         expect(index is None, "model", "in shared memory", got, remedy)
+        now = dict(self._module.named_buffers())
+        rebound = [name for name, buffer in self._buffers.items() if now.get(name) is not buffer]
+        remedy = f"Change {rebound} in place, as in `buffer.copy_(value)`."
+        expect(not rebound, "share_buffers", "False if buffers are reassigned", True, remedy)
 
     def refuse_newcomers(self) -> None:
         """Raise if parameters joined an optimizer whose state is shared: for them each rank would have its own."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, ClassVar, Literal, TypeAlias
 
@@ -220,6 +222,10 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
             )
             self.lr_compensation = False
 
+    @property
+    def _validates_common_model(self) -> bool:
+        return self.eval_model != "local"
+
     def _reset(self) -> None:
         self._anchors: list[Anchor] = []  # by replica, then by fragment
         self._delayed: list[DelayedRounds] = []
@@ -339,17 +345,14 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
             for x, *views in zip(replica.tensors, *parts, strict=True)
         ]
 
-    def on_validation_start(self) -> None:
-        """Finish pending averages, and validate the common model unless each rank is to validate its own."""
+    @contextmanager
+    def _paused(self) -> Iterator[None]:
         self._finish_rounds()
-        if self.eval_model != "local":
-            super().on_validation_start()
+        yield
 
-    def on_train_end(self) -> None:
-        """Finish pending averages, then leave the common model on every rank."""
+    def _finish_training(self) -> None:
         # A rank that ended earlier would close the connections of the others.
         self._finish_rounds()
-        super().on_train_end()
 
     def own_metrics(self) -> dict[str, float]:
         """Return the peak of the traffic, and how far this rank's model was from the anchor at the last boundary."""

@@ -226,7 +226,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         """Create a vote for each optimizer."""
         super().begin()
         if self.num_ranks > 1:
-            refuse_leaks(self.compressor, self._named_buffers().values(), self.buffer_rule)
+            refuse_leaks(self.compressor, self._module.buffers(), self.buffer_rule)
         refuse_missing_rows(self.compressor, self.workers)
         if self.is_global_zero:
             warn_of_few_voters(self.vote_weights, self.num_ranks)

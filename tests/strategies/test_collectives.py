@@ -209,7 +209,13 @@ def test_own_weights_come_back_bit_by_bit_also_after_a_failure(tmp_path, fails):
         before = weights.clone(), statistics.clone()
         optimizer = torch.optim.SGD([weights.requires_grad_()], lr=0.1)
         ours = MeanModel(
-            exchange(), [optimizer], [], [statistics], lambda _: None, "average", "keep"
+            exchange(),
+            [optimizer],
+            [],
+            lambda: {"b": statistics},
+            lambda _: None,
+            "average",
+            "keep",
         )
         ours.replicas[0].step()
         try:
@@ -243,7 +249,7 @@ def test_buffers_that_never_change_keep_every_bit(tmp_path):
         constants[0] = rank  # or the buffer is not sent at all
         optimizer = torch.optim.SGD([weights.requires_grad_()], lr=0.1)
         ours = MeanModel(
-            exchange(), [optimizer], [], [constants], lambda _: None, "average", "keep"
+            exchange(), [optimizer], [], lambda: {"b": constants}, lambda _: None, "average", "keep"
         )
         ours.average(ours.replicas[0])
         return bool(torch.equal(constants[1:], before[1:]))

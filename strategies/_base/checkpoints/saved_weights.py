@@ -22,6 +22,11 @@ class SavedWeights:
         self.state, self._entries = state, dict(state)
         self._names = {id(x): name for name, x in state.items() if isinstance(x, Tensor)}
 
+    @property
+    def is_intact(self) -> bool:
+        """Whether no hook has overwritten an entry."""
+        return all(self.state.get(name, x) is x for name, x in self._entries.items())
+
     def substitutes(self, state: Mapping[str, Any]) -> dict[str, Tensor]:
         """Return the tensors of another model that a callback saves instead, as ``WeightAveraging`` does."""
         if state is self.state:

@@ -1,0 +1,59 @@
+"""Follow what user code does to the tensors of a module."""
+
+from collections.abc import Mapping
+
+import torch
+from torch import Tensor, nn
+
+from lightning_sgd._inputs.validation import warn_at_user_line
+from lightning_sgd.functional.distributed.flat_buffers import elements
+
+
+class FollowedBuffers:
+    """Returns the buffers of a module by name, also those that were rebound by assignment.
+
+    Ranks must exchange tensors of equal shapes, so a buffer is followed only while it keeps its shape and type.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        self.module, self._buffers = module, dict(module.named_buffers())
+        self._lost = (
+            dict(module.named_buffers(remove_duplicate=False)).keys() - self._buffers.keys()
+        )
+
+    def __call__(self) -> Mapping[str, Tensor]:
+        """Look the buffers up, and warn once of each persistent one that cannot be followed."""
+        for name, new in self.module.named_buffers(remove_duplicate=False):
+            old = self._buffers.get(name)
+            if new is old or (old is not None and (new.shape, new.dtype) == (old.shape, old.dtype)):
+                self._buffers[name] = new
+            elif name not in self._lost:
+                self._lost.add(name)
+                if name in self.module.state_dict():
+                    warn_at_user_line(
+                        f"The buffer `{name}` is new, or has changed its shape or type, so each rank keeps its own. "
+                        "To have it combined over the ranks, register it in its final shape before training."
+                    )
+        return self._buffers
+
+
+def is_unedited(tensor: Tensor, placed: Tensor) -> Tensor:
+    """Tell for each element whether it still has the value that was put in place."""
+    now = elements(tensor)
+    before = elements(placed).to(now)
+    return (now == before) | before.isnan()
+
+
+@torch.no_grad()
+def add_edit_(own: Tensor, tensor: Tensor, placed: Tensor) -> Tensor:
+    """Apply to a rank's own values the change from ``placed`` to ``tensor``; unedited ones keep every bit.
+
+    Example:
+        >>> add_edit_(torch.tensor([1.0, 2.0]), torch.tensor([3.0, 0.0]), placed=torch.tensor([3.0, 3.0]))
+        tensor([ 1., -1.])
+    """
+    mine, now = elements(own), elements(tensor)
+    if now.is_floating_point():
+        now = now + (mine - elements(placed).to(now)).nan_to_num_(0.0, 0.0, 0.0)
+    mine.copy_(mine.where(is_unedited(tensor, placed), now))
+    return own
