@@ -243,6 +243,14 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         for replica in self.replicas:
             replica.on_change.append(self._carry_over)
 
+    @property
+    def _overwrites_weights(self) -> bool:
+        return super()._overwrites_weights and self.period is not None
+
+    @property
+    def _combines_state(self) -> bool:
+        return self.state_policy != "keep" and self.make_outer is None and self.fragments == 1
+
     def _carry_over(self, replica: Replica, before: list[Tensor]) -> None:
         if self._tails:
             self._tails[replica.index].carry_over(before, replica.tensors)

@@ -22,6 +22,7 @@ from lightning_sgd.strategies._base.common_model import (
     OptimizerStatePolicy,
 )
 from lightning_sgd.strategies._base.hook_edits import FollowedBuffers
+from lightning_sgd.strategies._base.master_weights import MasterWeightCheck
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.replica_layout import refuse_other_shards
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod, UnwrappedStrategy
@@ -164,9 +165,21 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         if replica.num_steps < self.warmup_steps and self._peers is not None:
             average_gradients(self._peers, replica)
 
+    @property
+    def _overwrites_weights(self) -> bool:
+        return self.num_replicas > 1
+
+    @property
+    def _combines_state(self) -> bool:
+        """Whether a round does to the optimizer state what it does to the weights."""
+        return False
+
     def begin(self) -> None:
         """Reset everything for a new run."""
         super().begin()
+        for replica in self.replicas if self._overwrites_weights and self.is_global_zero else ():
+            check = MasterWeightCheck(type(self).__name__, combines_state=self._combines_state)
+            replica.on_step.append(check)
         if self.exchange is not None and self.common_model is not None and self._timeout:
             self.common_model.roll_call = self.exchange.make_roll_call(self._timeout)
 

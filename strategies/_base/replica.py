@@ -41,6 +41,7 @@ class Replica:
         extra_tensors: Small tensors that are exchanged together with the parameters.
         tensors: The trainable parameters as of the last step, tied ones once.
         on_change: Called with the replica and its previous parameters after these have changed.
+        on_step: Called with the replica after each step of its optimizer.
     """
 
     def __init__(self, index: int, optimizer: Optimizer) -> None:
@@ -51,6 +52,7 @@ class Replica:
         self.extra_tensors: list[Tensor] = []
         self.tensors = [param for param in self.listed if param.requires_grad]
         self.on_change: list[Callable[[Replica, list[Tensor]], None]] = []
+        self.on_step: list[Callable[[Replica], None]] = []
         self._flat: FlatBuffers | None = None
 
     @property
@@ -86,6 +88,8 @@ class Replica:
         self.num_steps += 1
         self.num_since += 1
         self.is_shared = False
+        for listener in self.on_step:
+            listener(self)
 
     def share(self) -> None:
         """Record that all ranks have the same weights."""

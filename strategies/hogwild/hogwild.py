@@ -33,6 +33,7 @@ from lightning_sgd.lr_schedulers.diminishing import DiminishingLR
 from lightning_sgd.strategies._base.agreement import broadcast_weights, verify_trainable
 from lightning_sgd.strategies._base.checkpoints import contents
 from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
+from lightning_sgd.strategies._base.master_weights import MasterWeightCheck
 from lightning_sgd.strategies._base.preemption import SharedStop
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.unwrapped import StartMethod
@@ -203,6 +204,11 @@ class HogwildStrategy(EqualReplicasStrategy):
         self._replicas = [SmallReplica(i, optimizer) for i, optimizer in enumerate(self.optimizers)]
         self._filters = torch.Generator().manual_seed(torch.initial_seed() + self.global_rank)
         super().begin()
+        for replica in self._replicas if self.exchange and self.is_global_zero else ():
+            check = MasterWeightCheck(
+                type(self).__name__, combines_state=self.share_optimizer_state
+            )
+            replica.on_step.append(check)
 
     @property
     def replicas(self) -> list[Replica]:
