@@ -17,6 +17,7 @@ from lightning_sgd._inputs.validation import (
     expect_whole,
 )
 from lightning_sgd._run.tail_start import expect_tail_start, num_steps_before_tail
+from lightning_sgd.functional.distributed.flat_buffers import elements
 from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
 from lightning_sgd.functional.distributed.outer_optimizer import (
     MakeOptimizer,
@@ -290,8 +291,13 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
 
     def model_to_average(self, replica: Replica) -> list[Tensor] | None:
         """Return the mean of this rank's models since the tail began."""
-        is_in_tail = self.average_of == "tail" and replica.num_steps > self._first_step_of_tail
-        return self._tail(replica).values if is_in_tail else None
+        if self.average_of != "tail" or replica.num_steps <= self._first_step_of_tail:
+            return None
+        means = self._tail(replica).values
+        for mean, weight in zip(map(elements, means), map(elements, replica.tensors), strict=True):
+            # The running mean of a constant infinite entry is NaN.
+            mean.copy_(mean.where(~weight.isinf(), weight.detach()))
+        return means
 
     def own_metrics(self) -> dict[str, float]:
         """Return the peak bytes sent in one step since the last logged step."""

@@ -159,11 +159,13 @@ def _own_parser() -> argparse.ArgumentParser:
 
 def _add_export(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    text = "a folder saved with save_distributed_checkpoint; no code in it is executed"
+    text = "a folder saved with save_distributed_checkpoint; by default no code in it is executed"
     add("checkpoint", metavar="CHECKPOINT", help=text)
     add("file", metavar="FILE", help="the Lightning checkpoint to write")
     text = "omit the optimizer states, which only resuming needs"
     add("--no-optimizer", action="store_false", dest="optimizer_states", help=text)
+    text = "read any object, such as a NumPy scalar; this runs the code in CHECKPOINT"
+    add("--no-weights-only", action="store_false", dest="weights_only", help=text)
     parser.set_defaults(run=_export)
 
 
@@ -231,10 +233,10 @@ def _inspect(file: str) -> None:
     inspect(file)
 
 
-def _export(checkpoint: str, file: str, optimizer_states: bool) -> None:
+def _export(checkpoint: str, file: str, optimizer_states: bool, weights_only: bool) -> None:
     from lightning_sgd.cli.export import export
 
-    export(checkpoint, file, optimizer_states)
+    export(checkpoint, file, optimizer_states, weights_only)
 
 
 def _scan(config: str, ckpt_path: str, reference: list[str]) -> None:

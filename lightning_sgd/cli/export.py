@@ -10,16 +10,22 @@ from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.strategies import export_checkpoint
 
 
-def export(checkpoint: str, file: str, optimizer_states: bool) -> None:
+def export(checkpoint: str, file: str, optimizer_states: bool, weights_only: bool = True) -> None:
     """Call :func:`~lightning_sgd.export_checkpoint`, and report its errors in one line."""
     try:
-        export_checkpoint(checkpoint, file, optimizer_states=optimizer_states)
+        export_checkpoint(
+            checkpoint, file, optimizer_states=optimizer_states, weights_only=weights_only
+        )
     except ValueError as error:
-        raise UsageError(str(error).replace("`ckpt_path`", "CHECKPOINT")) from error
+        message = str(error).replace("`weights_only=False`", "--no-weights-only")
+        raise UsageError(message.replace("`ckpt_path`", "CHECKPOINT")) from error
     except UnpicklingError as error:
-        raise UsageError(f"'{checkpoint}' would run code when loaded: nothing was run") from error
+        cause = (
+            "would run code when loaded: nothing was run; if you trust it, add --no-weights-only"
+        )
+        raise UsageError(f"'{checkpoint}' {cause}") from error
     # torch reports a full disk as a RuntimeError.
     except (OSError, RuntimeError) as error:
-        cause = getattr(error, "strerror", None) or error
-        raise UsageError(f"cannot write '{file}': {cause}") from error
+        reason = getattr(error, "strerror", None) or error
+        raise UsageError(f"cannot write '{file}': {reason}") from error
     sys.stdout.write(f"Wrote {printable(file)}\n")

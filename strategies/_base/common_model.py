@@ -29,7 +29,10 @@ OptimizerStatePolicy: TypeAlias = Literal["keep", "reset", "average"]
 BufferRule: TypeAlias = Literal["median", "mean", "rank0", "local"]
 
 RULES: Mapping[str, Callable[[Tensor], Tensor]] = {
-    "median": finite_median,
+    # An entry without any finite value, such as a mask's, keeps its infinity.
+    "median": lambda rows: finite_median(rows).where(
+        rows.isfinite().any(0), rows.nanmedian(0).values
+    ),
     "mean": lambda rows: rows.mean(dim=0),
     "rank0": lambda rows: rows[0],
 }

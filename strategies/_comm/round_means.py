@@ -9,7 +9,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
+from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, difference
 from lightning_sgd.functional.distributed.quantization import (
     BLOCK,
     Compression,
@@ -116,8 +116,8 @@ class CompressedMean(ExactMean):
     @torch.no_grad()
     def start(self, flat: FlatBuffers, origin: Sequence[Tensor], step: int) -> None:
         """Quantize the displacement, and start averaging it."""
-        if flat.views:
-            torch._foreach_sub_(flat.views, list(origin))
+        for view, begin in zip(flat.views, origin, strict=True):
+            view.copy_(difference(view, begin))
         peers, pending = self.peers, []
         for index, buffer in enumerate(flat.buffers):
             per_rank = -(-peers.slices.length(buffer) // (peers.num_ranks * BLOCK))

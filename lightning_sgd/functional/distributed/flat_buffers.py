@@ -97,9 +97,19 @@ def distance(tensors: Sequence[Tensor], others: Sequence[Tensor]) -> Tensor:
     """
     pairs = zip(tensors, others, strict=False)
     # A norm of norms: the difference of two whole models is never in memory at once.
-    norms = [torch.linalg.vector_norm(elements(x) - elements(y)) for x, y in pairs]
+    norms = [torch.linalg.vector_norm(difference(elements(x), elements(y))) for x, y in pairs]
     total: Tensor = torch.linalg.vector_norm(torch.stack(norms) if norms else torch.zeros(1))
     return total
+
+
+def difference(tensor: Tensor, other: Tensor) -> Tensor:
+    """Subtract two weights; an infinite entry that both share has not moved.
+
+    Example:
+        >>> difference(torch.tensor([3.0, -torch.inf]), torch.tensor([1.0, -torch.inf]))
+        tensor([2., 0.])
+    """
+    return (tensor - other).masked_fill_(tensor == other, 0)
 
 
 def unique(tensors: Sequence[Tensor]) -> list[Tensor]:

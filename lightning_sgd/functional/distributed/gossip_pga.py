@@ -27,6 +27,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import expect
+from lightning_sgd.functional.distributed.flat_buffers import difference
 
 
 @torch.no_grad()
@@ -49,7 +50,7 @@ def weighted_differences(
     for tensor, weight in zip(received, weights, strict=True):
         # Of what was sent, not of the own model before rounding: only then do the differences of two ranks cancel in
         # the mean.
-        total.add_(tensor.to(dtype) - sent.to(dtype), alpha=weight)
+        total.add_(difference(tensor.to(dtype), sent.to(dtype)), alpha=weight)
     return total
 
 

@@ -24,7 +24,12 @@ from torch.optim import Optimizer
 
 from lightning_sgd._inputs.validation import Words, expect, expect_one_of, is_finite_at_least
 from lightning_sgd._tensors.shards import LocalRows, first_row, is_sharded, rows_of
-from lightning_sgd.functional.distributed.flat_buffers import elements, real, same_tensors
+from lightning_sgd.functional.distributed.flat_buffers import (
+    difference,
+    elements,
+    real,
+    same_tensors,
+)
 from lightning_sgd.functional.precision import accumulation_dtype
 
 OuterOptimizerName: TypeAlias = Literal["average", "nesterov", "adam"]
@@ -222,7 +227,7 @@ class OuterOptimizer:
         for tensor, weight, mean in zip(tensors, weights, means, strict=True):
             # Parameters of 16 bits began at rounded weights; what rounding did to them is no displacement.
             begin = weight.to(elements(tensor).dtype).to(weight.dtype)
-            weight.grad = begin - mean
+            weight.grad = difference(begin, mean)
         # Optimizers skip weights without a gradient, which are those of the other fragments.
         self.optimizer.step()
         self.optimizer.zero_grad()

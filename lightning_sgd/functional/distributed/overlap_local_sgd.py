@@ -34,6 +34,8 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from lightning_sgd.functional.distributed.flat_buffers import difference
+
 
 @torch.no_grad()
 def pull_back_(model: Tensor, anchor: Tensor, pullback: float) -> None:
@@ -50,8 +52,9 @@ def pull_back_(model: Tensor, anchor: Tensor, pullback: float) -> None:
         >>> model
         tensor([0.2500, 0.5000])
     """
-    # A model that equals the anchor stays bitwise identical.
-    model.lerp_(anchor.expand_as(model), pullback)
+    # A model that equals the anchor stays bitwise identical, also where both are infinite.
+    is_there = model == anchor
+    torch.where(is_there, anchor, model.lerp_(anchor.expand_as(model), pullback), out=model)
 
 
 @torch.no_grad()
@@ -74,7 +77,7 @@ def move_anchor_(anchor: Tensor, velocity: Tensor, mean: Tensor, momentum: float
     """
     # The same on all ranks, because anchor and mean are. The authors keep a velocity on each rank and average the
     # anchors, which is the same by linearity.
-    velocity.mul_(momentum).add_(mean).sub_(anchor)
+    velocity.mul_(momentum).add_(mean).sub_(anchor).masked_fill_(anchor.isinf(), 0)
     anchor.add_(velocity)
 
 
@@ -94,7 +97,7 @@ def continue_from_(model: Tensor, begun: Tensor, weights: Tensor) -> None:
         tensor([4.5000])
     """
     # The difference first: without steps meanwhile, the model is bitwise identical to the shared weights.
-    model.copy_(model.to(begun.dtype).sub(begun).add_(weights))
+    model.copy_(difference(model.to(begun.dtype), begun).add_(weights))
 
 
 def effective_step(pullback: float, momentum: float) -> float:

@@ -10,6 +10,7 @@ Every part holds full tensors. The ranks of a replica refer to the same objects,
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from itertools import starmap
 from typing import Any, NamedTuple, TypeAlias
 
 from lightning.pytorch.utilities import rank_zero_warn
@@ -24,6 +25,16 @@ from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 KEY = "lightning_sgd"
 VERSION = 1
 SAME_ON_ALL_RANKS = ("epoch", "global_step", "pytorch-lightning_version")
+
+LINEAR_STATE = {
+    *("momentum_buffer", "exp_avg", "exp_avg_sq", "square_avg", "grad_avg", "acc_delta", "sum"),
+    *("mu_product", "ax", "eta", "mu", "row_var", "col_var", "variance", "second_moment", "anchor"),
+}
+"""Entries of torch's and our optimizers that are weighted sums, unlike maxima, eigenbases or quantization scales."""
+
+STATES_OF_RANK_ZERO = (
+    "the optimizer states of rank 0, which are not known to be linear and so are not averaged"
+)
 
 Checkpoint: TypeAlias = dict[str, Any]
 
@@ -180,7 +191,9 @@ def for_rank(
     else:
         why = _describe_difference(checkpoint, num_ranks, layout)
         state = {**_shared(parts[0][KEY]), **_same_on_all(checkpoint)}
-    if any("optimizer_states" in part for part in parts):
+    if not can_average_optimizers(checkpoint):
+        start = f"the mean of their weights, and {STATES_OF_RANK_ZERO}"
+    elif any("optimizer_states" in part for part in parts):
         start = "the mean of their weights and of their optimizer states"
     else:  # all ranks had the same weights and optimizer states
         start = (
@@ -215,12 +228,32 @@ def mean_model(checkpoint: Checkpoint) -> Checkpoint:
     parts = checkpoint[KEY]["ranks"] if KEY in checkpoint else []
     mean = {key: value for key, value in checkpoint.items() if key != KEY}
     if states := [part["optimizer_states"] for part in parts if "optimizer_states" in part]:
-        mean["optimizer_states"] = mean_of_states(states)
+        is_linear = can_average_optimizers(checkpoint)
+        mean["optimizer_states"] = mean_of_states(states) if is_linear else states[0]
     for key, state in checkpoint.get("callbacks", {}).items():
         if parts and isinstance(state, Mapping) and state.get("has_diverged") is True:
             states = [part.get("callbacks", {}).get(key, state) for part in parts]
             mean["callbacks"] = {**mean["callbacks"], key: mean_of_states(states)}
     return mean
+
+
+def can_average_optimizers(checkpoint: Checkpoint) -> bool:
+    """Tell whether the optimizer states of the replicas, if there are several, are known to be linear."""
+    parts = checkpoint[KEY]["ranks"] if KEY in checkpoint else []
+    if not parts or len(parts) <= _layout_of(checkpoint).ranks_per_replica:
+        return True
+    optimizers = [each for part in parts for each in part.get("optimizer_states", ())]
+    states = [state for each in optimizers for state in each.get("state", {}).values()]
+    return all(each.keys() <= {"state", "param_groups"} for each in optimizers) and all(
+        isinstance(state, Mapping) and all(starmap(_is_linear, state.items())) for state in states
+    )
+
+
+def _is_linear(key: str, value: Any) -> bool:
+    if type(value) is not Tensor and not isinstance(value, Deferred):
+        return value is None or isinstance(value, int) or key == "step"
+    is_unquantized = value.dtype.is_floating_point and value.dtype.itemsize > 1
+    return key == "step" or (key in LINEAR_STATE and is_unquantized)
 
 
 def _merged(checkpoint: Checkpoint, part: Checkpoint) -> Checkpoint:

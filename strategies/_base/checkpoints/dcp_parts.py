@@ -22,6 +22,7 @@ from lightning_sgd._system.files import Archive, Window
 from lightning_sgd.strategies._base.checkpoints.deferred import Deferred
 from lightning_sgd.strategies._base.checkpoints.trees import Place, filled, map_leaves
 from lightning_sgd.strategies._base.views import view_of
+from lightning_sgd.strategies._comm.objects import HARMLESS
 
 METADATA, STRUCTURE = ".metadata", "structure"
 
@@ -122,13 +123,15 @@ class PartReader:
                     self.reject(name, "is damaged")
             window.seek(0)
             try:
-                return torch.load(window, map_location="cpu", weights_only=weights_only)
+                with torch.serialization.safe_globals(HARMLESS):
+                    return torch.load(window, map_location="cpu", weights_only=weights_only)
             except pickle.UnpicklingError as error:
                 window.seek(0)
                 names = torch.serialization.get_unsafe_globals_in_checkpoint(window)
                 raise _UnsafeError(
                     f"holds {', '.join(names)[:200] or 'an object'} and cannot be loaded safely",
-                    "If you trust the checkpoint, allow that with `torch.serialization.add_safe_globals`.",
+                    "If you trust the checkpoint, allow that with `torch.serialization.add_safe_globals`, or pass "
+                    "`weights_only=False`.",
                 ) from error
 
     def reject(

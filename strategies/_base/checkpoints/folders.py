@@ -20,6 +20,7 @@ from lightning_sgd._run.manifest import MANIFEST, PARTS, Manifest
 from lightning_sgd._system.files import flush
 from lightning_sgd.strategies._base.checkpoints.contents import KEY, Checkpoint, Layout, with_ranks
 from lightning_sgd.strategies._base.checkpoints.dcp_parts import METADATA, PartReader, write_part
+from lightning_sgd.strategies._base.checkpoints.foreign_objects import with_objects
 from lightning_sgd.strategies._base.checkpoints.pieces import Piece, assemble, sharded_places
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 
@@ -156,8 +157,9 @@ class FolderReader:
         parts = [part for _, of_replica in assembled for part in of_replica]
         if parts[0] is None:  # only weights were saved
             return common
+        parts = [with_objects(part, parts[0]) for part in parts]
         if rank is not None:
-            parts = [assembled[-1][1][rank % size]] * count
+            parts = [parts[rank % size - len(replicas[-1])]] * count
         places = sharded_places([piece for pieces in replicas for piece in pieces])
         shared = common.pop(KEY)["shared"]
         return with_ranks(common, parts, self.manifest.num_ranks, shared, self.layout, places)

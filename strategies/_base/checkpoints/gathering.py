@@ -11,6 +11,7 @@ from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor
 
 from lightning_sgd.strategies._base.checkpoints.contents import KEY, Checkpoint, Layout, with_ranks
+from lightning_sgd.strategies._base.checkpoints.foreign_objects import with_objects
 from lightning_sgd.strategies._base.checkpoints.pieces import (
     COMMON,
     PART,
@@ -66,6 +67,7 @@ def gathered(
         good += members
     if piece[PART] is not None:
         shared = move_data_to_device(common[KEY]["shared"], CPU)
+        parts = [with_objects(part, parts[0]) for part in parts]
         common = with_ranks(common, parts, num_ranks, shared, layout, sharded_places(good))
     checkpoint: Checkpoint = in_memory(common) if layout.is_sharded else common
     return checkpoint

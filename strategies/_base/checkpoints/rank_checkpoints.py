@@ -33,6 +33,7 @@ from lightning_sgd.strategies._base.checkpoints.files import (
     written_beside,
 )
 from lightning_sgd.strategies._base.checkpoints.folders import FolderReader, FolderWriter
+from lightning_sgd.strategies._base.checkpoints.foreign_objects import without_objects
 from lightning_sgd.strategies._base.checkpoints.gathering import gathered
 from lightning_sgd.strategies._base.checkpoints.pieces import COMMON, Piece, make_piece
 from lightning_sgd.strategies._base.checkpoints.placement import placed
@@ -159,7 +160,10 @@ class RankCheckpoints:
         if rank.exchange and (substitutes := self.written.substitutes(common["state_dict"])):
             average = method.average_over_ranks(substitutes, rank.exchange)
             common["state_dict"] = {**common["state_dict"], **average}
-        return common, contents.rank_part(mine, state)
+        part, is_folder = contents.rank_part(mine, state), method.save_distributed_checkpoint
+        if rank.exchange:
+            part = without_objects(part, rank.exchange, method._num_steps, is_folder=is_folder)
+        return common, part
 
     # Loading.
 

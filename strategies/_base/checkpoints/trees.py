@@ -10,17 +10,22 @@ Place: TypeAlias = tuple[Hashable, ...]
 """The keys and indices that lead to a leaf."""
 
 
-def map_leaves(function: Callable[[Place, Any], Any], tree: Any, place: Place = ()) -> Any:
+def map_leaves(
+    function: Callable[[Place, Any], Any],
+    tree: Any,
+    place: Place = (),
+    is_leaf: Callable[[Any], bool] | None = None,
+) -> Any:
     """Apply ``function(place, leaf)`` in dictionaries, lists and tuples; only changed containers are copied.
 
     Example:
         >>> map_leaves(lambda place, leaf: place, {"a": [1, 2]})
         {'a': [('a', 0), ('a', 1)]}
     """
-    if not isinstance(tree, (dict, list, tuple)):
+    if not isinstance(tree, (dict, list, tuple)) or (is_leaf and is_leaf(tree)):
         return function(place, tree)
     items = tree.items() if isinstance(tree, dict) else enumerate(tree)
-    mapped = {key: map_leaves(function, value, (*place, key)) for key, value in items}
+    mapped = {key: map_leaves(function, value, (*place, key), is_leaf) for key, value in items}
     changed = {key: value for key, value in mapped.items() if value is not tree[key]}
     if not changed:
         return tree
