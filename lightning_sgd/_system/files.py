@@ -15,6 +15,14 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
+def hidden_name(path: Path) -> str:
+    """Return how the temporary names of a path begin.
+
+    Lightning takes every name with ``ckpt_`` for a SLURM requeue checkpoint, and its digits for the version.
+    """
+    return f".{path.name.replace('ckpt_', 'ckpt-')}"
+
+
 @contextmanager
 def atomic_path(path: Path) -> Iterator[Path]:
     """Yield a temporary path that replaces ``path`` when the block succeeds.
@@ -22,7 +30,7 @@ def atomic_path(path: Path) -> Iterator[Path]:
     Readers never see a partial file, and a full disk leaves the old one. A symlink is replaced, not followed.
     """
     # Random, so that no symlink can be planted there. `tempfile` would ignore the umask and make the file private.
-    part = path.with_name(f".{path.name}.{secrets.token_hex(8)}.part")
+    part = path.with_name(f"{hidden_name(path)}.{secrets.token_hex(8)}.part")
     try:
         yield part
         part.replace(path)

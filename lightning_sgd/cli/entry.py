@@ -17,7 +17,7 @@ from zipimport import zipimporter
 from lightning_sgd._system.commands import COMMANDS, OWN_COMMANDS, PROG, TRAINING_COMMANDS
 from lightning_sgd._system.terminal import printable, speak_to_any_terminal
 from lightning_sgd.catalogue import Kind
-from lightning_sgd.cli.errors import UsageError, did_you_mean
+from lightning_sgd.cli.errors import UsageError, did_you_mean, local
 from lightning_sgd.cli.plan_options import add_options
 
 DATA_HELP = "folder of Fashion-MNIST's IDX files (default: that of Debian's dataset-fashion-mnist)"
@@ -126,18 +126,20 @@ def _own_parser() -> argparse.ArgumentParser:
     made["report"].add_argument("run_folders", metavar="RUN", nargs="+", help=run_help)
     made["report"].set_defaults(run=_report)
     file_help = "a checkpoint, safetensors file or Hugging Face folder; no code in it is executed"
-    made["inspect"].add_argument("file", metavar="FILE", help=file_help)
+    made["inspect"].add_argument("file", metavar="FILE", type=local, help=file_help)
     made["inspect"].set_defaults(run=_inspect)
     _add_export(made["export"])
     config_help = "config that defines the model and data, as for `fit`"
-    made["scan"].add_argument("--config", metavar="FILE", required=True, help=config_help)
+    made["scan"].add_argument(
+        "--config", metavar="FILE", type=local, required=True, help=config_help
+    )
     file_help = "weights of the classifier; no code in the file is executed"
     made["scan"].add_argument("--ckpt_path", metavar="FILE", required=True, help=file_help)
     reference_help = (
         "checkpoints of at least 10 comparable clean models, or folders that contain them"
     )
     made["scan"].add_argument(
-        "--reference", metavar="PATH", nargs="+", default=[], help=reference_help
+        "--reference", metavar="PATH", type=local, nargs="+", default=[], help=reference_help
     )
     made["scan"].set_defaults(run=_scan)
     add_options(made["plan"])
@@ -146,7 +148,7 @@ def _own_parser() -> argparse.ArgumentParser:
     _add_reproduce(made["reproduce"])
     _add_study(made["study"])
     config_help = "also check this `fit` config, with a dry run of two steps"
-    made["doctor"].add_argument("--config", metavar="FILE", help=config_help)
+    made["doctor"].add_argument("--config", metavar="FILE", type=local, help=config_help)
     skip_help = "only instantiate the config; plug-ins and memory are not checked"
     made["doctor"].add_argument(
         "--no-dry-run", action="store_false", dest="dry_run", help=skip_help
@@ -181,9 +183,9 @@ def _add_reproduce(parser: argparse.ArgumentParser) -> None:
     text = "run short experiments (seconds each); fail if a result is outside its expected range"
     add("--quick", action="store_true", help=text)
     text = "output folder; --quick uses its `quick` subfolder (default: %(default)s)"
-    add("--output", metavar="DIR", type=Path, default="runs/reproductions", help=text)
+    add("--output", metavar="DIR", type=_local_path, default="runs/reproductions", help=text)
     add("--jobs", metavar="N", type=int, default=1, help="parallel experiments (default: 1)")
-    add("--data", metavar="DIR", type=Path, help=DATA_HELP)
+    add("--data", metavar="DIR", type=_local_path, help=DATA_HELP)
     parser.set_defaults(run=_reproduce)
 
 
@@ -191,12 +193,16 @@ def _add_study(parser: argparse.ArgumentParser) -> None:
     parser.epilog = "Safe to interrupt: finished runs are kept, and the same command resumes."
     add = parser.add_argument
     text = "your own study files, or names of built-in studies (default: all built-in ones)"
-    add("studies", metavar="STUDY", nargs="*", help=text)
-    add("--data", metavar="DIR", type=Path, help=DATA_HELP)
+    add("studies", metavar="STUDY", type=local, nargs="*", help=text)
+    add("--data", metavar="DIR", type=_local_path, help=DATA_HELP)
     text = "output folder (default: %(default)s)"
-    add("--output", metavar="DIR", type=Path, default="runs/study", help=text)
+    add("--output", metavar="DIR", type=_local_path, default="runs/study", help=text)
     add("--jobs", metavar="N", type=int, default=1, help="parallel runs (default: 1)")
     parser.set_defaults(run=_study)
+
+
+def _local_path(text: str) -> Path:
+    return Path(local(text))
 
 
 def _versions() -> str:

@@ -10,6 +10,13 @@ class UsageError(Exception):
     """An error in the command line or config, shown to the user as a single line."""
 
 
+def local(path: str) -> str:
+    """Return a path, unless it is a URL, which ``Path`` would take for a folder named after the scheme."""
+    if "://" in path:
+        raise UsageError(f"'{path}' is a URL: give a local path")
+    return path
+
+
 def nearest(word: str, candidates: Iterable[str]) -> str | None:
     """Return the closest candidate to ``word``, ignoring case, or ``None`` if there is no close match.
 

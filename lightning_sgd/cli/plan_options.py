@@ -8,6 +8,8 @@ import re
 from collections.abc import Mapping
 from functools import partial
 
+from lightning_sgd.cli.errors import local
+
 COUNT = {"": 1.0, "k": 1e3, "m": 1e6, "b": 1e9, "t": 1e12}
 SECONDS = {"": 1.0, "s": 1.0, "ms": 1e-3, "us": 1e-6}
 BITS = {"": 1.0, "kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
@@ -35,7 +37,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "folder of a run with LocalSGDStrategy, CommunicationMonitor and CriticalBatchSizeMonitor, "
         "which provides all required options except --samples"
     )
-    parser.add_argument("run_folder", metavar="RUN", nargs="?", help=run_help)
+    parser.add_argument("run_folder", metavar="RUN", type=local, nargs="?", help=run_help)
     for name, units, least, example, text in OPTIONS:
         read = partial(read_quantity, units=units, least=least)
         parser.add_argument(f"--{name}", type=read, metavar=example, help=text)

@@ -13,7 +13,7 @@ from typing import TypeAlias
 
 import yaml
 
-from lightning_sgd.cli.errors import UsageError, nearest
+from lightning_sgd.cli.errors import UsageError, local, nearest
 
 KeyPath: TypeAlias = tuple[str | int, ...]
 
@@ -110,6 +110,8 @@ def check_configs(words: Sequence[str]) -> None:
         # Not a pipe, as the shell makes it for `<(…)`: it can be read only once.
         is_config = name in {"-c", "--config"} and value
         _check_depth(value, f"option '{name}'")
+        if is_config and re.match(r"\w+://", value):  # else it may be inline YAML
+            local(value)
         with suppress(OSError):  # an inline value may be too long for a file name
             if is_config and (Path(value).is_file() or Path(value).is_dir()):
                 _read_yaml(value)

@@ -10,15 +10,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
+from lightning.fabric.plugins import TorchCheckpointIO
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.cli import LightningArgumentParser
 from lightning.pytorch.utilities import rank_zero_info
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import warn_at_user_line
+from lightning_sgd._run.checkpoint_checks import check_checkpoint
+from lightning_sgd._run.log import is_remote
 from lightning_sgd._run.manifest import is_distributed
 from lightning_sgd._system.files import atomic_path
-from lightning_sgd.cli.errors import UsageError
+from lightning_sgd.cli.errors import UsageError, local
 from lightning_sgd.cli.settings import Setting
 from lightning_sgd.data import TableDataModule
 from lightning_sgd.data.tables.frames import as_text
@@ -63,6 +66,9 @@ def _find(name: str, checkpoint: object, data: TableDataModule) -> Any:
         saved = read_entries(str(checkpoint), "hyper_parameters", key)
     elif checkpoint is not None and Path(str(checkpoint)).is_file():
         saved = torch.load(str(checkpoint), map_location="cpu", weights_only=True, mmap=True)
+    elif checkpoint is not None and is_remote(str(checkpoint)):
+        check_checkpoint(str(checkpoint))
+        saved = TorchCheckpointIO().load_checkpoint(str(checkpoint), weights_only=True)
     if name in (settings := saved.get("hyper_parameters", {})):
         return settings[name]
     if (state := saved.get(key)) is not None:
@@ -93,7 +99,7 @@ class PredictionFile(Callback):
     """
 
     def __init__(self, path: str, data: TableDataModule) -> None:
-        self.path, self.data = Path(path), data
+        self.path, self.data = Path(local(path)), data
         self.outputs: list[Tensor] = []
         is_table = isinstance(data.path, str) and self.path.resolve() == Path(data.path).resolve()
         if is_table:

@@ -282,7 +282,8 @@ class UnwrappedStrategy(DDPStrategy, Method):
         # Shards stay on their device, as under ModelParallelStrategy. Their gradients would obstruct the next `setup`.
         self._layout.reshard(self._module)
         self._module.zero_grad()
-        for part in (self.cluster_environment, self.precision_plugin, self.accelerator):
+        plugins = self.cluster_environment, self.precision_plugin
+        for part in (*plugins, self.accelerator, self.checkpoint_io):
             if part is not None:
                 part.teardown()
 

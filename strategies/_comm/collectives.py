@@ -432,7 +432,7 @@ class Collectives:
     def _wait(self, pending: InFlight, read: Sequence[Tensor] = ()) -> Sequence[Tensor]:
         """Block until a payload has arrived, and return some small parts of it on the CPU."""
         pending.wait()
-        return read if self._queue is None else self._queue.read(read, pending.since)
+        return read if self._queue is None else self._queue.read(read)
 
     def _count(self, num_bytes: float, num_messages: int) -> None:
         traffic = (self._parent or self).traffic

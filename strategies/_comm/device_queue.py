@@ -50,12 +50,11 @@ class DeviceQueue:
         self._reports, self._num_old_reports = reports, reports.count()
         self._seconds = TIMEOUT_FRACTION * timeout.total_seconds()
 
-    def read(self, tensors: Sequence[Tensor], since: float) -> list[Tensor]:
+    def read(self, tensors: Sequence[Tensor]) -> list[Tensor]:
         """Wait for everything queued so far, and return CPU copies of some tensors, in one synchronization.
 
         Args:
             tensors: Small tensors to copy.
-            since: ``time.monotonic()`` at the start of the communication.
 
         Raises:
             DistBackendError: If another rank reports a failure meanwhile, or the timeout is near.
@@ -63,9 +62,10 @@ class DeviceQueue:
         copies = [tensor.to("cpu", non_blocking=True) for tensor in tensors]
         event = self._new_event()
         event.record()
-        end = time.monotonic() + SPIN_SECONDS
+        # Not from the start of the communication: the event also waits for all computation queued since.
+        since = time.monotonic()
         while not event.query():
-            if time.monotonic() > end:
+            if time.monotonic() > since + SPIN_SECONDS:
                 self._wait(event, since + self._seconds)
                 break
             time.sleep(0)  # releases the GIL for the threads that load data

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from threading import Thread
@@ -49,14 +48,12 @@ class InFlight:
     Attributes:
         step: Optimizer steps when they were started.
         works: Handles to wait for.
-        since: ``time.monotonic()`` when they were started.
         on_device: Whether they run in the queue of a device, as with NCCL.
     """
 
     step: int
     on_device: bool = False
     works: list[dist.Work | ThreadedWork] = field(default_factory=list)
-    since: float = field(default_factory=time.monotonic)
 
     def wait(self) -> None:
         """Wait until all operations have finished; with NCCL, it is the device that waits, not the host."""

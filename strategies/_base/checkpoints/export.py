@@ -12,6 +12,7 @@ from lightning.pytorch.utilities import rank_zero_warn
 
 from lightning_sgd._inputs.validation import expect, expect_switch
 from lightning_sgd._run.checkpoint_checks import check_checkpoint
+from lightning_sgd._run.log import is_remote
 from lightning_sgd._run.manifest import is_distributed
 from lightning_sgd._system.files import atomic_path
 from lightning_sgd.strategies._base.checkpoints.contents import (
@@ -45,7 +46,7 @@ def export_checkpoint(
         weights_only: As in ``torch.load``: false reads any object, and so runs the code of the checkpoint.
 
     Raises:
-        ValueError: If the checkpoint is missing, damaged or unsafe, or ``file`` is a folder or the checkpoint.
+        ValueError: If the checkpoint is missing, damaged or unsafe, or ``file`` is a URL, a folder or the checkpoint.
 
     Example:
         In the program that serves the model::
@@ -55,6 +56,8 @@ def export_checkpoint(
     """
     expect_switch(optimizer_states, "optimizer_states")
     expect_switch(weights_only, "weights_only")
+    remedy = "Export to a local file, and upload that."
+    expect(not is_remote(str(file)), "file", "a local path", str(file), remedy)
     target = Path(file).expanduser()
     is_new = not target.is_dir() and target.resolve() != Path(checkpoint).expanduser().resolve()
     remedy = "Choose another name, such as model.ckpt."

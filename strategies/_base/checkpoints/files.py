@@ -21,7 +21,7 @@ from lightning_sgd._lightning.checkpoints import CheckpointPath
 from lightning_sgd._run.checkpoint_checks import LoadedChecksums, check_checkpoint, is_download
 from lightning_sgd._run.log import is_remote
 from lightning_sgd._run.manifest import is_distributed
-from lightning_sgd._system.files import Archive, atomic_path
+from lightning_sgd._system.files import Archive, atomic_path, hidden_name
 from lightning_sgd._tensors.distributed import gather_texts
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ def written_beside(path: CheckpointPath) -> Iterator[CheckpointPath]:
         yield path
         return
     file = Path(path)
-    for leftover in file.parent.glob(f".{glob.escape(file.name)}.*.part"):  # from a killed run
+    for leftover in file.parent.glob(f"{glob.escape(hidden_name(file))}.*.part"):  # of a killed run
         leftover.unlink(missing_ok=True)
     with atomic_path(file) as part:
         yield part

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from lightning_sgd._run.checkpoint_checks import read_manifest, reject
 from lightning_sgd._run.manifest import MANIFEST, PARTS, Manifest
-from lightning_sgd._system.files import flush
+from lightning_sgd._system.files import flush, hidden_name
 from lightning_sgd.strategies._base.checkpoints.contents import KEY, Checkpoint, Layout, with_ranks
 from lightning_sgd.strategies._base.checkpoints.dcp_parts import METADATA, PartReader, write_part
 from lightning_sgd.strategies._base.checkpoints.foreign_objects import with_objects
@@ -62,11 +62,13 @@ class FolderWriter:
                 shutil.rmtree(self._staging(parts), ignore_errors=True)
 
     def _staging(self, parts: str) -> Path:
-        return self.path.with_name(f".{self.path.name}.{parts}{STAGING}")
+        return self.path.with_name(f"{hidden_name(self.path)}.{parts}{STAGING}")
 
     def _prepare(self, parts: str, started: float) -> str:
         if self.rank == 0:
-            own = set(self.path.parent.glob(f".{glob.escape(self.path.name)}.parts-*{STAGING}"))
+            own = set(
+                self.path.parent.glob(f"{glob.escape(hidden_name(self.path))}.parts-*{STAGING}")
+            )
             for leftover in self.path.parent.glob(f".*.parts-*{STAGING}"):
                 # Another job may be saving under another name right now.
                 with suppress(OSError):
