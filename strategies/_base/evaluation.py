@@ -81,6 +81,8 @@ class Evaluation:
             # The optimizer's state may belong to the edited weights. A hook that replaces them has undone its edits.
             with common.own(keeps_edits=written.is_intact and not self.method._has_failed):
                 own = common.snapshot(module.state_dict())
+        if self.layout.is_sharded and not self.method._has_failed:
+            written.gather_copied(checkpoint, own, self.layout.inside)
         return written.for_rank(checkpoint, own, common.identical)
 
     @property

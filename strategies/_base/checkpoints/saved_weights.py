@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from lightning_sgd._tensors.batches import tensors_in
-from lightning_sgd._tensors.shards import is_sharded, local_part
+from lightning_sgd._tensors.shards import full_tensor, is_sharded, local_part, own_rows
 from lightning_sgd.strategies._base.views import is_plain, view_of
+from lightning_sgd.strategies._comm.collectives import Collectives
 
 _TRAINER_STATE = ("optimizer_states", "callbacks", "loops", "hyper_parameters")
 
@@ -35,6 +36,21 @@ class SavedWeights:
             k: x for k, x in state.items() if isinstance(x, Tensor) and id(x) not in self._names
         }
 
+    def gather_copied(
+        self, checkpoint: Mapping[str, Any], own: dict[str, Any], inside: Collectives | None
+    ) -> None:
+        """Gather the sharded weights of which a hook saved full copies, as peft does, for :meth:`for_rank`.
+
+        The ranks of a replica call this together. The first one finds the copies, because its shards are never empty.
+        """
+        copies = [x for x in _tensors_of_module(checkpoint).values() if not is_sharded(x)]
+        names = [k for k in own if any(_is_gathered(x, self._entries.get(k)) for x in copies)]
+        for name in inside.gather_texts("\n".join(names))[0].splitlines() if inside else names:
+            self._entries[name], own[name] = (
+                full_tensor(self._entries[name]),
+                full_tensor(own[name]),
+            )
+
     def for_rank(
         self, checkpoint: Mapping[str, Any], own: Mapping[str, Any], identical: Iterable[Tensor]
     ) -> dict[str, Any]:
@@ -49,13 +65,22 @@ class SavedWeights:
         omitted = {k for k, x in self._entries.items() if is_plain(x) and view_of(x) in views}
         diverged = [name for name in own if name not in omitted]
 
-        def replace(state: Mapping[str, Any]) -> Mapping[str, Any]:
-            names = {key: self._name_of(key, state, diverged) for key in state}
-            if not any(names.values()):
+        def replace(state: Any, omitted: Collection[str] = (), *, is_deep: bool = True) -> Any:
+            if not isinstance(state, Mapping):
                 return state
-            return {k: own.get(name, state[k]) for k, name in names.items() if name not in omitted}
+            names = {key: self._name_of(key, state, diverged) for key in state}
+            mine = {
+                key: own[name] if name in own else replace(state[key]) if is_deep else state[key]
+                for key, name in names.items()
+                if name not in omitted
+            }
+            is_same = not any(names.values()) and all(mine[key] is state[key] for key in mine)
+            return state if is_same else mine
 
-        return {k: replace(x) if isinstance(x, Mapping) else x for k, x in checkpoint.items()}
+        # Only top-level dictionaries are completed from the common checkpoint when they are loaded.
+        return {
+            k: replace(x, omitted, is_deep=k not in _TRAINER_STATE) for k, x in checkpoint.items()
+        }
 
     def missing_trainable(self, checkpoint: Mapping[str, Any], module: nn.Module) -> list[str]:
         """Return the trainable parameters that the checkpoint holds neither by name nor by value."""
@@ -65,17 +90,18 @@ class SavedWeights:
             # The module's own `state_dict` renames entries, which cannot be traced.
             params = {name: p for name, p in params.items() if name in self._entries}
         missing = {p: name for name, p in params.items() if p.requires_grad}
-        saved = tensors_in({k: x for k, x in checkpoint.items() if k not in _TRAINER_STATE})
         unnamed = []
-        for place, entry in saved.items():
+        for place, entry in _tensors_of_module(checkpoint).items():
             name = self._names.get(id(entry), place[-1])
+            name = f"{name}_orig" if f"{name}_orig" in params else name  # saved after pruning
             if name in params:
                 missing.pop(params[name], None)
             elif name not in known:
                 unnamed.append(entry)
         for entry in unnamed:
             for param, name in missing.items():
-                if _is_copy(entry, self._entries.get(name)) or _is_copy(entry, param):
+                originals = self._entries.get(name), param
+                if any(_is_copy(entry, x) or _is_gathered(entry, x) for x in originals):
                     del missing[param]
                     break
         return list(missing.values())
@@ -90,6 +116,17 @@ class SavedWeights:
         # A copy is recognized by its values, also under a new key such as peft gives it.
         candidates = [key] if key in self._entries else diverged
         return next((name for name in candidates if _is_copy(entry, self._entries.get(name))), "")
+
+
+def _tensors_of_module(checkpoint: Mapping[str, Any]) -> dict[Any, Tensor]:
+    return tensors_in({k: x for k, x in checkpoint.items() if k not in _TRAINER_STATE})
+
+
+def _is_gathered(entry: Any, original: Any) -> bool:
+    """Tell by this rank's rows whether an entry is the full tensor of a sharded one."""
+    if not is_sharded(original) or is_sharded(entry) or entry.shape != original.shape:
+        return False
+    return _is_copy(entry[own_rows(original, len(original))], local_part(original))
 
 
 def _is_copy(entry: Any, original: Any) -> bool:
