@@ -386,7 +386,7 @@ class Mixer:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
-        self.num_rounds, self._flat = state["num_rounds"], self.replica.flat
+        self.num_rounds, self._flat, self._change = state["num_rounds"], self.replica.flat, None
         if state["change"] is not None:
             pairs = zip(state["change"], self._flat.buffers, strict=True)
             self._change = [change.to(buffer.device) for change, buffer in pairs]

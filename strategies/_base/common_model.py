@@ -29,20 +29,17 @@ OptimizerStatePolicy: TypeAlias = Literal["keep", "reset", "average"]
 BufferRule: TypeAlias = Literal["median", "mean", "rank0", "local"]
 
 RULES: Mapping[str, Callable[[Tensor], Tensor]] = {
-    # An entry without any finite value, such as a mask's, keeps its infinity.
-    "median": lambda rows: finite_median(rows).where(
-        rows.isfinite().any(0), rows.nanmedian(0).values
-    ),
+    "median": lambda x: finite_median(x).where(x.isfinite().any(0), x.nanmedian(0).values),
     "mean": lambda rows: rows.mean(dim=0),
     "rank0": lambda rows: rows[0],
 }
+"""In the median, an entry without any finite value, such as a mask's, keeps its infinity."""
 
 
 class CommonModel(ABC):
     """Replaces this rank's own tensors by values that all ranks have in common, temporarily or for good.
 
-    A subclass says which tensors these are and how the common values are made. As a context manager it has the common
-    values in place inside the block.
+    A subclass says which tensors these are and how the common values are made.
 
     Attributes:
         identical: Frozen parameters and buffers that have been found equal on all ranks since the last batch.
@@ -55,10 +52,9 @@ class CommonModel(ABC):
         # This rank's values of the replaced tensors, while the common values are in place.
         self._own: dict[Tensor, Tensor] | None = None
         self._placed: dict[Tensor, Tensor] = {}  # the common values, to recognize edits of hooks
-        self._edited: dict[Tensor, Tensor] | None = (
-            None  # this rank's edits, while they are combined
-        )
+        # Checksums from before the hooks, and this rank's edited values while they are combined.
         self._unedited: list[int] | None = None
+        self._edited: dict[Tensor, Tensor] | None = None
         self.roll_call: RollCall | None = None
         self.identical: list[Tensor] = []
         self.is_closed = False

@@ -175,6 +175,8 @@ class UnwrappedStrategy(DDPStrategy, Method):
     def on_train_start(self) -> None:
         """Run the startup checks once, and write the start message."""
         preflight(self._trainer, self)
+        if self.common_model is not None:
+            self.common_model.is_closed = False  # a finder may have trained before
         if self.exchange is not None:
             self.shared_stop = self.make_shared_stop(self.exchange)
         self._local_gradients = None

@@ -222,8 +222,6 @@ class HogwildStrategy(EqualReplicasStrategy):
         super().on_train_start()
 
     def _share(self, exchange: Collectives) -> None:
-        if self.common_model is not None and self.common_model.is_closed:
-            self.common_model = self.make_common_model()  # a finder has trained before
         assert self.common_model is not None
         # Ranks see different iterates, so the averages that their hooks keep differ.
         self.common_model.roll_call = exchange.make_roll_call(self._layout.timeout)

@@ -122,6 +122,7 @@ class Anchor:
         """Restore :meth:`state_dict`; all ranks must call this together, because rank 0 sends anchor and velocity."""
         self._lr = state["lr"]
         if not state["has_anchor"]:
+            self.anchor = None
             return
         self.initialize()
         assert self.anchor is not None

@@ -142,7 +142,7 @@ class DelayedRounds:
 
     def load_state_dict(self, state: dict[str, Any]) -> bool:
         """Restore :meth:`state_dict`, and tell whether all of it could be used."""
-        tensors = self.replica.tensors
+        tensors, self.travelling = self.replica.tensors, None
         if not self.outer.load_state_dict(tensors, state["outer"]):
             return False
         if "fragment" in state:

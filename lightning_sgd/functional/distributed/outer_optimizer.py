@@ -276,6 +276,7 @@ class OuterOptimizer:
             state: Possibly of another optimizer or number of fragments; then only the weights are taken.
         """
         if not state:
+            self.optimizer, self.weights = None, {}
             return True
         known = tensors[: len(state["weights"])]
         self.include(known)
