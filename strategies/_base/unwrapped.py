@@ -328,13 +328,13 @@ class UnwrappedStrategy(DDPStrategy, Method):
 
     @property
     def _rank(self) -> Rank:
-        module, layout = self.lightning_module, Layout()
+        module, layout, device = self.lightning_module, Layout(), torch.device("cpu")
         if module is not None:
             self._layout.reshard(module)
-            layout = Layout(self._replica_size, has_shards(module))
+            layout, device = Layout(self._replica_size, has_shards(module)), self.root_device
         exchange = self.exchange if self.is_connected else None
         place = self.global_rank, self.world_size
-        return Rank(*place, layout, exchange, module, self.root_device, self.checkpoint_io)
+        return Rank(*place, layout, exchange, module, device, self.checkpoint_io)
 
     # Failing ranks.
 

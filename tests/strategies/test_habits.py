@@ -39,6 +39,14 @@ OTHERS = {
 REJECTED = {("ShardedStepStrategy", "schedule-free eval and train")}
 """It takes only optimizers that it knows to work on slices."""
 
+DIFFERENT = {
+    "ElasticLocalSGDStrategy": {
+        "weights clamped after validation": ["on_save_checkpoint", "state_dict"],
+        "pruning": ["on_save_checkpoint"],
+    }
+}
+"""It saves the last committed round, which a lasting edit reaches only with the next one."""
+
 CLOSE = {"rtol": 1e-9, "atol": 1e-9}
 
 
@@ -82,7 +90,8 @@ def test_hooks_see_what_they_see_under_ddp(ddp, tmp_path, name):
         for habit in habits
         if (hooks := differences(seen[habit], ddp[rank][habit], ddp[rank][habit]))
     }
-    assert not wrong
+    known = DIFFERENT.get(name, {})
+    assert wrong == {(habit, rank): known[habit] for habit in known for rank in range(2)}
 
 
 @pytest.mark.parametrize("name", OTHERS)
