@@ -469,7 +469,7 @@ class Monitor(Callback):
 
         kind, self.size = choice
         begin = time.perf_counter() - spent
-        # Strategies merge their replicas only after the callbacks' `on_train_end`.
+        # The last batch's hooks still see each rank's own weights.
         merged = self._is_final and self.measures_weights
         with (
             random_states_kept(training_devices(trainer)),

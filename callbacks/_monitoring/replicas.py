@@ -21,3 +21,9 @@ def common_weights(trainer: Trainer) -> AbstractContextManager[None]:
     """Swap in the model that the strategy validates and saves; all ranks must call this together."""
     common = getattr(trainer.strategy, "common_model", None)
     return nullcontext() if common is None else common.swapped_in()
+
+
+def own_weights(trainer: Trainer) -> AbstractContextManager[None]:
+    """Swap in this rank's own model, where hooks otherwise see the common one, as at the end of training."""
+    common = getattr(trainer.strategy, "common_model", None)
+    return nullcontext() if common is None else common.own()

@@ -22,6 +22,7 @@ from lightning_sgd._tensors.distributed import gather_numbers, gather_texts
 from lightning_sgd._tensors.shards import free_gathered_weights
 from lightning_sgd.callbacks._monitoring.gradient_collector import holds_whole_model
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
+from lightning_sgd.callbacks._monitoring.replicas import own_weights
 from lightning_sgd.callbacks.communication_monitor.distance import (
     distance_between_models,
     ranks_with_same_shards,
@@ -253,7 +254,8 @@ class CommunicationMonitor(Monitor):
         free_gathered_weights(pl_module)
         is_comparable = holds_whole_model(trainer) or ranks_with_same_shards(pl_module) is not None
         if every and self.num_looks % every == 0 and is_comparable:
-            self.distance = distance_between_models(trainer, pl_module)
+            with own_weights(trainer):
+                self.distance = distance_between_models(trainer, pl_module)
             known = [x for x in (self.distance, self.largest_distance) if not math.isnan(x)]
             self.largest_distance = max(known, default=math.nan)
             values["consensus_distance"] = self.distance

@@ -6,7 +6,7 @@ import os
 import secrets
 import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -17,6 +17,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning.pytorch.trainer.states import TrainerFn
+from lightning.pytorch.utilities import rank_zero_info
 
 from lightning_sgd._inputs.validation import InputError, Words, expect
 from lightning_sgd._lightning.loops import data_source
@@ -162,5 +163,7 @@ def _probe_remote(folder: str) -> None:
     files, probe = get_filesystem(folder), f"{folder.rstrip('/')}/.{secrets.token_hex(8)}.part"
     files.makedirs(folder, exist_ok=True)
     files.pipe_file(probe, b"0")
-    with suppress(OSError):  # a bucket may allow writes but not deletions
+    try:
         files.rm_file(probe)
+    except OSError:  # a bucket may allow writes but not deletions
+        rank_zero_info(f"lightning-sgd could not delete its probe file, {probe}.")

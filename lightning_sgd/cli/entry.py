@@ -123,7 +123,7 @@ def _own_parser() -> argparse.ArgumentParser:
     made["explain"].add_argument("name", metavar="NAME", help=name_help)
     made["explain"].set_defaults(run=_explain)
     run_help = "run folder, or a parent folder to use its newest run; pass several to compare them"
-    made["report"].add_argument("run_folders", metavar="RUN", nargs="+", help=run_help)
+    made["report"].add_argument("run_folders", metavar="RUN", type=local, nargs="+", help=run_help)
     made["report"].set_defaults(run=_report)
     file_help = "a checkpoint, safetensors file or Hugging Face folder; no code in it is executed"
     made["inspect"].add_argument("file", metavar="FILE", type=local, help=file_help)

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from lightning.pytorch import Callback
 from lightning.pytorch.loggers import CSVLogger
 from support.strategy_training import FORK, Run, ddp, sgd
 from support.training import Regression, TwoOptimizers
@@ -138,6 +139,20 @@ def test_the_distance_is_that_of_the_weights(tmp_path):
     np.testing.assert_allclose(found, expected, rtol=1e-6)
     assert (found[2::3] == 0).all(), "right after an average"
     assert (found[::3] > 0).all()
+
+
+class Stops(Callback):
+    def on_train_batch_end(self, trainer, *_):
+        trainer.should_stop = trainer.global_step == 5
+
+
+@pytest.mark.ranks
+def test_the_distance_at_an_early_stop_is_that_before_the_final_average(tmp_path):
+    result = run(tmp_path, LocalSGDStrategy(period=3, **FORK), monitor(every_n_steps=4), Stops())
+    first, second = result.trace[-1]
+    assert len(result.trace) == 5
+    expected = float((first - second).norm()) / 2
+    assert logged(tmp_path)["consensus_distance"][-1] == pytest.approx(expected, rel=1e-5)
 
 
 @pytest.mark.ranks

@@ -21,6 +21,7 @@ def memory():
     [
         "inspect {}",
         "plan {}",
+        "report {}",
         "export last.ckpt {}",
         "doctor --config {}",
         "scan --config {} --ckpt_path last.ckpt",
