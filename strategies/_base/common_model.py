@@ -44,6 +44,7 @@ class CommonModel(ABC):
     Attributes:
         identical: Frozen parameters and buffers that have been found equal on all ranks since the last batch.
         roll_call: Finds out whether all ranks have edited their weights; without one, these are not combined.
+        combined_shapes: Of the tensors in which hooks have swapped in values that differed between ranks.
     """
 
     exchange: Collectives | None
@@ -56,6 +57,7 @@ class CommonModel(ABC):
         self._unedited: list[int] | None = None
         self._edited: dict[Tensor, Tensor] | None = None
         self.roll_call: RollCall | None = None
+        self.combined_shapes: set[torch.Size] = set()
         self.identical: list[Tensor] = []
         self.is_closed = False
 
@@ -124,6 +126,7 @@ class CommonModel(ABC):
         """Restore a common model after hooks have swapped in each rank's own, such as its EMA; a collective."""
         if self._unedited is not None and self._edited is None and not self.is_closed:
             self._edited = self._combine_edits()
+            self.combined_shapes.update(tensor.shape for tensor in self._edited)
 
     def _combine_edits(self) -> dict[Tensor, Tensor]:
         """Combine the edited tensors, and return their previous values."""

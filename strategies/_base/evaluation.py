@@ -14,6 +14,7 @@ from lightning_sgd.strategies._base.checkpoints.contents import Checkpoint
 from lightning_sgd.strategies._base.checkpoints.saved_weights import SavedWeights
 from lightning_sgd.strategies._base.checkpoints.trees import map_leaves
 from lightning_sgd.strategies._base.common_model import CommonModel
+from lightning_sgd.strategies._base.hook_edits import warn_of_own_averages
 from lightning_sgd.strategies._base.method import Method
 from lightning_sgd.strategies._base.replica_layout import ReplicaLayout
 
@@ -31,7 +32,7 @@ class Evaluation:
 
     def __init__(self, method: Method, layout: ReplicaLayout) -> None:
         self.method, self.layout = method, layout
-        self.is_active = False
+        self.is_active = self._has_warned = False
         self._patches, self._final_traffic = Patches(), Traffic()
 
     def attach(self, trainer: Trainer) -> None:
@@ -135,6 +136,9 @@ class Evaluation:
         if self.method._has_failed:
             return original(*args, **kwargs)
         common = self._common
+        if common.combined_shapes and not self._has_warned:
+            callbacks = self._module.trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
+            self._has_warned = warn_of_own_averages(callbacks, common.combined_shapes)
         if self.is_active:
             self.layout.reshard(self._module)
             with common.swapped_in(), common.edits_combined():

@@ -1,11 +1,14 @@
 """Follow what user code does to the tensors of a module."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Set
 
 import torch
+from lightning.pytorch import Callback
+from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor, nn
 
 from lightning_sgd._inputs.validation import warn_at_user_line
+from lightning_sgd._tensors.batches import tensors_in
 from lightning_sgd.functional.distributed.flat_buffers import elements
 
 
@@ -35,6 +38,24 @@ class FollowedBuffers:
                         "To have it combined over the ranks, register it in its final shape before training."
                     )
         return self._buffers
+
+
+def warn_of_own_averages(callbacks: Iterable[Callback], shapes: Set[torch.Size]) -> bool:
+    """Warn if a callback saves what it has probably swapped in, and tell whether one does."""
+    for callback in callbacks:
+        # Lightning's averages and ours save the mean over the ranks.
+        is_handled = type(callback).state_dict.__module__.startswith(
+            ("lightning.", "lightning_sgd.")
+        )
+        saved = () if is_handled else tensors_in(callback.state_dict()).values()
+        if any(tensor.shape in shapes for tensor in saved):
+            rank_zero_warn(
+                f"Validation used the mean over the ranks of the weights that a hook swapped in, but evaluating or "
+                f"exporting this checkpoint gives {type(callback).__name__} the state of rank 0. Resuming is exact. To "
+                "evaluate the validated average, use `TailAveraging(kind='ema')` or Lightning's `EMAWeightAveraging`."
+            )
+            return True
+    return False
 
 
 def is_unedited(tensor: Tensor, placed: Tensor) -> Tensor:

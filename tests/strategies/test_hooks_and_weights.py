@@ -8,8 +8,8 @@ from functools import partial
 
 import pytest
 import torch
-from lightning.pytorch.callbacks import LambdaCallback, LearningRateFinder
-from support.habits import Plain, ScheduleFree, fit
+from lightning.pytorch.callbacks import LambdaCallback, LearningRateFinder, WeightAveraging
+from support.habits import Plain, ScheduleFree, SwapsForValidation, fit
 from support.replica_training import flat, on_ranks
 
 from lightning_sgd import (
@@ -181,3 +181,24 @@ def test_master_weights_are_reported_unless_they_are_averaged(tmp_path):
         return sum("MasterSGD keeps master copies" in str(each.message) for each in caught)
 
     assert on_ranks(tmp_path, 2, work) == [len(reported), 0]
+
+
+class SavesItsState(SwapsForValidation):
+    def state_dict(self):
+        return {"shadow": self.shadow}
+
+
+def test_saving_warns_once_if_a_callback_keeps_the_average_of_each_rank(tmp_path):
+    cases = [(LOCAL, SavesItsState), (LOCAL, WeightAveraging), (ShardedStepStrategy, SavesItsState)]
+
+    def num_warnings(rank, index, strategy, callback):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            settings = {"callbacks": [callback()], "enable_checkpointing": True}
+            fit(tmp_path / str(index), rank, strategy, Plain(), **settings)
+        return sum("the state of rank 0" in str(each.message) for each in caught)
+
+    def work(rank):
+        return [num_warnings(rank, index, *case) for index, case in enumerate(cases)]
+
+    assert on_ranks(tmp_path, 2, work) == [[1, 0, 0], [0, 0, 0]]
