@@ -93,6 +93,10 @@ def test_a_checkpoint_of_an_earlier_version_resumes(plugin, folder, tmp_path):
     ours, expected = (content(place / "end.ckpt") for place in (tmp_path, folder / plugin.name))
     assert torch.load(tmp_path / "end.ckpt", weights_only=True)["global_step"] == STEPS
     assert set(ours) == set(expected)
+    if plugin.name == "TitrationMonitor":
+        # This run has no validation data. The stored one counted its empty measurements, which are now skipped.
+        for state in expected["callbacks"].values():
+            del state["schedule"]["last_full"]
     assert_nearly_equal(as_earlier(ours, expected), expected)
     with pytest.raises(AssertionError):  # the comparison can fail
         assert_nearly_equal(content(middle)["state_dict"], expected["state_dict"])

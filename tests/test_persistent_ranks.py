@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import string
 from unittest import mock
 
 import pytest
@@ -38,7 +39,10 @@ def test_a_drill_has_fresh_ranks(run):
 
 
 def test_a_patch_in_the_test_reaches_the_ranks(run):
-    with mock.patch.object(training, "NUM_BATCHES", 3):
+    with mock.patch("string.digits", "01"):
+        assert run(lambda _: string.digits) == ["01", "01"]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(training, "NUM_BATCHES", 3)
         assert run(lambda _: training.NUM_BATCHES) == [3, 3]
 
 

@@ -20,6 +20,8 @@ def is_defined(name, n, f, d):
         return False
     if name == "geomed":
         return d > 1  # on a line all between the two in the middle are medians
+    if name in {"nnm+krum", "arc+nnm+caf"} and d == 1:
+        return False  # on a line, mixed rows coincide in groups, and rounding breaks their ties
     return "+" not in name or n > 3  # mixed rows of three are equal
 
 

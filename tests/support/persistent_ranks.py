@@ -2,8 +2,8 @@
 
 A job reaches them pickled, with the environment, working directory, warning filters and RNG states that a fork would
 inherit. Whenever that could differ from a fork, :func:`call` declines and the caller forks: in a test marked ``drill``,
-while anything in ``WATCHED`` is patched or warnings are recorded, or if the job cannot be pickled. A rank that fails,
-or leaves a patch behind, is replaced.
+while a mock is active, anything in ``WATCHED`` is patched or warnings are recorded, or if the job cannot be pickled.
+A rank that fails, or leaves a patch behind, is replaced.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from unittest import mock
 
 import cloudpickle
 import numpy as np
+import pytest
 import torch
 import torch.distributed as dist
 import torch.multiprocessing as mp
@@ -46,6 +47,19 @@ CACHES = {
 """Attributes that appear or change without being patches."""
 
 
+_mocks = set()
+"""The active patches of ``unittest.mock``, whatever their target."""
+
+
+def _track_mocks():
+    enter, leave = mock._patch.__enter__, mock._patch.__exit__
+    mock._patch.__enter__ = lambda patch: (enter(patch), _mocks.add(patch))[0]
+    mock._patch.__exit__ = lambda patch, *error: (_mocks.discard(patch), leave(patch, *error))[1]
+
+
+_track_mocks()
+
+
 class Namespaces:
     """A snapshot of the attributes of the watched modules and of their classes."""
 
@@ -59,10 +73,11 @@ class Namespaces:
             if issubclass(type(value), type) and value.__module__ == module.__name__
         }
         self.saved = [(owner, dict(vars(owner))) for owner in (*modules, *classes)]
+        self.mocks = set(_mocks)
 
     def changes(self):
-        """The attributes that were set or deleted since."""
-        found = set()
+        """The attributes that were set or deleted since, and the new mocks."""
+        found = _mocks - self.mocks
         for owner, saved in self.saved:
             now = vars(owner)
             with suppress(Exception):  # tensors have no truth value
@@ -248,10 +263,9 @@ def close():
 @contextmanager
 def serving():
     """Let :func:`call`, and Lightning's launcher with ``start_method="fork"``, use the ranks meanwhile."""
-    with (
-        mock.patch.object(pool, "is_open", True),
-        mock.patch.object(mp, "start_processes", _launch),
-    ):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(pool, "is_open", True)
+        patch.setattr(mp, "start_processes", _launch)
         yield
 
 

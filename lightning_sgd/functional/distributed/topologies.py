@@ -144,7 +144,7 @@ class Exponential(Topology):
     ⌈log₂ n⌉ messages per round; β = 1 − 2/(1 + ⌈log₂ n⌉) for even n.
 
     Example:
-        >>> sorted(Exponential().on(8).receive(0, 0)), Exponential().on(8).beta
+        >>> sorted(Exponential().on(8).receive(0, 0)), round(Exponential().on(8).beta, 6)
         ([1, 2, 4], 0.5)
     """
 
