@@ -10,6 +10,7 @@ import re
 import signal
 import sys
 import traceback
+import warnings
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -27,6 +28,7 @@ from lightning_sgd.strategies.elastic_local_sgd.events import Wait
 from lightning_sgd.strategies.elastic_local_sgd.lighthouse import import_torchft
 from support.rank_processes import reserved_port
 from support.waiting import HANG_SECONDS, HANG_TIMEOUT, wait_until
+from support.warm_up import warm_up_training
 
 MARKS = [
     pytest.mark.ranks,
@@ -174,6 +176,10 @@ class Job:
     """Starts processes, and ends all of them when the block is left."""
 
     def __init__(self, folder):
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            import_torchft()  # or every replica would
+        warm_up_training()
         self._ports = ExitStack()
         self.folder, self.processes = folder, []
         self.port = self._ports.enter_context(reserved_port())

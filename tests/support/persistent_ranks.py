@@ -17,7 +17,7 @@ import sys
 import time
 import traceback
 import warnings
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from importlib import import_module
 from multiprocessing.connection import Pipe, wait
@@ -72,22 +72,30 @@ class Namespaces:
             for value in vars(module).values()
             if issubclass(type(value), type) and value.__module__ == module.__name__
         }
-        self.saved = [(owner, dict(vars(owner))) for owner in (*modules, *classes)]
+        self.saved = [(owner, vars(owner), dict(vars(owner))) for owner in (*modules, *classes)]
         self.mocks = set(_mocks)
 
     def changes(self):
-        """The attributes that were set or deleted since, and the new mocks."""
-        found = _mocks - self.mocks
-        for owner, saved in self.saved:
-            now = vars(owner)
-            with suppress(Exception):  # tensors have no truth value
+        """The owner and name of each attribute that was set, deleted or mocked since."""
+        found = _targets(_mocks - self.mocks)
+        for owner, now, saved in self.saved:
+            try:
                 if now == saved:
                     continue
-            for name in (now.keys() | saved.keys()) - CACHES:
-                value = now.get(name, self)
-                if value is not saved.get(name, self) and not _is_lazy_setup(name, value):
-                    found.add((owner, name))
+            except Exception:  # tensors have no truth value
+                pass
+            for name in now.keys() | saved.keys():
+                if (value := now.get(name, self)) is saved.get(name, self):
+                    continue
+                if name in CACHES or _is_lazy_setup(name, value):
+                    saved[name] = value
+                else:
+                    found.add((id(owner), name))
         return found
+
+
+def _targets(mocks):
+    return {(id(each.target), each.attribute) for each in mocks}
 
 
 def _is_lazy_setup(name, value):
@@ -271,11 +279,10 @@ def serving():
 
 @contextmanager
 def on_every_rank(make_context):
-    """Enter ``make_context()`` here and in the persistent ranks; forked ranks inherit it anyway."""
-    changes = pool.namespaces.changes if pool.is_open and pool.ranks else set
-    before = changes()
+    """Enter ``make_context()``, such as a mock, here and in the persistent ranks; forked ranks inherit it anyway."""
+    before = set(_mocks)
     with make_context():
-        pool.shared.append((make_context, changes() - before))
+        pool.shared.append((make_context, _targets(_mocks - before)))
         try:
             yield
         finally:
