@@ -19,6 +19,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from support.once import once, shared_folder
 
 import lightning_sgd
 from lightning_sgd._system.commands import fast_imports
@@ -122,9 +123,10 @@ def test_the_collector_of_other_programs_is_left_alone():
 @pytest.fixture(scope="module")
 def distributions(tmp_path_factory, root):
     """An sdist built from the tracked files, and the wheel built from that sdist."""
-    out = tmp_path_factory.mktemp("dist")
+    out = shared_folder(tmp_path_factory) / "dist"
     command = [sys.executable, "-m", "build", "--no-isolation", "--outdir", str(out), str(root)]
-    subprocess.run(command, check=True, capture_output=True)
+    # Two builds at once would stage their files in the same folder of the checkout.
+    once(tmp_path_factory, "distributions", lambda: subprocess.check_output(command, text=True))
     return next(out.glob("*.tar.gz")), next(out.glob("*.whl"))
 
 
