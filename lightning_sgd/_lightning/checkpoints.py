@@ -60,6 +60,16 @@ def restore_plugins(trainer: Trainer, checkpoint: dict[str, Any]) -> None:
         assign(connector, "_loaded_checkpoint", {})
 
 
+def space_requeue_versions(patches: Patches, trainer: Trainer, index: int, count: int) -> None:
+    """Give one of ``count`` jobs that share a folder every ``count``-th number for its ``hpc_ckpt_<n>.ckpt``."""
+
+    def save_path(original: Callable[[CheckpointPath], str], folder: CheckpointPath) -> str:
+        stem, _, number = original(folder).removesuffix(".ckpt").rpartition("_")
+        return f"{stem}_{int(number) + (index - int(number)) % count}.ckpt"
+
+    patches.wrap(require(trainer, "_checkpoint_connector"), "hpc_save_path", save_path)
+
+
 def resolve_checkpoint_path(
     trainer: Trainer, entry_point: TrainerFn, given: CheckpointPath | None
 ) -> CheckpointPath | None:

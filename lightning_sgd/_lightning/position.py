@@ -22,10 +22,10 @@ def loop_position(trainer: Trainer) -> dict[str, Any]:
     }
 
 
-def move_to(trainer: Trainer, position: Mapping[str, Any]) -> bool:
-    """Set the counters, discard the values logged in this epoch, and tell whether another epoch has begun.
+def move_to(trainer: Trainer, position: Mapping[str, Any]) -> None:
+    """Set the counters, and discard the values logged in this epoch.
 
-    Its ``on_train_epoch_start`` hooks run. Those at the end of the old one do not, since they expect its metrics.
+    The start hooks of a new epoch run. Those at the end of the old one do not, since they expect its metrics.
     """
     loop = trainer.fit_loop
     is_new_epoch = position["epoch"] != trainer.current_epoch
@@ -39,7 +39,6 @@ def move_to(trainer: Trainer, position: Mapping[str, Any]) -> bool:
         fetcher.setup(require(loop, "_combined_loader"))
         assign(loop, "_data_fetcher", fetcher)
         _set_counters(trainer, position)
-    return bool(is_new_epoch)
 
 
 def num_batches_read(trainer: Trainer) -> int:

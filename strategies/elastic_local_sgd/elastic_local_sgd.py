@@ -16,7 +16,7 @@ from lightning.pytorch.utilities.exceptions import SIGTERMException
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, expect_one_of, warn_at_user_line
-from lightning_sgd._lightning.checkpoints import CheckpointPath
+from lightning_sgd._lightning.checkpoints import CheckpointPath, space_requeue_versions
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._lightning.signals import sigterm_exception
@@ -44,12 +44,9 @@ from lightning_sgd.strategies._base.traffic_log import format_bytes
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.fingerprints import checksums, short_hash
 from lightning_sgd.strategies.elastic_local_sgd import settings
-from lightning_sgd.strategies.elastic_local_sgd.coordinator import (
-    Coordinator,
-    QuorumTimeoutError,
-    SignalledError,
-)
+from lightning_sgd.strategies.elastic_local_sgd.coordinator import Coordinator
 from lightning_sgd.strategies.elastic_local_sgd.link import Link
+from lightning_sgd.strategies.elastic_local_sgd.quorums import QuorumTimeoutError, SignalledError
 from lightning_sgd.strategies.elastic_local_sgd.rounds import CommittedModel
 
 if TYPE_CHECKING:
@@ -67,26 +64,28 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
     :math:`\frac1{|Q|} \sum_{j \in Q} x_j`, or from a step of the outer optimizer as in ``LocalSGDStrategy``. A round
     that is interrupted changes nothing, and is repeated with the next quorum.
 
-    A replica that starts late, restarts or falls behind receives the training state of a live peer, and continues at
-    that epoch and batch of its own data shard. Validation and checkpoints use the weights of the last committed round,
-    so they never wait for another replica. Every replica validates on all validation data, and writes its own logs and
-    checkpoints. Requires one optimizer, and the extra ``elastic``.
+    A replica that starts late, restarts, falls behind or has weights that are not finite receives the training state
+    of a live peer while the others train, and continues at their epoch and batch of its own data shard. Validation and
+    checkpoints use the weights of the last committed round, so they never wait for another replica. Every replica
+    validates on all validation data, and writes its own logs and checkpoints. Requires one optimizer, and the extra
+    ``elastic``.
 
     Cost per replica: the traffic of ``LocalSGDStrategy``, over gloo; two copies of the trainable parameters in memory,
-    one more during validation, and the state of the outer optimizer. A recovery sends the trainable parameters twice,
-    and the states of both optimizers; the other replicas wait for it.
+    one more during validation, and the state of the outer optimizer. A recovery sends the trainable parameters and the
+    states of both optimizers, and its source keeps a copy of the inner optimizer's state in host memory meanwhile.
 
     Logged every ``log_every_n_steps`` steps:
 
-    =================================  ===============================================================
+    =================================  ==================================================================
     Key                                Meaning, for rank 0 of the logging replica
-    =================================  ===============================================================
+    =================================  ==================================================================
     ``comm/bytes_per_step``            bytes sent to other replicas per step, recoveries included
     ``comm/messages_per_step``         messages sent to other replicas per step
     ``comm/blocked_seconds_per_step``  seconds spent waiting for quorums and exchanges per step
     ``elastic/replicas``               replicas in the last committed round
     ``elastic/failed_attempts``        exchanges that were interrupted since this replica started
-    =================================  ===============================================================
+    ``elastic/committed_fraction``     fraction of the steps of all ``num_replicas`` that rounds committed
+    =================================  ==================================================================
 
     Args:
         period: Optimizer steps between averages [H], or a mapping from start step to period, such as
@@ -103,9 +102,10 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         compression: Send each round's displacement as ``bf16``, or as ``int8`` or ``int4`` in blocks of 256, with
             error feedback. Null sends 32 bits per weight.
         buffers: Whether to ``average`` floating-point buffers, such as batch norm statistics, or keep them ``local``.
-        timeout: How long a replica tries to commit a round before it saves a checkpoint and raises an error.
+        timeout: How long a replica tries to commit a round before it saves a checkpoint and raises an error. It must
+            exceed the duration of a round, for which a joining replica waits.
         exchange_timeout: How long a connection between replicas may make no progress. It doubles whenever it expires
-            although no replica was lost.
+            although no replica was lost, and halves again after a fast exchange.
         startup_timeout: How long a new run waits for all replicas before it starts with ``min_replicas``.
         address: IP address at which other replicas reach this host. Defaults to the one that routes to the lighthouse.
         sigterm_every_n_batches: Interval in batches at which the ranks of this replica agree whether to stop on
@@ -131,6 +131,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         *ParameterAveragingStrategy.metric_keys,
         "elastic/replicas",
         "elastic/failed_attempts",
+        "elastic/committed_fraction",
     )
 
     common_model: CommittedModel | None
@@ -314,6 +315,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         loop = trainer.fit_loop.epoch_loop
         self._patches.wrap(loop, "on_advance_end", self._end_batch)
         self._patches.wrap(loop.val_loop, "run", self._validate)
+        space_requeue_versions(self._patches, trainer, self.replica_id, self.num_replicas)
         super().on_train_start()
 
     def _introduction(self) -> str:
@@ -453,18 +455,20 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         super().on_train_end()
 
     def own_metrics(self) -> dict[str, float]:
-        """Return the size of the quorum, and the failed attempts."""
+        """Return the size of the quorum, the failed attempts, and the fraction of steps that were committed."""
         return {
             "elastic/replicas": float(len(self._running.events.members) or 1),
             "elastic/failed_attempts": float(self._running.num_failures),
+            "elastic/committed_fraction": self._running.committed.fraction,
         }
 
     def _conclusion(self) -> str:
         coordinator, traffic = self._running, self._rounds.link.traffic
         num_lost = sum(event["kind"] == "lost" for event in self.events)
         return (
-            f"{self._num_steps} steps, {coordinator.num_commits} rounds, replicas lost: {num_lost}; replica "
-            f"{self.replica_id} sent {format_bytes(traffic.num_bytes)} and waited {traffic.seconds:.2f} s."
+            f"{self._num_steps} steps, {coordinator.num_commits} rounds, replicas lost: {num_lost}; "
+            f"{coordinator.committed.fraction:.0%} of all replicas' steps were committed; replica {self.replica_id} "
+            f"sent {format_bytes(traffic.num_bytes)} and waited {traffic.seconds:.2f} s."
         )
 
     def on_exception(self, exception: BaseException) -> None:

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any
 
 from lightning.pytorch.utilities import rank_zero_info
 
+from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._run.log import record_events
+from lightning_sgd.strategies.elastic_local_sgd.addresses import is_loopback
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
 
-    from lightning_sgd.strategies.elastic_local_sgd.roster import Roster
+    from lightning_sgd.strategies.elastic_local_sgd.roster import Member, Roster
 
 NAME = "ElasticLocalSGDStrategy"
 
@@ -24,6 +26,9 @@ FIRST_NOTICE, NOTICE_INTERVAL = 10.0, 60.0
 
 NEWS_SECONDS = 2.0
 """For so long, a known cause is not replaced by the request that follows it."""
+
+LOW_FRACTION, LOW_ROUNDS = 0.75, 5
+"""There is a warning when fewer of the replicas contribute to so many rounds in a row."""
 
 
 class Events:
@@ -41,12 +46,12 @@ class Events:
 
     def note_absent(self, trainer: Trainer, roster: Roster, reasons: Mapping[str, str]) -> None:
         """Record the members that a quorum lacks, and the replicas that it rejects, by name and reason."""
-        present = {member.name for member in roster.members}
+        asking = {member.name: member for member in roster.quorum}
+        present = {member.name for member in roster.members if member.is_finite}
         for name in [name for name in self.members if name not in present]:
-            replica_id = self.members.pop(name)
-            self._add(
-                trainer, roster, replica_id, "lost", f"was lost; {len(present)} in the quorum"
-            )
+            cause = _cause_of_loss(roster, asking.get(name))
+            text = f"was lost: {cause}; {len(present)} in the quorum"
+            self._add(trainer, roster, self.members.pop(name), "lost", text)
         for member in roster.quorum:
             if member.name in reasons and member.name not in self._rejected:
                 self._rejected.add(member.name)
@@ -76,6 +81,56 @@ class Events:
         record_events(trainer, self.entries)
 
 
+def _cause_of_loss(roster: Roster, member: Member | None) -> str:
+    if member is None:
+        return "it sends no heartbeats, or missed the lighthouse's join timeout"
+    if member.name in roster.cut_off:
+        return f"it {describe_partition(member, roster.cut_off[member.name])}"
+    return "it is behind" if member.is_finite else "its weights are not finite"
+
+
+def describe_partition(member: Member, others: Sequence[Member]) -> str:
+    """Say whom a replica cannot reach, and the remedy, in words that continue "replica 2 …"."""
+    ends = [member, *others]
+    local = [m.replica_id for m in ends if is_loopback(m.store)]
+    hosts = ", ".join(sorted({m.store.rpartition(":")[0] for m in ends}))
+    remedy = f"check the network and firewall between all ports of {hosts}, or set `address`"
+    if 0 < len(local) < len(ends):
+        remedy = f"set `address` in {listed(local)}, whose route to the lighthouse is loopback"
+    return f"reaches the lighthouse, but not {listed(m.replica_id for m in others)} ({remedy})"
+
+
+class CommittedSteps:
+    """Counts the steps of all replicas that no round has committed, those of absent replicas included.
+
+    Args:
+        num_replicas: Live or not.
+    """
+
+    def __init__(self, num_replicas: int) -> None:
+        self.num_replicas, self.step, self.num_lost = num_replicas, 0, 0
+        self._num_low = 0
+
+    @property
+    def fraction(self) -> float:
+        """The fraction that was committed, up to the last round."""
+        return 1 - self.num_lost / (self.num_replicas * self.step or 1)
+
+    def add(self, trainer: Trainer, roster: Roster) -> None:
+        """Count a committed round, and warn once if too few replicas keep contributing."""
+        ids = {roster.members[rank].replica_id for rank in roster.contributors}
+        step, absent = roster.leader.progress.step, sorted(set(range(self.num_replicas)) - ids)
+        self.num_lost += len(absent) * (step - self.step)
+        self.step = step
+        self._num_low = self._num_low + 1 if len(ids) < LOW_FRACTION * self.num_replicas else 0
+        if self._num_low == LOW_ROUNDS and trainer.is_global_zero:
+            warn_at_user_line(
+                f"Fewer than {LOW_FRACTION:.0%} of the replicas contributed to each of the last {LOW_ROUNDS} rounds; "
+                f"the last one lacked {listed(absent)}. Restart replicas that have exited. If they are running, see "
+                "their logs, and raise the lighthouse's `--join_timeout_ms` if they are slower than the others."
+            )
+
+
 class Wait:
     """The time that a replica has left to meet the others, and what it waits for.
 
@@ -89,7 +144,7 @@ class Wait:
 
     def __init__(self, replica_id: int, seconds: float) -> None:
         self.replica_id, self.seconds, self.subject = replica_id, seconds, ""
-        self._start = time.monotonic()
+        self._start = self._restart = time.monotonic()
         self._said: set[str] = set()
         self._next_notice, self._news_until = FIRST_NOTICE, 0.0
 
@@ -101,14 +156,21 @@ class Wait:
     @property
     def left(self) -> float:
         """Seconds until the timeout."""
-        return self.seconds - self.elapsed
+        return self.seconds - (time.monotonic() - self._restart)
 
-    def note(self, subject: str, *, is_routine: bool = False) -> None:
-        """Say what this replica waits for: at once if that is news, else from time to time."""
+    def extend(self) -> None:
+        """Start the timeout anew, because a recovery is under way."""
+        self._restart = time.monotonic()
+
+    def note(self, subject: str, *, is_routine: bool = False, is_lasting: bool = False) -> None:
+        """Say what this replica waits for: at once if that is news, else from time to time.
+
+        A routine subject replaces another one after a short time, but never a lasting one.
+        """
         if not is_routine:
-            self._news_until = self.elapsed + NEWS_SECONDS
+            self._news_until = self.elapsed + (math.inf if is_lasting else NEWS_SECONDS)
         elif self.elapsed < self._news_until:
-            return
+            subject = self.subject
         self.subject = subject
         if self.elapsed >= self._next_notice or not (is_routine or subject in self._said):
             self._said.add(subject)

@@ -4,25 +4,33 @@ from __future__ import annotations
 
 import atexit
 import os
-import socket
-from collections.abc import Callable, Mapping
+import time
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, wait
+from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from datetime import timedelta
-from threading import Thread
+from functools import partial
+from threading import Event, Thread
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 from weakref import WeakSet
 
+from lightning.pytorch.utilities import rank_zero_info
 from torch.distributed import TCPStore  # type: ignore[attr-defined]  # public, but not in its `__all__`
 
 from lightning_sgd._inputs.validation import expect
+from lightning_sgd.strategies.elastic_local_sgd.addresses import listen_on, own_address
+from lightning_sgd.strategies.elastic_local_sgd.events import NAME
 from lightning_sgd.strategies.elastic_local_sgd.roster import Member, Progress
 
 T = TypeVar("T")
 
 HEARTBEAT_INTERVAL = timedelta(milliseconds=250)
 CONNECT_TIMEOUT = timedelta(seconds=2)
+
+RENEWAL_SECONDS = 0.25
+"""A renewed request is replaced after this time and a few round trips."""
 
 EXIT_SECONDS = 6.0
 """After this time without heartbeats, a lighthouse with its default timeout no longer answers an open request."""
@@ -62,22 +70,6 @@ def expect_url(url: str) -> None:
     expect(is_valid, "lighthouse", "a URL such as 'http://host:29510'", url, remedy)
 
 
-def own_address(url: str) -> str:
-    """Return the address from which this host reaches the lighthouse; its name often resolves to loopback."""
-    parts = urlsplit(url)
-    found = socket.getaddrinfo(parts.hostname, parts.port, type=socket.SOCK_DGRAM)
-    family, kind, _, _, target = min(found, key=lambda each: each[0] != socket.AF_INET)
-    with socket.socket(family, kind) as probe:
-        probe.connect(target)  # only looks up the route
-        return str(probe.getsockname()[0])
-
-
-def listen_on(address: str) -> socket.socket:
-    """Open a free port on one address."""
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    return socket.create_server((address, 0), family=family)
-
-
 def in_thread(call: Callable[[], T]) -> Future[T]:
     """Start a call that may never return, in a thread that does not keep the process alive."""
     future: Future[T] = Future()
@@ -108,45 +100,99 @@ class Lighthouse:
     Args:
         url: Of the lighthouse.
         address: Where this replica's key-value store listens. Default: :func:`own_address`.
+        name: Unique to this start of the replica.
+        progress: Returns another value whenever training has advanced; called in a thread.
+        hang_seconds: After so long without progress, heartbeats pause, and the lighthouse stops counting this replica.
     """
 
-    def __init__(self, url: str, address: str | None) -> None:
-        self.url, self._address = url, address
+    def __init__(
+        self,
+        url: str,
+        address: str | None,
+        name: str,
+        progress: Callable[[], object],
+        hang_seconds: float,
+    ) -> None:
+        self.url, self._address, self._name = url, address, name
+        self._progress, self._hang_seconds = progress, hang_seconds
         self._api = import_torchft().coordination
         self._client: Any = None
-        self._heartbeats: Any = None
         self._store: TCPStore | None = None
-        self._is_closed = False
+        self._is_asking, self._closed = False, Event()
 
     @property
     def is_connected(self) -> bool:
         """Whether the lighthouse has ever answered."""
-        return self._heartbeats is not None
+        return self._store is not None
 
     def request(self, member: Member, seconds: float) -> Future[dict[str, Any]]:
         """Ask for the next quorum, and get its unique ``token`` and its ``members`` for :func:`read_members`."""
         return in_thread(lambda: self._quorum(member, seconds))
 
+    def rename(self) -> None:
+        """Ask under another name from now on; the lighthouse waits for nobody once the last quorum's names are back."""
+        self._name += "+"
+
     def _quorum(self, member: Member, seconds: float) -> dict[str, Any]:
-        if self._heartbeats is None:
-            self._connect(member.name)
-        assert self._store is not None
-        data = asdict(member) | {"store": f"{self._store.host}:{self._store.port}"}
-        timeout, step = timedelta(seconds=seconds), member.progress.step
-        quorum = self._client.quorum(member.name, timeout, step=step, data=data)
+        store = self._store or self._connect()
+        data = asdict(member) | {"store": f"{store.host}:{store.port}"}
+        ask = partial(self._client.quorum, self._name, step=member.progress.step, data=data)
+        self._is_asking = True
+        try:
+            is_renewed = member.request == "renewed"
+            quorum = self._renew(ask, seconds) if is_renewed else ask(timedelta(seconds=seconds))
+        finally:
+            self._is_asking = False
         # Not `quorum_id`, which repeats after a restart of the lighthouse.
         token = f"{quorum.created.seconds}.{quorum.created.nanos:09}"
         return {"token": token, "members": [each.data for each in quorum.participants]}
 
-    def _connect(self, name: str) -> None:
+    def _renew(self, ask: Callable[[timedelta], Any], seconds: float) -> Any:
+        """Keep a request young, because the lighthouse counts its join timeout from the oldest one."""
+        deadline = time.monotonic() + seconds
+        while (began := time.monotonic()) < deadline and not self._closed.is_set():
+            self._client.heartbeat(self._name, CONNECT_TIMEOUT)
+            round_trip = time.monotonic() - began
+            with suppress(TimeoutError):
+                return ask(timedelta(seconds=RENEWAL_SECONDS + 2 * round_trip))
+        raise TimeoutError("no quorum")
+
+    def _connect(self) -> TCPStore:
         self._client = self._api.LighthouseClient(self.url, CONNECT_TIMEOUT)
         listener = listen_on(self._address or own_address(self.url))
         host, port = listener.getsockname()[:2]
         self._store = TCPStore(
             host, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach()
         )
+        in_thread(self._send_heartbeats)
+        return self._store
+
+    def _send_heartbeats(self) -> None:
+        seen, since = None, time.monotonic()
+
+        def is_alive() -> bool:
+            nonlocal seen, since
+            if (progress := self._progress()) != seen or self._is_asking:
+                seen, since = progress, time.monotonic()
+            return time.monotonic() - since < self._hang_seconds
+
+        interval = HEARTBEAT_INTERVAL.total_seconds()
+        while not self._closed.is_set():
+            if is_alive():
+                with suppress(OSError, RuntimeError), self._heartbeats(name := self._name):
+                    while name == self._name and is_alive() and not self._closed.wait(interval):
+                        pass
+                    if not is_alive():
+                        rank_zero_info(
+                            f"{NAME}: this replica has run no batch for {self._hang_seconds:g} s. It counts as hung, "
+                            "and the others do not wait for it until it continues."
+                        )
+            self._closed.wait(interval)
+
+    @contextmanager
+    def _heartbeats(self, name: str) -> Iterator[None]:
         # Only for its heartbeats, which need no GIL. Nobody connects to it.
-        self._heartbeats = self._api.ManagerServer(
+        server = self._api.ManagerServer(
             replica_id=name,
             lighthouse_addr=self.url,
             hostname="127.0.0.1",
@@ -157,15 +203,15 @@ class Lighthouse:
             connect_timeout=CONNECT_TIMEOUT,
             quorum_retries=0,
         )
-        if self._is_closed:  # meanwhile, by the main thread
-            self.close()
+        try:
+            yield
+        finally:
+            server.shutdown()
 
     def close(self) -> None:
         """Stop the heartbeats, so that the lighthouse stops waiting for this replica."""
-        self._is_closed = True
-        if self._heartbeats is not None:
-            self._heartbeats.shutdown()
-        self._client = self._heartbeats = self._store = None
+        self._closed.set()
+        self._client = self._store = None
 
 
 def read_members(quorum: Mapping[str, Any]) -> list[Member]:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import os
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -44,14 +46,18 @@ class Link:
     Attributes:
         group: Name of the process group; empty if there is none.
         rank: Index of this replica among the ``num_ranks`` connected ones.
+        contributors: The ranks over which means are taken; the others only receive them.
+        error: Why the group has failed; empty if it has not.
+        seconds: Timeout of an operation.
+        active_until: When the last operation ended; infinite during one, which its timeout bounds.
     """
 
     def __init__(self, inside: ReplicaGroup | None, is_sharded: bool, traffic: Traffic) -> None:
         self.inside, self.traffic = inside, traffic
         self.slices = Slices(None if is_sharded else inside)
         self.group, self.rank, self.num_ranks = "", 0, 1
+        self.contributors, self.error, self.seconds, self.active_until = [0], "", 0.0, 0.0
         self._group: Any = None
-        self._error = ""
 
     def connect(
         self,
@@ -73,10 +79,11 @@ class Link:
             seconds: Timeout of this call and of every operation.
         """
         self.close()
-        self.group, self.rank, self.num_ranks, self._error = group, rank, num_ranks, ""
+        self.group, self.rank, self.num_ranks, self.error = group, rank, num_ranks, ""
+        self.seconds = seconds
         if num_ranks == 1:
             return
-        prefix = f"{store}/{group}/{0 if self.inside is None else self.inside.rank}"
+        prefix = f"{store}/{group}/{dist.get_rank()}"  # the position in the replica
 
         def configure() -> Any:
             made = _gloo_group(address(), timedelta(seconds=seconds))
@@ -97,9 +104,11 @@ class Link:
         """Replace packed buffers, which are equal on the ranks of a replica unless sharded, by their mean."""
         for buffer in flat.buffers if self.num_ranks > 1 else ():
             wire = self.slices.wire(buffer).cpu()
-            self._run("allreduce", [wire], dist.AllreduceOptions())
+            if self.rank not in self.contributors:
+                wire.zero_()
+            self._run("allreduce", ([wire], dist.AllreduceOptions()))
             self._count(*all_reduce_traffic(wire.nbytes, self.num_ranks))
-            wire.div_(self.num_ranks)
+            wire.div_(len(self.contributors))
             if wire is not buffer:
                 self.slices.put(wire[HEADER:], buffer, purpose, step)
 
@@ -107,7 +116,8 @@ class Link:
         self, packed: Tensor, combine: Callable[[Tensor], Tensor], purpose: Purpose, step: int
     ) -> PendingPacked:
         """All-reduce bytes: rank i combines the i-th rows of all ranks, and sends the result to all."""
-        combined = combine(self._all_to_all(packed.cpu()).to(packed.device)).cpu()
+        rows = self._all_to_all(packed.cpu())[self.contributors]
+        combined = combine(rows.to(packed.device)).cpu()
         self._count(*all_reduce_traffic(packed.nbytes, self.num_ranks))
         result = self._all_to_all(combined.expand(packed.shape))
         return PendingPacked(step=step, purpose=purpose, result=result)
@@ -125,18 +135,20 @@ class Link:
         )
         for piece, place in zip(sent.split(size, 1), received.split(size, 1), strict=True):
             arrived = piece.clone(memory_format=torch.contiguous_format)
-            self._run("alltoall_base", arrived, piece.contiguous(), [], [], dist.AllToAllOptions())
+            self._run(
+                "alltoall_base", (arrived, piece.contiguous(), [], [], dist.AllToAllOptions())
+            )
             place.copy_(arrived)
         return received.view(rows.shape)
 
     def send_piece(self, peer: int, piece: Tensor) -> None:
-        """Send a CPU tensor of about :data:`PIECE_BYTES` at most."""
-        self._run("send", [piece], peer, 0)
+        """Send a flat CPU tensor, in messages that are all in flight at once."""
+        self._run("send", *_messages(peer, piece))
         self._count(*send_traffic(piece.nbytes, 1))
 
     def receive_piece(self, peer: int, piece: Tensor) -> None:
-        """Fill a CPU tensor with what a peer sends."""
-        self._run("recv", [piece], peer, 0)
+        """Fill a flat CPU tensor with what a peer sends."""
+        self._run("recv", *_messages(peer, piece))
 
     def largest(self, numbers: Sequence[int]) -> list[int]:
         """Return the maximum of each number over all ranks of all replicas; not counted.
@@ -147,33 +159,41 @@ class Link:
         # One hop, where a ring all-reduce takes two per replica.
         rows = torch.tensor([0, *numbers]).expand(self.num_ranks, -1)
         values = self._all_to_all(rows).amax(dim=0)
-        values[0] = bool(self._error)
+        values[0] = bool(self.error)
         if self.inside is not None:
             dist.all_reduce(values, dist.ReduceOp.MAX, self.inside.objects)
         if values[0]:
             self.close()
-            raise LinkError(self._error or "another rank of this replica has lost its connection")
+            raise LinkError(self.error or "another rank of this replica has lost its connection")
         return values[1:].tolist()
 
     def vote(self) -> None:
         """Raise :class:`LinkError` unless all ranks of all replicas have completed every operation."""
         self.largest([])
 
-    def _run(self, operation: str, *args: Any) -> None:
+    def _run(self, operation: str, *calls: tuple[Any, ...]) -> None:
         if self._group is not None:
+            self.active_until = math.inf
             try:
-                getattr(self._group, operation)(*args).wait()
+                for work in [getattr(self._group, operation)(*args) for args in calls]:
+                    work.wait()
             except RuntimeError as error:
                 self._fail("the connection to a replica failed", error)
+            self.active_until = time.monotonic()
 
     def _fail(self, what: str, error: Exception) -> None:
         cause = str(error).partition("\n")[0].rpartition("] ")[2].partition(". ")[0]
-        self._error = f"{what} ({cause or 'timed out'})"
+        self.error = f"{what} ({cause or 'timed out'})"
         self.close()
 
     def _count(self, num_bytes: float, num_messages: int) -> None:
         self.traffic.num_bytes += num_bytes
         self.traffic.num_messages += num_messages
+
+
+def _messages(peer: int, piece: Tensor) -> Iterable[tuple[Any, ...]]:
+    parts = piece.split(PIECE_BYTES // piece.itemsize)
+    return [([part], peer, tag) for tag, part in enumerate(parts)]
 
 
 def _gloo_group(address: str, timeout: timedelta) -> Any:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-import torch
 import torch.distributed as dist
 from lightning.pytorch.callbacks import Checkpoint, Timer
-from lightning.pytorch.utilities.combined_loader import CombinedLoader
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import InputError
@@ -18,11 +18,14 @@ from lightning_sgd._lightning.checkpoints import dump_checkpoint, restore_plugin
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run.protocols import LooksAtIntervals
 from lightning_sgd._tensors.shards import local_part
-from lightning_sgd.data.resumable import ResumableDataLoader
+from lightning_sgd.strategies._base.checkpoints.trees import Place, leaf_at
 from lightning_sgd.strategies._base.replica import copy_all_
-from lightning_sgd.strategies._comm.fingerprints import checksums
 from lightning_sgd.strategies._comm.objects import UnreadableError, from_bytes
 from lightning_sgd.strategies.elastic_local_sgd import transfer
+from lightning_sgd.strategies.elastic_local_sgd.data_position import DataPosition
+from lightning_sgd.strategies.elastic_local_sgd.link import Link
+from lightning_sgd.strategies.elastic_local_sgd.prefetch import Receiver, Sender, is_large
+from lightning_sgd.strategies.elastic_local_sgd.roster import Stage
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
@@ -44,12 +47,15 @@ class Recovery:
     Args:
         trainer: Inside an optimizer step, or at the end of training.
         model: The state of the rounds.
+
+    Attributes:
+        prefetch: This rank's end of a background transfer, if there is one.
     """
 
     def __init__(self, trainer: Trainer, model: CommittedModel) -> None:
         self.trainer, self.model, self.link = trainer, model, model.link
-        self._num_read: int | None = None  # of the data loader, if it lags behind the loop
-        self._loader_state: dict[str, int] | None = None
+        self.data = DataPosition(trainer)
+        self.prefetch: Sender | Receiver | None = None
         self._positions: dict[int, dict[str, Any]] = {}  # of the last marked step
 
     def mark(self) -> None:
@@ -58,7 +64,7 @@ class Recovery:
 
     def check(self) -> None:
         """Raise now if this state could not be sent, instead of when a replica first needs it."""
-        header, _ = transfer.encode(self._state({}), {})
+        header, _ = transfer.encode(self._state({}, self._all_fragments), {})
         try:
             from_bytes(header, transfer.MAX_HEADER_BYTES)
         except UnreadableError as error:
@@ -68,12 +74,64 @@ class Recovery:
                 "`torch.serialization.add_safe_globals`."
             ) from None
 
-    def run(self, wave: Mapping[int, int], extra: Mapping[str, Any]) -> dict[str, Any] | None:
+    # In the background.
+
+    def open(self, name: str, *, is_source: bool) -> Sender | Receiver:
+        """Return this rank's end of a transfer, which is new unless it has that name."""
+        if self.prefetch is None or self.prefetch.name != name:
+            self.cancel()
+            link = Link(None, False, self.link.traffic) if self._is_active else None
+            self.prefetch = (
+                Sender(name, link, self._layout, len(self.model.means))
+                if is_source
+                else Receiver(name, link, self._weights)
+            )
+        return self.prefetch
+
+    def cancel(self) -> None:
+        """End the background transfer, and free what it holds."""
+        if self.prefetch is not None:
+            self.prefetch.cancel()
+        self.prefetch = None
+
+    def stage(self) -> Stage:
+        """Return how far the background transfer is."""
+        prefetch = self.prefetch
+        if prefetch is None or (isinstance(prefetch, Sender) and prefetch.layout != self._layout):
+            return Stage.FAILED
+        return prefetch.stage()
+
+    def after_round(self, fragment: int) -> None:
+        """Note what a committed round has changed, and start sending if a pass waits for that."""
+        if not isinstance(sender := self.prefetch, Sender):
+            return
+        sender.changed.add(fragment)
+        if sender.needs_snapshot:
+            entries = self._large_entries() if sender.places is None else {}
+            fragments = {k: self.model.fragment_state(k) for k in sender.changed}
+            sender.send(entries, fragments, self._weights)
+
+    def _large_entries(self) -> dict[Place, Any]:
+        """Return the parts of the state that may arrive a few rounds old; each stays consistent in itself."""
+        state = self._state({}, ())
+        places: list[Place] = [("optimizer_states", 0, "state")]
+        places += [("callbacks", key) for key in state["callbacks"]]
+        places += [(key,) for key in state if key not in ("optimizer_states", "callbacks", KEY)]
+        entries = {place: leaf_at(state, place) for place in places}
+        weights = list(self._weights.values())
+        return {place: entry for place, entry in entries.items() if is_large(entry, weights)}
+
+    # While all replicas wait.
+
+    def run(
+        self, wave: Mapping[int, int], extra: Mapping[str, Any], *, is_prefetched: bool
+    ) -> dict[str, Any] | None:
         """Run some transfers. All connected ranks call this together, so that a long one is no timeout for others.
 
         Args:
             wave: The source of each receiver.
             extra: Sent along.
+            is_prefetched: Whether they complete background transfers.
 
         Returns:
             On a receiver, the argument of :meth:`load`; nothing has changed yet.
@@ -81,52 +139,89 @@ class Recovery:
         Raises:
             LinkError: If a replica was lost meanwhile.
         """
-        link = self.link
+        link, prefetch = self.link, self.prefetch if is_prefetched else None
         received: list[dict[str, Any]] = []
-        # Unless the model is sharded, one copy crosses the link between the replicas.
-        copies = link.slices.ranks
-        is_active = copies is None or copies.rank == 0
         steps: Iterator[None] = iter(())
         for receiver, source in wave.items():
             if link.rank == source:
-                state = self._state(extra)  # on all ranks, because hooks may communicate
-                steps = self._send(state, receiver) if is_active else steps
-            elif link.rank == receiver and is_active:
-                steps = self._receive(source, received.append)
-        while link.largest([next(steps, False) is None]) == [1]:
-            pass
+                assert not isinstance(prefetch, Receiver)
+                fragments = self._all_fragments if prefetch is None else prefetch.changed
+                state = self._state(extra, fragments)  # on all ranks, because hooks may communicate
+                steps = self._send(state, receiver, prefetch) if self._is_active else steps
+            elif link.rank == receiver and self._is_active:
+                assert not isinstance(prefetch, Sender)
+                steps = self._receive(source, prefetch, received.append)
+        self._advance(steps)
         if link.rank not in wave:
             return None
-        if copies is not None:
+        if (copies := link.slices.ranks) is not None:
             move = partial(dist.broadcast, group=copies.objects, group_src=0)
-            if is_active:
+            if self._is_active:
                 list(transfer.send(received[0], self._weights, move))
             else:
-                list(self._collect(move, received.append))
+                list(self._collect(self._weights, move, received.append))
         return received[0]
 
-    def _send(self, state: dict[str, Any], peer: int) -> Iterator[None]:
-        weights = self._weights
-        theirs = torch.empty(len(weights), dtype=torch.int64)
-        self.link.receive_piece(peer, theirs)
-        yield
-        # A pretrained, frozen base is not sent.
-        is_same = (theirs == torch.tensor(checksums(list(weights.values())))).tolist()
-        known = {name: weights[name] for name, same in zip(weights, is_same, strict=True) if same}
+    def _advance(self, steps: Iterator[None]) -> None:
+        """Run the steps of all transfers, with a vote whenever a fraction of the timeout has passed."""
+        count, has_more = 4, 1
+        while has_more:
+            began, num_done = time.monotonic(), 0
+            for _ in islice(steps, count):
+                num_done += 1
+                if self.link.error:  # what it has received is undefined
+                    break
+            is_slow = time.monotonic() - began > self.link.seconds / 8
+            has_more, is_any_slow = self.link.largest([num_done == count, is_slow])
+            count = max(1, count // 2) if is_any_slow else 2 * count
+
+    def _send(self, state: dict[str, Any], peer: int, sender: Sender | None) -> Iterator[None]:
+        unneeded: list[str] = []
+        if sender is not None:
+            state[KEY]["is_prefetched"], unneeded = True, state[KEY]["trainable"]
+            for *parents, key in sender.places or ():
+                leaf_at(state, tuple(parents))[key] = None
+        move = partial(self.link.receive_piece, peer)
+        known = yield from transfer.ask_known(self._weights, set(unneeded), move)
         yield from transfer.send(state, known, partial(self.link.send_piece, peer))
 
-    def _receive(self, peer: int, keep: Callable[[dict[str, Any]], None]) -> Iterator[None]:
-        self.link.send_piece(peer, torch.tensor(checksums(list(self._weights.values()))))
-        yield
-        yield from self._collect(partial(self.link.receive_piece, peer), keep)
+    def _receive(
+        self, peer: int, receiver: Receiver | None, keep: Callable[[dict[str, Any]], None]
+    ) -> Iterator[None]:
+        def complete(state: dict[str, Any]) -> None:
+            if receiver is not None:
+                state[KEY]["fragments"] = receiver.fragments | state[KEY]["fragments"]
+                for (*parents, key), entry in receiver.entries.items():
+                    leaf_at(state, tuple(parents))[key] = entry
+            keep(state)
+
+        weights = self._weights if receiver is None else receiver.weights
+        yield from transfer.tell_known(weights, partial(self.link.send_piece, peer))
+        yield from self._collect(weights, partial(self.link.receive_piece, peer), complete)
 
     def _collect(
-        self, move: transfer.Move, keep: Callable[[dict[str, Any]], None]
+        self, weights: dict[str, Tensor], move: transfer.Move, keep: Callable[[Any], None]
     ) -> Iterator[None]:
         try:
-            keep((yield from transfer.receive(self._weights, move)))
+            keep((yield from transfer.receive(weights, move)))
         except UnreadableError as error:
             raise UnreadableError(f"The state that a peer sent was rejected: {error}.") from None
+
+    # The state.
+
+    @property
+    def _is_active(self) -> bool:
+        """Unless the model is sharded, one copy crosses the link between the replicas."""
+        copies = self.link.slices.ranks
+        return copies is None or copies.rank == 0
+
+    @property
+    def _all_fragments(self) -> range:
+        return range(len(self.model.means))
+
+    @property
+    def _layout(self) -> object:
+        return self._groups, list(map(id, self.model.replica.tensors))
 
     @property
     def _weights(self) -> dict[str, Tensor]:
@@ -140,7 +235,7 @@ class Recovery:
         groups = self.model.replica.optimizer.param_groups
         return [[names.get(param, "") for param in group["params"]] for group in groups]
 
-    def _state(self, extra: Mapping[str, Any]) -> dict[str, Any]:
+    def _state(self, extra: Mapping[str, Any], fragments: Iterable[int]) -> dict[str, Any]:
         trainer, replica, weights = self.trainer, self.model.replica, self._weights
         with self.model.bypassed():
             checkpoint = dump_checkpoint(trainer)
@@ -150,16 +245,16 @@ class Recovery:
             key = callback.state_key
             if is_instance(callback, (Checkpoint, Timer, LooksAtIntervals)):
                 state["callbacks"].pop(key, None)
-        loader = self._resumable_loader
         state[KEY] = {
             # Beside `state_dict`, from which hooks may drop frozen weights, or in which they put an average.
             "weights": {name: local_part(x.detach()) for name, x in weights.items()},
             "trainable": [name for name, x in weights.items() if x.requires_grad],
             "groups": self._groups,
             "replica": replica.state_dict(),
-            "rounds": self.model.state_dict(),
+            "fragments": {k: self.model.fragment_state(k) for k in fragments},
+            "buffers": self.model.committed_buffers,
             "position": self._positions.get(replica.num_steps),
-            "loader": None if loader is None else self._loader_state or loader.state_dict(),
+            "loader": self.data.state_dict(),
             "extra": dict(extra),
         }
         return state
@@ -169,16 +264,13 @@ class Recovery:
 
         Args:
             state: The result of :meth:`run`.
-            moves: Whether to move the fit loop too; :meth:`seek` must follow.
+            moves: Whether to move the fit loop too; ``data.seek`` must follow.
         """
         ours, module = state.pop(KEY), self.trainer.lightning_module
         if moves and ours["position"] is not None:
-            if self._num_read is None:
-                self._num_read = position.num_batches_read(self.trainer)
+            self.data.before_jump(ours["loader"])
             # First, so that the state overwrites what the hooks of a new epoch do.
-            if position.move_to(self.trainer, ours["position"]):
-                self._num_read = -1
-            self._loader_state = ours["loader"]
+            position.move_to(self.trainer, ours["position"])
         weights = self._weights
         self._regroup(ours["groups"], set(ours["trainable"]))
         module.on_load_checkpoint(state)
@@ -193,7 +285,9 @@ class Recovery:
             [ours["weights"][name] for name in weights],
         )
         self.model.replica.load_state_dict(ours["replica"])
-        self.model.load_state_dict(ours["rounds"])
+        self.model.load_fragments(ours["fragments"], ours["buffers"])
+        if ours.get("is_prefetched"):
+            self.model.put_shared(self.model.replica.tensors)
         self._positions = {self.model.replica.num_steps: ours["position"]}
         extra: dict[str, Any] = ours["extra"]
         return extra
@@ -210,24 +304,3 @@ class Recovery:
                 {**optimizer.defaults, "params": [params[name] for name in group]}
                 for group in groups
             ]
-
-    def seek(self) -> None:
-        """Move the data loader to the loop's batch. It may take long, so call it when no peer is waiting."""
-        num_read, self._num_read = self._num_read, None
-        state, self._loader_state = self._loader_state, None
-        if num_read is None:
-            return
-        target, loader = position.num_batches_read(self.trainer), self._resumable_loader
-        if loader is not None and state is not None:
-            loader.load_state_dict(state)
-            position.restart_batches(self.trainer, num_skipped=target)
-            return
-        if not 0 <= num_read <= target:
-            position.restart_batches(self.trainer)
-            num_read = 0
-        position.discard_batches(self.trainer, target - num_read)
-
-    @property
-    def _resumable_loader(self) -> ResumableDataLoader[Any] | None:
-        loader, *others = CombinedLoader(self.trainer.train_dataloader).flattened
-        return loader if isinstance(loader, ResumableDataLoader) and not others else None

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
+from lightning_sgd._tensors.devices import to_host
 from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, elements, real
 from lightning_sgd.functional.distributed.outer_optimizer import (
@@ -87,9 +88,10 @@ class CommittedModel(MeanModel):
         ]
         self._rounds = OuterRounds(self, self.replica, None, num_fragments, self.means)
         self._outer = self._reset_outer()
-        self._committed_buffers: dict[str, Tensor] = {}
+        self.committed_buffers: dict[str, Tensor] = {}
         buffers = self._averaged_buffers()
         self._initial_buffers = dict(zip(buffers, checksums(list(buffers.values())), strict=True))
+        self._num_invalid = {name: _count_invalid(x) for name, x in buffers.items()}
         self._final: dict[Tensor, Tensor] = {}
         self.replica.on_change.append(self._roll_back_frozen)
 
@@ -106,12 +108,26 @@ class CommittedModel(MeanModel):
 
     def _roll_back_frozen(self, replica: Replica, before: list[Tensor]) -> None:
         """Reset newly frozen parameters to their shared weights, because no later round includes them."""
-        self._put_shared(list(set(before).intersection(self._outer.weights) - set(replica.tensors)))
+        self.put_shared(list(set(before).intersection(self._outer.weights) - set(replica.tensors)))
 
-    def _put_shared(self, tensors: Sequence[Tensor]) -> None:
+    def put_shared(self, tensors: Sequence[Tensor]) -> None:
+        """Reset parameters to their shared weights."""
         for k in range(len(self.means)):
             parts = [real(fragment_of(tensor, k, len(self.means))) for tensor in tensors]
             copy_all_(parts, self._outer.fragment(tensors, k))
+
+    @torch.no_grad()
+    def is_finite(self) -> bool:
+        """Tell whether this rank's weights and averaged buffers have gained no NaN or infinity."""
+        params, buffers = self.replica.tensors, self._averaged_buffers()
+        # One pass and one synchronization find the few tensors to inspect.
+        sums = to_host([elements(x).sum().view(1) for x in (*params, *buffers.values())])
+        is_suspect = [not each.isfinite() for each in sums]
+        for param in compress(params, is_suspect):
+            if (self._outer.whole([param])[0].isfinite() & ~elements(param).isfinite()).any():
+                return False
+        suspects = compress(buffers.items(), is_suspect[len(params) :])
+        return all(_count_invalid(x) <= self._num_invalid.get(name, 0) for name, x in suspects)
 
     # Exchanges.
 
@@ -129,8 +145,8 @@ class CommittedModel(MeanModel):
             # Only those that training changes: constant ones, such as attention masks, may be large.
             for (name, buffer), checksum in zip(named.items(), sums, strict=True):
                 has_changed = buffer in means or checksum != self._initial_buffers.get(name)
-                if has_changed or name in self._committed_buffers:
-                    self._committed_buffers[name] = buffer.detach().clone()
+                if has_changed or name in self.committed_buffers:
+                    self.committed_buffers[name] = buffer.detach().clone()
 
         return commit
 
@@ -194,12 +210,12 @@ class CommittedModel(MeanModel):
 
     def _load(self) -> None:
         buffers = dict(self.module.named_buffers())
-        values = {buffers[k]: x for k, x in self._committed_buffers.items() if k in buffers}
+        values = {buffers[k]: x for k, x in self.committed_buffers.items() if k in buffers}
         if self._final:
             values = self._final
         shared = [x for x in self._outer.weights if x not in values]
         self._back_up([*shared, *values], [*self._outer.whole(shared), *values.values()])
-        self._put_shared(shared)
+        self.put_shared(shared)
         copy_all_(list(map(elements, values)), list(values.values()))
         replaced = {*shared, *values}
         others = [x for x in (*self._parameters, *self._buffers) if x not in replaced]
@@ -225,10 +241,35 @@ class CommittedModel(MeanModel):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the shared weights and buffers, and the state of the outer optimizer."""
-        return {"outer": [self._outer.state_dict()], "buffers": dict(self._committed_buffers)}
+        return {"outer": [self._outer.state_dict()], "buffers": dict(self.committed_buffers)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore :meth:`state_dict`, or the outer state of ``LocalSGDStrategy``."""
         self._outer, self._final = self._reset_outer(), {}
         load_outer_states([self._rounds], state.get("outer", []))
-        self._committed_buffers = {name: x.clone() for name, x in state.get("buffers", {}).items()}
+        self.committed_buffers = {name: x.clone() for name, x in state.get("buffers", {}).items()}
+
+    def fragment_state(self, fragment: int) -> dict[str, Any]:
+        """Return views of all that a round of one fragment changes, for the same rank of another replica."""
+        outer = self._outer
+        state = {} if outer.optimizer is None else outer.optimizer.state_dict()["state"]
+        return {
+            "weights": outer.fragment(list(outer.weights), fragment),
+            "state": {i: each for i, each in state.items() if i % len(self.means) == fragment},
+        }
+
+    def load_fragments(self, fragments: Mapping[int, Any], buffers: Mapping[str, Tensor]) -> None:
+        """Restore the :meth:`fragment_state` of every fragment, and the committed buffers."""
+        self.load_state_dict({"buffers": buffers})
+        outer, tensors = self._outer, self.replica.tensors[: len(fragments[0]["weights"])]
+        outer.include(tensors)
+        for fragment, each in fragments.items():
+            copy_all_(outer.fragment(tensors, fragment), each["weights"])
+        if outer.optimizer is not None:
+            state = {i: x for each in fragments.values() for i, x in each["state"].items()}
+            outer.optimizer.load_state_dict(outer.optimizer.state_dict() | {"state": state})
+
+
+def _count_invalid(buffer: Tensor) -> int:
+    """Count NaN and positive infinity; negative infinity is common in attention masks."""
+    return int((~(elements(buffer) < torch.inf)).sum())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -20,12 +21,9 @@ from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run.checks import FILE_LOGGERS
 from lightning_sgd.strategies._base.requirements import RUN_ONE_BATCH
 from lightning_sgd.strategies._comm.fingerprints import layout
+from lightning_sgd.strategies.elastic_local_sgd.addresses import listen_on
 from lightning_sgd.strategies.elastic_local_sgd.events import NAME
-from lightning_sgd.strategies.elastic_local_sgd.lighthouse import (
-    expect_url,
-    import_torchft,
-    listen_on,
-)
+from lightning_sgd.strategies.elastic_local_sgd.lighthouse import expect_url, import_torchft
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
@@ -37,6 +35,9 @@ VARIABLES = {
     "num_replicas": "NUM_REPLICA_GROUPS",
 }
 """The environment variables that stand in for arguments, as in torchft's launchers."""
+
+HANG_SECONDS = 60.0
+"""As the default join timeout of the lighthouse."""
 
 IMPLEMENTATION = ("foreach", "fused", "capturable")
 """Settings of an optimizer that may differ with the hardware."""
@@ -54,6 +55,13 @@ class Membership:
     exchange_timeout: timedelta
     startup_timeout: timedelta
     address: str | None
+
+    @property
+    def hang_seconds(self) -> float:
+        """How long a replica may run no batch before it pauses its heartbeats."""
+        # The lighthouse drops a hung minority by itself, but forms no quorum while half of its replicas hang.
+        needs_pause = 2 * self.min_replicas <= self.num_replicas
+        return min(self.timeout.total_seconds() / 4, HANG_SECONDS if needs_pause else math.inf)
 
 
 def check_membership(given: dict[str, Any]) -> None:

@@ -6,7 +6,7 @@ at a time. Both sides are generators that yield after each message, so that thei
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Generator, Iterable, Iterator, Mapping
 from typing import Any, TypeAlias
 
 import torch
@@ -15,6 +15,7 @@ from torch import Tensor
 from lightning_sgd._tensors.shards import LocalRows, is_sharded, local_part, with_rows
 from lightning_sgd.strategies._base.checkpoints.trees import Place, map_leaves
 from lightning_sgd.strategies._base.views import view_of
+from lightning_sgd.strategies._comm.fingerprints import checksums
 from lightning_sgd.strategies._comm.objects import UnreadableError, from_bytes, to_bytes
 from lightning_sgd.strategies.elastic_local_sgd.link import PIECE_BYTES
 
@@ -60,22 +61,66 @@ def encode(state: Any, known: Mapping[str, Tensor]) -> tuple[Tensor, list[Tensor
     return to_bytes((skeleton, slots, layouts)), tensors
 
 
-def send(state: Any, known: Mapping[str, Tensor], move: Move) -> Iterator[None]:
-    """Send a state to :func:`receive`; the arguments are those of :func:`encode`."""
-    header, tensors = encode(state, known)
-    move(torch.tensor([len(header)]))
+def tell_known(weights: Mapping[str, Tensor], move: Move) -> Iterator[None]:
+    """Send the checksums of the receiver's weights to :func:`ask_known`."""
+    move(torch.tensor(checksums(list(weights.values()))))
     yield
-    for parts in (*_pieces([header]), *_pieces(tensors)):
-        move(torch.cat([_bytes(tensor)[span].cpu() for tensor, span in parts]))
+
+
+def ask_known(
+    weights: Mapping[str, Tensor], unneeded: Container[str], move: Move
+) -> Generator[None, None, dict[str, Tensor]]:
+    """Return the weights that need not be sent: the ``unneeded`` ones, and equal ones such as a pretrained base."""
+    received = torch.empty(len(weights), dtype=torch.int64)
+    move(received)
+    yield
+    theirs = dict(zip(weights, received.tolist(), strict=True))
+    needed = {name: x for name, x in weights.items() if name not in unneeded}
+    mine = dict(zip(needed, checksums(list(needed.values())), strict=True))
+    return {name: x for name, x in weights.items() if mine.get(name) in (None, theirs[name])}
+
+
+def send(
+    state: Any,
+    known: Mapping[str, Tensor],
+    move: Move,
+    piece_bytes: int = PIECE_BYTES,
+    *,
+    copy: bool = False,
+) -> Iterator[None]:
+    """Encode a state now, and send it to :func:`receive` as the result is iterated.
+
+    Args:
+        state: As in :func:`encode`.
+        known: As in :func:`encode`.
+        move: Sends a tensor.
+        piece_bytes: Size of a message, the same at both ends.
+        copy: Whether to copy the tensors to host memory now, so that they may change meanwhile.
+    """
+    header, tensors = encode(state, known)
+    if copy:
+        tensors = [_bytes(tensor).to("cpu", copy=True) for tensor in tensors]
+
+    def steps() -> Iterator[None]:
+        move(torch.tensor([len(header)]))
         yield
+        for parts in (*_pieces([header], piece_bytes), *_pieces(tensors, piece_bytes)):
+            spans = [_bytes(tensor)[span].cpu() for tensor, span in parts]
+            move(spans[0] if len(spans) == 1 else torch.cat(spans))
+            yield
+
+    return steps()
 
 
-def receive(own: Mapping[str, Tensor], move: Move) -> Generator[None, None, Any]:
+def receive(
+    own: Mapping[str, Tensor], move: Move, piece_bytes: int = PIECE_BYTES
+) -> Generator[None, None, Any]:
     """Receive a state on the CPU.
 
     Args:
         own: The parameters and buffers of this rank, by name.
         move: Fills a tensor.
+        piece_bytes: As in :func:`send`.
 
     Raises:
         UnreadableError: If the state is damaged, is far larger than the model, or holds an object that could run code.
@@ -85,12 +130,12 @@ def receive(own: Mapping[str, Tensor], move: Move) -> Generator[None, None, Any]
     yield
     _expect_size(int(length), MAX_HEADER_BYTES)
     header = torch.empty(int(length), dtype=torch.uint8)
-    yield from _fill([header], move)
+    yield from _fill([header], move, piece_bytes)
     skeleton, slots, layouts = from_bytes(header, MAX_HEADER_BYTES)
     limit = LIMIT_FACTOR * sum(local_part(x).nbytes for x in own.values()) + LIMIT_BYTES
     _expect_size(sum(shape.numel() * dtype.itemsize for shape, _, dtype in layouts), limit)
     tensors = [torch.empty_permuted(shape, order, dtype=dtype) for shape, order, dtype in layouts]
-    yield from _fill(tensors, move)
+    yield from _fill(tensors, move, piece_bytes)
     like = next(filter(is_sharded, own.values()), None)
 
     def restore(_: Place, leaf: Any) -> Any:
@@ -106,21 +151,22 @@ def receive(own: Mapping[str, Tensor], move: Move) -> Generator[None, None, Any]
     return map_leaves(restore, skeleton)
 
 
-def _fill(tensors: Iterable[Tensor], move: Move) -> Iterator[None]:
-    for parts in _pieces(tensors):
+def _fill(tensors: Iterable[Tensor], move: Move, piece_bytes: int) -> Iterator[None]:
+    for parts in _pieces(tensors, piece_bytes):
         places = [_bytes(tensor)[span] for tensor, span in parts]
         sizes = [len(place) for place in places]
-        piece = torch.empty(sum(sizes), dtype=torch.uint8)
+        piece = places[0] if len(places) == 1 else torch.empty(sum(sizes), dtype=torch.uint8)
         move(piece)
         yield
-        for place, content in zip(places, piece.split(sizes), strict=True):
-            place.copy_(content)
+        if len(places) > 1:
+            for place, content in zip(places, piece.split(sizes), strict=True):
+                place.copy_(content)
 
 
-def _pieces(tensors: Iterable[Tensor]) -> Iterator[list[tuple[Tensor, slice]]]:
+def _pieces(tensors: Iterable[Tensor], piece_bytes: int) -> Iterator[list[tuple[Tensor, slice]]]:
     """Cut the bytes of consecutive tensors into pieces of equal size."""
     parts: list[tuple[Tensor, slice]] = []
-    room = PIECE_BYTES
+    room = piece_bytes
     for tensor in tensors:
         begin = 0
         while size := min(room, tensor.nbytes - begin):
@@ -128,7 +174,7 @@ def _pieces(tensors: Iterable[Tensor]) -> Iterator[list[tuple[Tensor, slice]]]:
             begin, room = begin + size, room - size
             if not room:
                 yield parts
-                parts, room = [], PIECE_BYTES
+                parts, room = [], piece_bytes
     if parts:
         yield parts
 

@@ -557,7 +557,8 @@ def test_a_running_loop_can_be_moved(reloads):
 
     def move(trainer):
         if trainer.global_step == 0:
-            assert position.move_to(trainer, positions[5])
+            position.move_to(trainer, positions[5])
+            assert trainer.current_epoch == 1
             position.restart_batches(trainer)
             position.discard_batches(trainer, position.num_batches_read(trainer))
 

@@ -314,7 +314,8 @@ def plain_loop(lost=None, joined=None, *, outer=None, period=4, num_replicas=3, 
 
     Args:
         lost: For a step, the replica that misses its round, and all later ones until it joins.
-        joined: For a step, the replica that joins its round and the one that it copies.
+        joined: For a step, the replica that receives the mean of its round, and the one whose optimizer it copies;
+            and optionally the earlier step of that copy.
         outer: Builds the outer optimizer.
     """
     torch.manual_seed(SEED)
@@ -330,10 +331,11 @@ def plain_loop(lost=None, joined=None, *, outer=None, period=4, num_replicas=3, 
     ]
 
     def mean():
-        rows = zip(*(module.parameters() for module, _ in replicas.values()), strict=True)
+        own = [module for index, (module, _) in replicas.items() if index != joiner]
+        rows = zip(*(module.parameters() for module in own), strict=True)
         return [torch.stack(row).mean(0).detach() for row in rows]
 
-    rounds = {}
+    rounds, past = {}, {}
     for step in range(1, len(data[0]) + 1):
         for index, (module, optimizer) in replicas.items():
             optimizer.param_groups[0]["lr"] = 0.05 * 0.98 ** (step - 1)
@@ -341,9 +343,10 @@ def plain_loop(lost=None, joined=None, *, outer=None, period=4, num_replicas=3, 
             module.loss(data[index][step - 1]).backward()
             optimizer.step()
         replicas.pop((lost or {}).get(step), None)
+        past[step], joiner = copy.deepcopy(replicas), None
         if step in (joined or {}):
-            index, source = joined[step]
-            replicas[index] = copy.deepcopy(replicas[source])
+            joiner, source, copied_at = (*joined[step], step)[:3]
+            replicas[joiner] = copy.deepcopy(past[copied_at][source])
         if step % period == 0:
             _move(shared, mean(), outer)
             for module, _ in replicas.values():

@@ -55,9 +55,11 @@ def test_a_running_replica_keeps_its_id():
 
 
 def test_a_group_is_kept_only_by_exactly_its_members():
-    three = [member(index, group="t/3") for index in range(3)]
-    assert Roster(three).group == "t/3"
-    assert Roster(three[:2]).group == Roster([*three[:2], member(2)]).group == ""
+    three = [member(index, group="t/3/5", exchange_seconds=5) for index in range(3)]
+    assert Roster(three).group("u") == "t/3/5"
+    assert Roster(three[:2]).group("u") == "u/2/5"
+    assert Roster([*three[:2], member(2)]).group("u") == "u/3/5"
+    assert Roster([replace(each, exchange_seconds=2.5) for each in three]).group("u") == "u/3/2.5"
 
 
 def test_the_timeout_doubles_only_if_nobody_was_lost():

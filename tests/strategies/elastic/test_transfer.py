@@ -10,15 +10,15 @@ from lightning_sgd.strategies._comm.objects import UnreadableError, to_bytes
 from lightning_sgd.strategies.elastic_local_sgd import transfer
 
 
-def messages(state, known=None):
+def messages(state, known=None, **settings):
     sent = []
-    list(transfer.send(state, known or {}, sent.append))
+    list(transfer.send(state, known or {}, sent.append, **settings))
     return sent
 
 
-def received(sent, own=None):
+def received(sent, own=None, **settings):
     queue = deque(sent)
-    steps = transfer.receive(own or {}, lambda piece: piece.copy_(queue.popleft()))
+    steps = transfer.receive(own or {}, lambda piece: piece.copy_(queue.popleft()), **settings)
     with pytest.raises(StopIteration) as end:
         for _ in range(len(sent) + 1):
             next(steps)
@@ -27,8 +27,7 @@ def received(sent, own=None):
 
 
 @pytest.mark.parametrize("piece_bytes", [7, 1000, 2**21])
-def test_tensors_of_any_kind_arrive_bitwise_identical(monkeypatch, piece_bytes):
-    monkeypatch.setattr(transfer, "PIECE_BYTES", piece_bytes)
+def test_tensors_of_any_kind_arrive_bitwise_identical(piece_bytes):
     torch.manual_seed(0)
     state = {
         "kinds": [torch.randn(9).to(dtype) for dtype in (torch.bfloat16, torch.bool, torch.int64)],
@@ -42,9 +41,9 @@ def test_tensors_of_any_kind_arrive_bitwise_identical(monkeypatch, piece_bytes):
         "channels last": torch.randn(2, 3, 4, 5).to(memory_format=torch.channels_last),
         3: {"lr": 0.1, "none": None},
     }
-    sent = messages(state)
+    sent = messages(state, piece_bytes=piece_bytes)
     assert max(piece.nbytes for piece in sent[1:]) <= piece_bytes
-    result = received(sent)
+    result = received(sent, piece_bytes=piece_bytes)
     assert result.pop(3) == state.pop(3)
     torch.testing.assert_close(result, state, rtol=0, atol=0)
     assert result["channels last"].stride() == state["channels last"].stride()
