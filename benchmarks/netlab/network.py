@@ -13,8 +13,9 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from pathlib import Path
 
 Command = list[str]
 
@@ -33,10 +34,12 @@ class Network:
     Attributes:
         prefix: What the names of the namespaces begin with.
         num_hosts: Number of hosts.
+        latency: Seconds that a packet takes from one host to another, one way.
     """
 
     prefix: str
     num_hosts: int
+    latency: float = 0.0
 
     @property
     def switch(self) -> str:
@@ -67,9 +70,16 @@ class Network:
         ]
         for index, host in enumerate(self.hosts):
             port = f"port{index}"
+            veth = [
+                f"ip -n {self.switch} link add {port} type veth peer name {INTERFACE} netns {host}"
+            ]
+            taps = [
+                f"ip -n {self.switch} tuntap add {port} mode tap",
+                f"ip -n {host} tuntap add {INTERFACE} mode tap",
+            ]
             made += [
                 f"ip netns add {host}",
-                f"ip -n {self.switch} link add {port} type veth peer name {INTERFACE} netns {host}",
+                *(taps if self.latency else veth),
                 f"ip -n {self.switch} link set {port} master bridge up",
                 f"ip -n {host} address add {self.address(index)}/24 dev {INTERFACE}",
                 f"ip -n {host} link set lo up",
@@ -122,12 +132,26 @@ def running(network: Network, rate: str | None) -> Iterator[Network]:
         network: What to build.
         rate: How fast every host may send, as ``tc`` spells it.
     """
-    try:
+    with ExitStack() as stack:
+        stack.callback(remove, network)
         for command in network.commands() + network.limits(rate):
             subprocess.run(command, check=True, capture_output=True, text=True, encoding="utf-8")
+        if network.latency:
+            stack.enter_context(_delay_line(network))
         yield network
-    finally:
-        remove(network)
+
+
+@contextmanager
+def _delay_line(network: Network) -> Iterator[None]:
+    script = str(Path(__file__).with_name("delay.py"))
+    command = [sys.executable, "-I", script, str(network.latency), *network.namespaces]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True) as process:
+        try:
+            if not (process.stdout and process.stdout.readline()):
+                raise ChildProcessError("The delay line did not start: it needs /dev/net/tun.")
+            yield
+        finally:
+            process.kill()
 
 
 def remove(network: Network) -> None:
