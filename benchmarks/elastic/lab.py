@@ -1,4 +1,4 @@
-"""A lighthouse and replicas on simulated hosts, and the journal in which they note what happens."""
+"""A lighthouse and replicas on simulated hosts or on loopback, and the journal in which they note what happens."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import json
 import multiprocessing
 import os
 import signal
+import socket
 import subprocess
 import sysconfig
 import time
@@ -18,7 +19,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import torch
 
 from benchmarks.netlab.launch import ROOT
-from benchmarks.netlab.network import Command, Network, inside, running
+from benchmarks.netlab.network import INTERFACE, Command, Network, inside, running
 from lightning_sgd._system.processes import START_METHOD
 
 if TYPE_CHECKING:
@@ -27,6 +28,9 @@ if TYPE_CHECKING:
 Row: TypeAlias = dict[str, Any]
 PROCESSES: Any = multiprocessing.get_context(START_METHOD)
 LIGHTHOUSE_PORT = 29510
+NOBODY = "02:00:00:00:00:00"
+"""A MAC address that no host has."""
+PR_SET_PDEATHSIG = 1
 
 
 class Journal:
@@ -69,22 +73,24 @@ class Lab:
         self.network, self.folder, self.journal = network, folder, Journal(folder)
         self.num_replicas = network.num_hosts - 1
         self.lighthouse = f"http://{network.address(self.num_replicas)}:{LIGHTHOUSE_PORT}"
+        self._isolated: set[int] = set()
 
-    def start_lighthouse(self, min_replicas: int) -> None:
-        """Start torchft's server with its default timeouts, and wait until it listens."""
+    def start_lighthouse(self, min_replicas: int, *options: str) -> subprocess.Popen[bytes]:
+        """Start torchft's server, and wait until it listens."""
         program = str(Path(sysconfig.get_path("scripts")) / "torchft_lighthouse")
         bind = self.lighthouse.removeprefix("http://")
-        command = [program, "--bind", bind, "--min_replicas", str(min_replicas)]
+        command = [program, "--bind", bind, "--min_replicas", str(min_replicas), *options]
         server = self.run(self.num_replicas, command, "lighthouse")
         sockets = Path(f"/proc/{server.pid}/net/tcp")
-        port = f":{LIGHTHOUSE_PORT:04X} "
+        port = f":{int(bind.split(':')[1]):04X} "
         wait_until(lambda: port in sockets.read_text(encoding="utf-8"), "the lighthouse")
+        return server
 
     def run(self, host: int, command: Command, name: str) -> subprocess.Popen[bytes]:
         """Start a program on a host."""
         with (self.folder / f"{name}.log").open("ab") as log:
             return subprocess.Popen(
-                inside(self.network.hosts[host], command),
+                self._on_host(host, command),
                 cwd=ROOT,
                 env={**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"},
                 stdout=log,
@@ -100,10 +106,16 @@ class Lab:
         process.start()
         return process
 
-    def _enter(self, replica: int, function: Callable[..., None], args: Sequence[Any]) -> None:
+    def _on_host(self, host: int, command: Command) -> Command:
+        return inside(self.network.hosts[host], command)
+
+    def _move_to_host(self, replica: int) -> None:
         with Path("/run/netns", self.network.hosts[replica]).open("rb") as namespace:
             if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):
                 raise OSError(ctypes.get_errno(), f"Cannot enter {namespace.name}")
+
+    def _enter(self, replica: int, function: Callable[..., None], args: Sequence[Any]) -> None:
+        self._move_to_host(replica)
         with (self.folder / f"replica{replica}.log").open("ab") as log:
             os.dup2(log.fileno(), 1)
             os.dup2(log.fileno(), 2)
@@ -117,18 +129,57 @@ class Lab:
         command = ["ip", "-n", self.network.switch, "link", "set", f"port{replica}", state]
         subprocess.run(command, check=True)
 
+    def set_isolated(self, replica: int, is_isolated: bool) -> None:
+        """Silently drop all packets between a replica and its peers, or stop that. It still reaches the lighthouse."""
+        self._isolated = self._isolated | {replica} if is_isolated else self._isolated - {replica}
+        for peer in set(range(self.num_replicas)) - self._isolated - {replica}:
+            for source, target in ((replica, peer), (peer, replica)):
+                entry = f"{self.network.address(target)} dev {INTERFACE}"
+                change = f"replace {entry} lladdr {NOBODY}" if is_isolated else f"delete {entry}"
+                command = f"ip -n {self.network.hosts[source]} neighbor {change}"
+                subprocess.run(command.split(), check=True)
 
-@contextmanager
-def open_lab(folder: Path, num_replicas: int, rate: str | None = None) -> Iterator[Lab]:
-    """Build the hosts and clear the folder's logs; afterwards remove the hosts with all that runs on them."""
+
+class LoopbackLab(Lab):
+    """A lab that needs no root: it has no hosts and no links to cut, and callers end what they start."""
+
+    def __init__(self, folder: Path, num_replicas: int, port: int) -> None:
+        self.folder, self.journal, self.num_replicas = folder, Journal(folder), num_replicas
+        self.lighthouse = f"http://127.0.0.1:{port}"
+
+    def _on_host(self, host: int, command: Command) -> Command:
+        return command
+
+    def _move_to_host(self, replica: int) -> None:
+        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+
+
+def _clear(folder: Path) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     for pattern in ("*.log", "*.jsonl", "*.ckpt", "*.pt", "armed"):
         for file in folder.glob(pattern):
             file.unlink()
-    with running(
-        Network(f"sgdelastic{os.getpid()}-{folder.name}", num_replicas + 1), rate
-    ) as network:
+
+
+@contextmanager
+def open_lab(
+    folder: Path, num_replicas: int, rate: str | None = None, latency: float = 0.0
+) -> Iterator[Lab]:
+    """Build the hosts and clear the folder's logs; afterwards remove the hosts with all that runs on them."""
+    _clear(folder)
+    network = Network(f"sgdelastic{os.getpid()}-{folder.name}", num_replicas + 1, latency)
+    with running(network, rate):
         yield Lab(network, folder)
+
+
+@contextmanager
+def open_loopback(folder: Path, num_replicas: int) -> Iterator[Lab]:
+    """Clear the folder's logs, and reserve a port for the lighthouse."""
+    _clear(folder)
+    with socket.socket() as holder:
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.bind(("127.0.0.1", 0))
+        yield LoopbackLab(folder, num_replicas, holder.getsockname()[1])
 
 
 def save(output: Path, name: str, rows: Sequence[Row], shown: Sequence[Row]) -> None:
