@@ -15,6 +15,8 @@ from lightning.pytorch.strategies import SingleDeviceStrategy
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
+from lightning_sgd.strategies.elastic_local_sgd.prefetch import LARGE_BYTES
+
 from .drill_schedule import FROM_INSIDE, NUM_REPLICAS, PERIOD, Settings, schedule
 from .lab import PROCESSES, Lab, wait_until
 from .training import digest, elastic, trainer_for
@@ -62,8 +64,9 @@ class Witness(Regression):
     def __init__(self, lab: Lab, replica: int, board: Board) -> None:
         super().__init__()
         self.lab, self.replica, self.board = lab, replica, board
-        # With room for steps that are computed again.
-        self.ledger = nn.Parameter(torch.zeros(NUM_REPLICAS, 2 * board.settings.max_steps))
+        # With room for steps that are computed again, and large enough for recoveries to run in the background.
+        num_slots = max(2 * board.settings.max_steps, LARGE_BYTES // (4 * NUM_REPLICAS) + 1)
+        self.ledger = nn.Parameter(torch.zeros(NUM_REPLICAS, num_slots))
 
     def configure_optimizers(self) -> Any:
         """Add plain SGD for the ledger."""

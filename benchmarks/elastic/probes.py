@@ -123,12 +123,17 @@ class Probe(Callback):
         _wrap(owner, name, watched)
 
     def _recover(
-        self, original: Callable[..., Any], recovery: Recovery, wave: dict[int, int], *args: Any
+        self,
+        original: Callable[..., Any],
+        recovery: Recovery,
+        wave: dict[int, int],
+        *args: Any,
+        **kwargs: Any,
     ) -> Any:
         rank, start, before = recovery.link.rank, time.monotonic(), bytes_moved()
         role = "joiner" if rank in wave else "source" if rank in wave.values() else "bystander"
         with self._in_phase(f"recovery, {role}", recovery.link):
-            state = original(recovery, wave, *args)
+            state = original(recovery, wave, *args, **kwargs)
         self.journal.write("transfer", role=role, start=start, num_bytes=bytes_moved() - before)
         return state
 

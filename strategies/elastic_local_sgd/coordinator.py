@@ -96,7 +96,7 @@ class Coordinator:
         self.has_joined = False
         self._name = trainer.strategy.broadcast(f"{membership.replica_id}:{secrets.token_hex(8)}")
         self._exchange_seconds = membership.exchange_timeout.total_seconds()
-        self._timed_out_with, self._copied_at = 0, -1
+        self._timed_out_with, self._copied_at, self._connect_seconds = 0, -1, 0.0
         self._probes = Probes()
         self._quorums = Quorums(trainer, membership, self.link, self._name, is_signalled)
         weights = list(model.module.parameters())
@@ -159,7 +159,7 @@ class Coordinator:
 
     def _relax_timeout(self, seconds: float) -> None:
         """Undo a doubling of the timeout that is no longer needed; each member asks for what its rank 0 has seen."""
-        if seconds < self._exchange_seconds / 4:
+        if max(seconds, self._connect_seconds) < self._exchange_seconds / 4:
             least = self.membership.exchange_timeout.total_seconds()
             self._exchange_seconds = max(least, self._exchange_seconds / 2)
 
@@ -317,8 +317,9 @@ class Coordinator:
         if group != roster.leader.group:
             if self.has_joined or len(names) < self.membership.num_replicas:
                 self.model.reset_feedback()
-            rank, store = names.index(self._name), roster.leader.store
+            rank, store, began = names.index(self._name), roster.leader.store, time.monotonic()
             self.link.connect(group, store, rank, len(names), self._address, self._exchange_seconds)
+            self._connect_seconds = time.monotonic() - began
         return not self.link.error
 
     def _recover(self, roster: Roster, is_in_step: bool) -> bool:

@@ -116,13 +116,15 @@ class Quorums:
             elif self._lighthouse is not None:
                 request = request or self._lighthouse.request(member, wait.left + POLL_SECONDS)
                 answer = self._poll(request, wait)
+                # By rank 0's clock, because it decides on a collective.
+                answer["is_late"] = is_late or "token" not in answer
             if self.inside is not None:
                 answer = json.loads(self.inside.gather_texts(json.dumps(answer))[0])
             if "timeout" in answer:
                 raise QuorumTimeoutError(
                     f"Replica {member.replica_id} waited {wait.seconds:g} s for {answer['timeout']}."
                 )
-            if (is_late or "token" not in answer) and self.anywhere(self._is_signalled()):
+            if answer["is_late"] and self.anywhere(self._is_signalled()):
                 raise SignalledError
             if "token" in answer:
                 return answer["token"], read_members(answer)

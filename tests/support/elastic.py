@@ -21,6 +21,7 @@ import pytest
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer, seed_everything
 from torch import nn
+from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 from lightning_sgd import ElasticLocalSGDStrategy
@@ -34,6 +35,7 @@ MARKS = [
     pytest.mark.ranks,
     pytest.mark.skipif(sys.platform != "linux", reason="torchft has only Linux wheels"),
     pytest.mark.filterwarnings("ignore:Checkpoint directory .* is not empty"),
+    pytest.mark.filterwarnings("default:Fewer than 75% of the replicas"),
 ]
 
 SEED, BATCH_SIZE, NUM_SAMPLES = 3, 4, 120
@@ -81,6 +83,12 @@ class Net(LightningModule):
         optimizer = torch.optim.SGD(params, self.lr, momentum=0.5)
         scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.98)
         return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+
+class Sharded(Net):
+    def configure_model(self):
+        for part in (self.layers[0], self.layers):
+            fully_shard(part, mesh=self.device_mesh["data_parallel"])
 
 
 class At(Callback):

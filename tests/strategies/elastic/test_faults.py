@@ -2,7 +2,9 @@
 
 import json
 import signal
+import time
 from functools import partial
+from threading import Thread
 
 import pytest
 import torch
@@ -25,6 +27,7 @@ from support.waiting import wait_until, wait_until_stopped
 from torch.utils.data import DataLoader
 
 from lightning_sgd import ResumableDataLoader
+from lightning_sgd.strategies.elastic_local_sgd import addresses
 from lightning_sgd.strategies.elastic_local_sgd.link import Link, LinkError
 
 pytestmark = MARKS
@@ -74,6 +77,11 @@ def test_a_killed_replica_is_dropped_and_recovers(job, fault, held_at, loader):
         k: x for k, x in results[1]["validated"].items() if k >= step
     }
     assert results[0]["epoch"] == 3
+    for result in results[1:]:  # of 90 steps; its first four count, and those after its round
+        fraction = result["metrics"]["elastic/committed_fraction"]
+        assert fraction == pytest.approx(1 - (step - 4) / 90)
+    warning = "each of the last 5 rounds; the last one lacked replica 0"
+    assert job.processes[1].output.count(warning) == (held_at == 21)
 
 
 def test_a_suspended_replica_catches_up_without_a_restart(job):
@@ -98,6 +106,129 @@ def test_a_replica_that_hangs_with_a_heartbeat_is_dropped_after_the_join_timeout
     results = [each.result() for each in (*replicas, job.replica(2, callbacks=[hang]))]
     assert_identical(*results)
     assert summary(results[0]["events"]) == [*START, (8, 2, "lost"), (12, 2, "joined")]
+
+
+@pytest.mark.parametrize("has_hung", [False, True], ids=["restarted", "straggler"])
+def test_a_replica_that_waits_longer_than_the_join_timeout_drops_nobody(job, has_hung):
+    """Replica 2 asks early in a round. Replica 1 reaches its end after replica 0, but within the join timeout."""
+    job.lighthouse(join_seconds=4)
+
+    def arrive(delay):
+        def wait(_):
+            wait_until((job.folder / "asking2").exists)
+            time.sleep(4.2 + delay)
+
+        return [job.reports(9), At(11, wait)]
+
+    replicas = [job.replica(index, callbacks=arrive(delay=index)) for index in (0, 1)]
+    if has_hung:
+        hang = At(6, lambda _: (job.reached(9), job.mark_late(2)))
+        replicas.append(job.replica(2, callbacks=[hang]))
+    else:
+        assert job.replica(2, callbacks=[At(6, die)]).outcome() is None
+        job.reached(9)
+        job.mark_late(2)
+        replicas.append(job.replica(2))
+    results = [each.result() for each in replicas]
+    assert summary(results[1]["events"]) == [*START, (8, 2, "lost"), (12, 2, "joined")]
+    assert_identical(*results)
+    torch.testing.assert_close(results[0]["weights"], plain_loop({8: 2}, {12: (2, 0)})[0])
+
+
+def test_one_of_two_replicas_hangs_with_a_heartbeat(job, monkeypatch):
+    monkeypatch.setattr("lightning_sgd.strategies.elastic_local_sgd.settings.HANG_SECONDS", 2)
+    job.settings |= {"num_replicas": 2, "min_replicas": 1}
+    job.lighthouse()
+    hang = At(6, lambda _: (job.reached(9), job.mark_late(1)))
+    healthy = job.replica(0, callbacks=[job.reports(9), job.held_for(1, 9)], max_steps=16)
+    hung = job.replica(1, callbacks=[hang], max_steps=16)
+    assert_identical(healthy.result(), hung.result())
+    _, rounds = plain_loop({8: 1}, {12: (1, 0)}, num_replicas=2)
+    torch.testing.assert_close(healthy.result()["weights"], rounds[16].state_dict())
+    assert "has run no batch for 2 s. It counts as hung" in hung.output
+
+
+def poison(trainer):
+    trainer.lightning_module.layers[0].bias.data[0] = torch.nan
+
+
+@pytest.mark.parametrize("step", [6, 29], ids=["round", "final average"])
+def test_a_replica_with_nan_is_left_out_and_recovers(job, step):
+    job.settings["outer_optimizer"] = "nesterov"
+    job.lighthouse()
+    replicas = [job.replica(i, callbacks=[At(step, poison)] * (i == 0)) for i in range(3)]
+    results = [each.result() for each in replicas]
+    assert_identical(*results)
+    end = min(step + 2, 30)
+    final, _ = plain_loop(joined={end: (0, 1)}, outer=NESTEROV)
+    torch.testing.assert_close(results[0]["weights"], final)
+    assert summary(results[1]["events"]) == [*START, (end, 0, "lost"), (end, 0, "joined")]
+    assert "its weights are not finite" in results[1]["events"][3]["text"]
+
+
+def test_nan_in_one_ranks_buffer_is_found_and_an_infinite_mask_is_not(job):
+    class Masked(Net):
+        def __init__(self):
+            super().__init__(batch_norm=True)
+            self.register_buffer("mask", torch.tensor([-torch.inf, torch.inf]))
+
+    def poison_buffer(trainer):
+        if trainer.global_rank == 1:
+            trainer.lightning_module.layers[1].running_var[0] = torch.nan
+
+    job.settings |= {"num_replicas": 2, "compression": "int8"}
+    job.lighthouse()
+    settings = {"model": Masked, "devices": 2, "max_steps": 8}
+    replicas = [job.replica(i, callbacks=[At(2, poison_buffer)] * i, **settings) for i in range(2)]
+    results = [each.result() for each in replicas]
+    assert_identical(*results)
+    assert replicas[0].output.count("was lost") == 1
+    assert "step 4: Replica 1 was lost: its weights are not finite" in replicas[0].output
+
+
+def test_nan_in_all_replicas_stops_the_run(job):
+    job.settings["num_replicas"] = 2
+    job.lighthouse()
+    for replica in [job.replica(i, callbacks=[At(6, poison)]) for i in range(2)]:
+        assert "The weights of replicas 0, 1 are not finite at step 8" in replica.outcome()
+
+
+def test_a_replica_that_reaches_only_the_lighthouse_sits_out_until_it_is_reconnected(job):
+    """Only replica 0 notices that its own connections fail."""
+    job.lighthouse()
+    healed, reconnected = job.folder / "healed", job.folder / "reconnected"
+
+    def cut(trainer):
+        accepts, connect, probes = (
+            addresses.accepts,
+            Link.connect,
+            trainer.strategy._running._probes,
+        )
+        addresses.accepts = lambda store: healed.exists() and accepts(store)
+        Link.connect = lambda link, *args: (
+            connect(link, *args) if healed.exists() else link._fail("cut", OSError())
+        )
+        before_call(
+            Link, "all_reduce_mean", lambda: trainer.strategy._rounds.link._fail("cut", OSError())
+        )
+
+        def report():
+            wait_until(lambda: healed.exists() and not probes.unreachable)
+            reconnected.touch()
+
+        Thread(target=report, daemon=True).start()
+
+    def heal(_):
+        healed.touch()
+        wait_until(reconnected.exists)
+
+    held = [At(9, lambda _: job.mark_late(0)), job.held_for(0, 10), At(13, heal)]
+    replicas = [job.replica(i, callbacks=held if i else [At(6, cut)]) for i in range(3)]
+    results = [each.result() for each in replicas]
+    assert_identical(*results)
+    torch.testing.assert_close(results[0]["weights"], plain_loop({8: 0}, {16: (0, 1)})[0])
+    assert results[1]["metrics"]["elastic/failed_attempts"] == 1
+    assert all("reaches the lighthouse, but not replicas 1, 2" in x.output for x in replicas)
 
 
 def test_losing_the_source_of_a_recovery(job):

@@ -14,6 +14,7 @@ from support.elastic import (
     MARKS,
     At,
     Net,
+    Sharded,
     assert_identical,
     before_call,
     dataset,
@@ -23,7 +24,6 @@ from support.elastic import (
 from support.older_lightning import IS_OLDER
 from support.settings import SETTINGS
 from torch import nn
-from torch.distributed.fsdp import fully_shard
 from torch.optim.swa_utils import get_ema_avg_fn
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -178,6 +178,53 @@ def test_a_replica_that_resumes_from_an_old_checkpoint_catches_up(job, saved):
     assert late["epoch"] == 5
 
 
+class Endless:
+    position = 0
+
+    def __iter__(self):
+        while True:
+            self.position += 1
+            yield (*dataset()[:4][:2], torch.tensor([self.position]))
+
+
+class Stateful(Endless):
+    def state_dict(self):
+        return {"position": self.position}
+
+    def load_state_dict(self, state):
+        self.position = state["position"]
+
+
+@pytest.mark.filterwarnings("ignore:You're resuming from a checkpoint that ended before")
+@pytest.mark.parametrize(
+    ("loader", "limit", "saved_at"),
+    [
+        (Stateful, 6, 3),
+        (Endless, 6, 9),
+        (Endless, None, 9),
+        (partial(DataLoader, dataset()), None, 9),
+    ],
+    ids=["stateful stream", "stream", "stream without epochs", "same epoch"],
+)
+def test_a_restarted_replica_repeats_no_data(job, loader, limit, saved_at):
+    class Model(Net):
+        def train_dataloader(self):
+            return loader()
+
+    saver = ModelCheckpoint(job.folder / "saved", "{step}", save_top_k=-1, every_n_train_steps=3)
+    settings = {"model": Model, "max_steps": 28, "max_epochs": -1, "limit_train_batches": limit}
+    settings |= {
+        "callbacks": [saver],
+        "enable_checkpointing": True,
+        "use_distributed_sampler": False,
+    }
+    path = job.folder / f"saved/step={saved_at}-replica0.ckpt"
+    first, late = with_late_replica(job, 17, ckpt_path=path, **settings)
+    # A stream that cannot start over is skipped a little further, by what the discarded first step has read.
+    for step in range(20, 28):
+        assert 0 <= late["read"][step][0] - first["read"][step][0] <= 2
+
+
 class Digits(Classifier):
     def __init__(self):
         super().__init__(dropout=0.0)
@@ -268,12 +315,6 @@ def test_a_frozen_base_is_sent_only_if_it_differs(job):
     first, other = (each.result() for each in replicas)
     assert_identical(first, other)
     assert 4_000_000 < first["bytes"] < 4_100_000
-
-
-class Sharded(Net):
-    def configure_model(self):
-        for part in (self.layers[0], self.layers):
-            fully_shard(part, mesh=self.device_mesh["data_parallel"])
 
 
 @pytest.mark.parametrize("model", [Net, Sharded])

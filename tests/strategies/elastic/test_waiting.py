@@ -144,6 +144,44 @@ def test_a_newcomer_that_cannot_reach_the_others_gives_up(job):
     assert running.result()["step"] == 12
 
 
+def test_a_slow_source_is_not_blamed_on_a_firewall_and_the_timeout_shrinks_again(job):
+    job.settings |= {"num_replicas": 2, "min_replicas": 1, "startup_timeout": seconds(0.001)}
+    job.settings["exchange_timeout"] = seconds(0.4)
+    job.lighthouse()
+
+    class Slow(Net):
+        def on_save_checkpoint(self, checkpoint):
+            time.sleep(1.8 * (self.global_step > 0))  # longer than three timeouts
+
+        def on_train_batch_end(self, *_):
+            self.validated[-self.global_step] = self.trainer.strategy.common_model.link.seconds
+
+    running = job.replica(0, model=Slow, callbacks=[job.reports(5), job.held_for(1, 5)])
+    job.reached(5, running)
+    job.mark_late(1)
+    results = job.replica(1, model=Slow).result(), running.result()
+    assert_identical(*results)
+    timeouts = [results[1]["validated"][-step] for step in range(8, 46)]
+    assert min(timeouts) < timeouts[0] >= 3.2
+
+
+def test_requeue_checkpoints_of_replicas_have_different_names(job):
+    job.settings["num_replicas"] = 2
+    job.lighthouse()
+
+    def save(trainer):
+        """As Lightning does on SLURM's signal; both choose their names before either writes."""
+        path = trainer._checkpoint_connector.hpc_save_path(job.folder)
+        (job.folder / f"chosen{trainer.strategy.replica_id}").touch()
+        wait_until(lambda: len(list(job.folder.glob("chosen?"))) == 2)
+        trainer.save_checkpoint(path)
+
+    for replica in [job.replica(i, callbacks=[At(5, save)], max_steps=8) for i in range(2)]:
+        replica.result()
+    names = sorted(file.name for file in job.folder.glob("hpc*"))
+    assert names == ["hpc_ckpt_1.ckpt", "hpc_ckpt_2.ckpt"]
+
+
 def test_state_that_cannot_be_sent_is_found_at_the_start(job):
     class WithArray(Net):
         def on_save_checkpoint(self, checkpoint):
