@@ -1,6 +1,6 @@
 """Measure ElasticLocalSGDStrategy with real processes and a real lighthouse, on simulated hosts.
 
-sudo python -m benchmarks.elastic [faults|speed|accuracy|drill]
+sudo python -m benchmarks.elastic [faults|speed|recovery|accuracy|drill]
 python -m benchmarks.elastic drill --short
 """
 
@@ -18,7 +18,7 @@ from lightning_sgd._system.terminal import speak_to_any_terminal
 from . import accuracy, drill, faults, recovery, speed
 from .drill_schedule import LONG, SHORT
 
-PARTS = ("faults", "speed", "accuracy", "drill")
+PARTS = ("faults", "speed", "recovery", "accuracy", "drill")
 DRILL_OPTIONS = {
     "num_faults": (int, "0 measures the fault-free time"),
     "num_rounds": (int, "length of the run"),
@@ -45,6 +45,7 @@ def main() -> None:
         has_passed = faults.main(logs / "faults", output, args.seeds, args.jobs)
     if args.part in (None, "speed"):
         speed.main(logs / "speed", output, args.repeats)
+    if args.part in (None, "recovery"):
         recovery.main(logs / "recovery", output)
     if args.part in (None, "accuracy"):
         accuracy.main(logs / "accuracy", output, args.runs, args.seed, args.num_steps)

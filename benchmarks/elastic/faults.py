@@ -138,8 +138,9 @@ def judge(trial: Trial, entries: Sequence[Row]) -> Row:
     survivors = others & {each["pid"] for each in select(before, kind="commit")}
     # The victim says where it was hit, and a peer that its connection broke in the same phase.
     broken = [each for each in select(after, kind="broken") if each["pid"] in others]
+    interrupted = [each for each in select(after, kind="interrupted") if each["pid"] in others]
     is_confirmed = trial.phase == "compute" or _stem(trial.phase) in [
-        _stem(x["phase"]) for x in broken[:2]
+        _stem(x["phase"]) for x in (*broken[:2], *interrupted[:1])
     ]
     rejoined = select(
         after, kind="commit", action="round", replica=fault["replica"], size=NUM_REPLICAS
@@ -212,7 +213,7 @@ def _shown(row: Row) -> Row:
         "outage, s": seconds("outage"),
         "survived": "yes" if row["survived"] else "no",
         "pause, s": seconds("pause"),
-        "of it recovery, s": seconds("recovering"),
+        "of it admission, s": seconds("recovering"),
         "rounds lost": row.get("lost_rounds", "–"),
         "failed attempts": row.get("failed_attempts", "–"),
         "back after, s": seconds("rejoin"),

@@ -17,6 +17,7 @@ from lightning.pytorch import Callback, Trainer
 from benchmarks.netlab.network import INTERFACE
 from lightning_sgd.strategies.elastic_local_sgd.coordinator import Coordinator
 from lightning_sgd.strategies.elastic_local_sgd.link import Link
+from lightning_sgd.strategies.elastic_local_sgd.prefetch import Prefetch, Sender
 from lightning_sgd.strategies.elastic_local_sgd.recovery import Recovery
 
 if TYPE_CHECKING:
@@ -78,11 +79,13 @@ class Probe(Callback):
 
     def __init__(self, journal: Journal, seconds: float, trap: Trap | None = None) -> None:
         self.journal, self.seconds, self.trap = journal, seconds, trap
-        self.phase: str | None = None
+        self.phases: dict[int, str | None] = {}  # by thread
         self._watch(Link, "all_reduce_mean", "exchange")
         self._watch(Link, "start_packed", "exchange")
         self._watch(Link, "connect", "reconfiguration")
         self._watch(Link, "vote", "vote")
+        _wrap(Prefetch, "_run", self._prefetch)
+        _wrap(Coordinator, "meet", self._meet)
         _wrap(Recovery, "run", self._recover)
         _wrap(Recovery, "load", self._load)
         _wrap(Coordinator, "_commit", self._commit)
@@ -99,11 +102,12 @@ class Probe(Callback):
 
     @contextmanager
     def _in_phase(self, phase: str, link: Link | None = None) -> Iterator[None]:
-        self.phase = phase
+        key = threading.get_ident()
+        self.phases[key] = phase
         was_connected = link is not None and (bool(link.group) or phase == "reconfiguration")
         if self.trap is not None and self.trap.claim(phase):
             thread = threading.Thread(
-                target=self.trap.spring, args=[lambda: self.phase], daemon=True
+                target=self.trap.spring, args=[lambda: self.phases[key]], daemon=True
             )
             thread.start()
             if not self.trap.num_bytes:
@@ -111,16 +115,33 @@ class Probe(Callback):
         try:
             yield
         finally:
-            self.phase = None
+            self.phases[key] = None
             if link is not None and was_connected and not link.group:
                 self.journal.write("broken", phase=phase)
 
     def _watch(self, owner: type, name: str, phase: str) -> None:
         def watched(original: Callable[..., Any], link: Link, *args: Any) -> Any:
+            if threading.current_thread() is not threading.main_thread():
+                return original(link, *args)
             with self._in_phase(phase, link):
                 return original(link, *args)
 
         _wrap(owner, name, watched)
+
+    def _prefetch(self, original: Callable[..., bool], prefetch: Prefetch, *args: Any) -> bool:
+        start, before = time.monotonic(), bytes_moved()
+        role = "source" if isinstance(prefetch, Sender) else "joiner"
+        with self._in_phase(f"recovery, {role}"):
+            is_done = original(prefetch, *args)
+        kind, num_bytes = "pass" if is_done else "interrupted", bytes_moved() - before
+        self.journal.write(kind, phase=f"recovery, {role}", start=start, num_bytes=num_bytes)
+        return is_done
+
+    def _meet(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        start = time.monotonic()
+        action = original(*args, **kwargs)
+        self.journal.write("met", start=start, action=action, size=len(args[0].events.members))
+        return action
 
     def _recover(
         self,
