@@ -221,7 +221,7 @@ class Coordinator:
     def _lacking(self, roster: Roster) -> str:
         """Return what keeps a quorum from acting, or nothing; raise if it rejects this replica."""
         total, least = self.membership.num_replicas, self.membership.min_replicas
-        absent = listed(sorted(set(range(total)) - {m.replica_id for m in roster.members}))
+        absent = listed(set(range(total)) - {m.replica_id for m in roster.members})
         if roster.awaits_start(total):
             return f"{absent} to start, and continues with {least} after `startup_timeout`"
         taken = [

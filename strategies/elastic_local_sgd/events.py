@@ -27,6 +27,8 @@ FIRST_NOTICE, NOTICE_INTERVAL = 10.0, 60.0
 NEWS_SECONDS = 2.0
 """For so long, a known cause is not replaced by the request that follows it."""
 
+MAX_LISTED = 8
+
 LOW_FRACTION, LOW_ROUNDS = 0.75, 5
 """There is a warning when fewer of the replicas contribute to so many rounds in a row."""
 
@@ -93,8 +95,10 @@ def describe_partition(member: Member, others: Sequence[Member]) -> str:
     """Say whom a replica cannot reach, and the remedy, in words that continue "replica 2 …"."""
     ends = [member, *others]
     local = [m.replica_id for m in ends if is_loopback(m.store)]
-    hosts = ", ".join(sorted({m.store.rpartition(":")[0] for m in ends}))
-    remedy = f"check the network and firewall between all ports of {hosts}, or set `address`"
+    host, other = (m.store.rpartition(":")[0] for m in ends[:2])
+    remedy = (
+        f"check the network and firewall on all ports between {host} and {other}, or set `address`"
+    )
     if 0 < len(local) < len(ends):
         remedy = f"set `address` in {listed(local)}, whose route to the lighthouse is loopback"
     return f"reaches the lighthouse, but not {listed(m.replica_id for m in others)} ({remedy})"
@@ -119,7 +123,7 @@ class CommittedSteps:
     def add(self, trainer: Trainer, roster: Roster) -> None:
         """Count a committed round, and warn once if too few replicas keep contributing."""
         ids = {roster.members[rank].replica_id for rank in roster.contributors}
-        step, absent = roster.leader.progress.step, sorted(set(range(self.num_replicas)) - ids)
+        step, absent = roster.leader.progress.step, set(range(self.num_replicas)) - ids
         self.num_lost += len(absent) * (step - self.step)
         self.step = step
         self._num_low = self._num_low + 1 if len(ids) < LOW_FRACTION * self.num_replicas else 0
@@ -186,6 +190,9 @@ def listed(ids: Iterable[int]) -> str:
     Example:
         >>> listed([2]), listed([0, 2])
         ('replica 2', 'replicas 0, 2')
+        >>> listed(range(64))
+        'replicas 0, 1, 2, 3, 4, 5, 6, 7 and 56 more'
     """
-    names = list(map(str, ids))
-    return f"replica{'s' * (len(names) != 1)} {', '.join(names)}"
+    names = list(map(str, sorted(ids)))
+    rest = f" and {len(names) - MAX_LISTED} more" * (len(names) > MAX_LISTED)
+    return f"replica{'s' * (len(names) != 1)} {', '.join(names[:MAX_LISTED])}{rest}"

@@ -91,7 +91,7 @@ class CommittedModel(MeanModel):
         self.committed_buffers: dict[str, Tensor] = {}
         buffers = self._averaged_buffers()
         self._initial_buffers = dict(zip(buffers, checksums(list(buffers.values())), strict=True))
-        self._num_invalid = {name: _count_invalid(x) for name, x in buffers.items()}
+        self._num_invalid = {name: _count_invalid(x) for name, x in self._checked_buffers().items()}
         self._final: dict[Tensor, Tensor] = {}
         self.replica.on_change.append(self._roll_back_frozen)
 
@@ -119,7 +119,7 @@ class CommittedModel(MeanModel):
     @torch.no_grad()
     def is_finite(self) -> bool:
         """Tell whether this rank's weights and averaged buffers have gained no NaN or infinity."""
-        params, buffers = self.replica.tensors, self._averaged_buffers()
+        params, buffers = self.replica.tensors, self._checked_buffers()
         # One pass and one synchronization find the few tensors to inspect.
         sums = to_host([elements(x).sum().view(1) for x in (*params, *buffers.values())])
         is_suspect = [not each.isfinite() for each in sums]
@@ -179,6 +179,10 @@ class CommittedModel(MeanModel):
     def _averaged_buffers(self) -> dict[str, Tensor]:
         named = self.module.named_buffers() if self.buffer_policy != "local" else ()
         return {name: buffer for name, buffer in named if buffer.is_floating_point()}
+
+    def _checked_buffers(self) -> dict[str, Tensor]:
+        # float8, as in a quantized base model, has no reductions.
+        return {name: x for name, x in self._averaged_buffers().items() if x.itemsize > 1}
 
     def _differing(self, tensors: Sequence[Tensor], mine: Sequence[int]) -> list[Tensor]:
         """Return the tensors that are not the same on all ranks of all replicas, given their checksums."""

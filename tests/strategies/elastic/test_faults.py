@@ -171,6 +171,9 @@ def test_nan_in_one_ranks_buffer_is_found_and_an_infinite_mask_is_not(job):
         def __init__(self):
             super().__init__(batch_norm=True)
             self.register_buffer("mask", torch.tensor([-torch.inf, torch.inf]))
+            self.register_buffer(
+                "quantized", torch.ones(2).to(torch.float8_e4m3fn), persistent=False
+            )
 
     def poison_buffer(trainer):
         if trainer.global_rank == 1:
