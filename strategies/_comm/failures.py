@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import json
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from threading import Event, Thread
 
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import PrefixStore, Store
 
-POLL_SECONDS = 0.05
+MAX_NAMED, MAX_CHARACTERS = 8, 2000  # ranks or reports in a message; length of a report
 LOST = "could not finish the exchange of "
 NO_STORE = "Rank 0 does not answer: it failed, was stopped, or its host is unreachable."
 EQUALLY_LONG = "Give every rank the same number of batches: a sampler that pads, drop_last, or limit_train_batches."
@@ -24,7 +25,7 @@ class FailureReports:
     """Reports of all ranks on what went wrong, in the key-value store of the process group.
 
     The store takes part in no collective and so still answers after a rank has failed, unless that rank hosts the
-    store (rank 0, except with ``torchrun``).
+    store (rank 0, except with ``torchrun``). One rank reads all reports, and stores its diagnosis for the others.
 
     Args:
         rank: This rank.
@@ -36,6 +37,7 @@ class FailureReports:
     def __init__(self, rank: int, num_ranks: int, store: Store, seconds: float = 2.0) -> None:
         self.rank, self.num_ranks, self.seconds = rank, num_ranks, seconds
         self.store = PrefixStore("lightning_sgd/failures", store)
+        self._position, self._deadline = 0, 0.0  # of this rank's report, and for the others'
 
     def publish(self, message: str) -> bool:
         """Store what happened on this rank, in words that continue "rank 3 …"; the first report counts.
@@ -43,13 +45,18 @@ class FailureReports:
         Returns:
             Whether the rank that hosts the store took it in time.
         """
-        taken = Event()
+        taken, message = Event(), message[:MAX_CHARACTERS]
 
         def report() -> None:
             with suppress(Exception):  # that rank may be gone
-                # An expected value of "" sets only what is not there.
-                self.store.compare_set(f"report/{self.rank}", "", message)
-                self.store.add("count", 1)
+                if message.startswith(LOST):
+                    self.store.add("waiting", 1)
+                if is_first := self.store.add(f"count/{self.rank}", 1) == 1:
+                    self.store.set(f"report/{self.rank}", message)
+                    self.store.append("all", f"{json.dumps([self.rank, message])}\n")
+                self._position = self.store.add("count", 1)
+                self.store.add("ranks", int(is_first))
+                self._deadline = time.monotonic() + self.seconds
                 taken.set()
 
         # In a thread, because the store waits for its host without a limit, also where that stands still.
@@ -62,48 +69,55 @@ class FailureReports:
         """Return how often ranks have reported so far, in one request."""
         return self.store.add("count", 0)
 
-    def linger(self, ranks: Iterable[int] | None = None) -> None:
-        """Keep rank 0 alive until some ranks (by default all others) have read the reports or have failed too.
-
-        Rank 0 may host the store: if it ended at once, the others could not learn why.
-        """
-        if self.rank:
-            return
-        waited_for = list(range(1, self.num_ranks) if ranks is None else ranks)
-        deadline = time.monotonic() + self.seconds
-        with suppress(Exception):
-            while not all(map(self._is_done, waited_for)) and time.monotonic() < deadline:
-                time.sleep(POLL_SECONDS)
+    def linger(self) -> None:
+        """Keep rank 0, which may host the store, alive until the others have failed too and know why."""
+        if self.rank == 0:
+            with suppress(Exception):
+                self._wait_for_reports()
+                # Each of them waits for the reports, then for the diagnosis, and may then have to make it.
+                poll(lambda: self.store.add("waiting", 0) <= 0, 3 * self.seconds)
 
     def collect(self, place: str) -> str:
-        """Report a failed exchange, such as "round after step 12", read the other reports, and return the diagnosis."""
+        """Report a failed exchange, such as "round after step 12", wait for the others, and return the diagnosis."""
         # The own report first, because other ranks wait for it.
         if not self.publish(f"{LOST}{place}"):
             return NO_STORE
         try:
-            self._wait_for_reports()
-            reports = {rank: self.read(rank) for rank in range(self.num_ranks)}
-            self.store.set(f"done/{self.rank}", "")
-            self.linger(rank for rank, report in reports.items() if report)
+            diagnosis = self._diagnosis()
+            self.store.add("waiting", -1)
         # Any error: torch has no one type of error for a store that is gone.
         except Exception:
             return NO_STORE
-        return diagnose(reports)
+        self.linger()
+        return diagnosis
 
-    def _wait_for_reports(self) -> None:
-        keys = [f"report/{rank}" for rank in range(self.num_ranks)]
-        deadline = time.monotonic() + self.seconds
-        while not self.store.check(keys) and time.monotonic() < deadline:
-            time.sleep(POLL_SECONDS)
+    def _wait_for_reports(self) -> bool:
+        seconds = self._deadline - time.monotonic()
+        return poll(lambda: self.store.add("ranks", 0) >= self.num_ranks, seconds)
 
-    def _is_done(self, rank: int) -> bool:
-        report = self.read(rank)
-        return self.store.check([f"done/{rank}"]) or (report is not None and LOST not in report)
+    def _diagnosis(self) -> str:
+        """Reuse a diagnosis that covers this rank's report, or all if all have reported; else claim and make one."""
+        needed = self.count() if self._wait_for_reports() else self._position
+        claim, mine = "", f"{self.count()} by {self.rank}"
+        while not claim or int(claim.split(maxsplit=1)[0]) < needed:
+            claim = self.store.compare_set("claim", claim, mine).decode()
+        if claim == mine or not poll(lambda: self.store.check([claim]), self.seconds):
+            reports = dict(map(json.loads, self.store.get("all").splitlines()))
+            self.store.set(claim, diagnose({r: reports.get(r) for r in range(self.num_ranks)}))
+        return self.store.get(claim).decode()
 
     def read(self, rank: int) -> str | None:
         """Return the report of a rank, or ``None`` if there is none."""
         key = f"report/{rank}"
         return self.store.get(key).decode() if self.store.check([key]) else None
+
+
+def poll(condition: Callable[[], bool], seconds: float) -> bool:
+    """Return whether a condition becomes true in time; pauses grow with the wait, from 5 ms to a second."""
+    begin = time.monotonic()
+    while not (is_met := condition()) and (waited := time.monotonic() - begin) < seconds:
+        time.sleep(min(max(waited / 4, 0.005), 1.0, seconds - waited))
+    return is_met
 
 
 def diagnose(reports: Mapping[int, str | None]) -> str:
@@ -115,16 +129,14 @@ def diagnose(reports: Mapping[int, str | None]) -> str:
         >>> diagnose({0: LOST + "round after step 3", 1: None, 2: None})
         'Ranks 1, 2 do not answer: killed, stopped, or unreachable.'
     """
-    failed = [
-        f"Rank {r} {report}." for r, report in reports.items() if report and LOST not in report
-    ]
-    silent = [str(rank) for rank, report in reports.items() if report is None]
+    failed = {rank: report for rank, report in reports.items() if report and LOST not in report}
+    silent = [rank for rank, report in reports.items() if report is None]
     # An error on one rank is the cause; that the others could not finish only follows from it.
     if failed:
-        return " ".join(failed)
+        return " ".join(f"{who.capitalize()} {report}." for who, report in _grouped(failed))
     if silent:
-        ranks = f"Rank {silent[0]} does" if len(silent) == 1 else f"Ranks {', '.join(silent)} do"
-        return f"{ranks} not answer: killed, stopped, or unreachable."
+        verb = "does" if len(silent) == 1 else "do"
+        return f"{_named(silent).capitalize()} {verb} not answer: killed, stopped, or unreachable."
     places = {rank: report.removeprefix(LOST) for rank, report in reports.items() if report}
     if len(set(places.values())) > 1:
         return describe_mismatch(places)
@@ -133,8 +145,19 @@ def diagnose(reports: Mapping[int, str | None]) -> str:
 
 def describe_mismatch(places: Mapping[int, str]) -> str:
     """Say in which exchange each rank is, and what usually causes that."""
-    ranks = "; ".join(f"rank {rank}: {place}" for rank, place in places.items())
+    ranks = "; ".join(f"{who}: {place}" for who, place in _grouped(places))
     return f"The ranks are out of sync: {ranks}. {EQUALLY_LONG}"
+
+
+def _grouped(texts: Mapping[int, str]) -> list[tuple[str, str]]:
+    """Return the first few distinct texts, each after its ranks."""
+    distinct = list(dict.fromkeys(texts.values()))[:MAX_NAMED]
+    return [(_named([r for r in texts if texts[r] == text]), text) for text in distinct]
+
+
+def _named(ranks: list[int]) -> str:
+    more = f" and {len(ranks) - MAX_NAMED} more" if len(ranks) > MAX_NAMED else ""
+    return f"rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks[:MAX_NAMED]))}{more}"
 
 
 def is_failed_exchange(error: BaseException) -> bool:

@@ -1,26 +1,20 @@
 """Check that all ranks enter an unscheduled collective, without a collective in every step."""
 
-from __future__ import annotations
-
-import time
+import json
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from datetime import timedelta
 
 import torch.distributed as dist
+from torch.distributed.distributed_c10d import PrefixStore, Store
 
-if TYPE_CHECKING:
-    from datetime import timedelta
-
-    from torch.distributed.distributed_c10d import Store
-
-POLL_SECONDS = 0.005
+from lightning_sgd.strategies._comm.failures import MAX_NAMED, poll
 
 
 class RollCall:
     """Finds the ranks that skip an event, such as freezing a layer, which all must have in the same step.
 
     A rank without the event never joins the collective that follows it, and the others would hang. So every rank
-    writes its progress to the store, which needs no reply, and only ranks with an event read it.
+    writes its progress to the store, which needs no reply. The first rank with an event reads it for all.
 
     Args:
         rank: This rank.
@@ -30,11 +24,12 @@ class RollCall:
     """
 
     def __init__(self, rank: int, num_ranks: int, store: Store, timeout: timedelta) -> None:
-        self.store, self.timeout = store, timeout
-        self._keys = [f"lightning_sgd/roll_call/{each}" for each in range(num_ranks)]
+        # The store outlives a run; all ranks have had as many before this one.
+        run = store.add(f"lightning_sgd/roll_call/runs/{rank}", 1)
+        self.store, self.timeout = PrefixStore(f"lightning_sgd/roll_call/{run}", store), timeout
+        self._keys = list(map(str, range(num_ranks)))
         self._key, self._position = self._keys[rank], 0
         self.pass_step()
-        store.get(self._key)  # returns once the value of an earlier run has been overwritten
 
     def pass_step(self) -> None:
         """Report a step without an event."""
@@ -44,18 +39,21 @@ class RollCall:
             self.store.set(self._key, str(self._position))
 
     def find_absent(self) -> list[int]:
-        """Report a step with an event, and return ranks that passed it without one or did not reach it in time.
-
-        A blocking collective must follow, so that no rank advances while another one is still reading.
-        """
+        """Report a step with an event; return the first few ranks that passed it without one or did not reach it."""
         self._position += 2
-        waiting = self._position - 1
+        waiting, result = self._position - 1, f"absent/{self._position}"
         self.store.set(self._key, str(waiting))
-        deadline = time.monotonic() + self.timeout.total_seconds()
-        while True:
-            positions = list(enumerate(map(int, self.store.multi_get(self._keys))))
-            ahead = [rank for rank, position in positions if position > waiting]
-            behind = [rank for rank, position in positions if position < waiting]
-            if ahead or not behind or time.monotonic() > deadline:
-                return ahead or behind
-            time.sleep(POLL_SECONDS)
+        arrival = self.store.add(f"arrivals/{self._position}", 1)
+
+        def has_result(*, is_late: bool = False) -> bool:
+            if is_late or arrival in (1, len(self._keys)):
+                positions = list(enumerate(map(int, self.store.multi_get(self._keys))))
+                ahead = [rank for rank, position in positions if position > waiting]
+                behind = [rank for rank, position in positions if position < waiting]
+                if ahead or not behind or is_late:  # the first result counts
+                    self.store.compare_set(result, "", json.dumps((ahead or behind)[:MAX_NAMED]))
+            return self.store.check([result])
+
+        if not poll(has_result, self.timeout.total_seconds()):
+            has_result(is_late=True)
+        return list(json.loads(self.store.get(result)))
