@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import difflib
+import io
 import zipfile
 import zlib
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from pickle import Pickler  # noqa: TID251  # only to traverse objects
 from pickletools import genops
-from typing import IO, TYPE_CHECKING, NoReturn
+from types import FunctionType
+from typing import IO, TYPE_CHECKING, Any, NoReturn
 
 import torch
 from lightning.fabric.utilities.cloud_io import get_filesystem
@@ -80,26 +83,50 @@ def is_download(path: str | Path) -> bool:
 
 
 class LoadedChecksums:
-    """A ``map_location`` that computes the checksum of each storage in memory, as ``torch.load`` reads it."""
+    """A ``map_location`` that notes the storages of a file, so that they can be verified in memory."""
 
     def __init__(self) -> None:
-        self._loaded: Counter[tuple[int, int]] = Counter()
+        self._loaded: list[torch.UntypedStorage] = []
 
     def __call__(self, storage: torch.UntypedStorage, _location: str) -> torch.UntypedStorage:
-        """Record the size and checksum, and leave the storage on the CPU."""
-        content = torch.empty(0, dtype=torch.uint8, device="cpu").set_(storage).numpy()
-        self._loaded[len(content), zlib.crc32(content.data)] += 1
+        """Note the storage, and leave it on the CPU."""
+        self._loaded.append(storage)
         return storage
 
-    def verify(self, path: str | Path) -> None:
-        """Raise an ``InputError`` if the file is damaged. Reads only the records that no loaded storage matches."""
+    def verify(self, path: str | Path, loaded: object = None, used: object = None) -> None:
+        """Raise an ``InputError`` if the file is damaged, except in tensors ``loaded`` but not ``used``."""
+        unused = set() if loaded is used else _Storages(loaded).found - _Storages(used).found
+        storages = [each for each in self._loaded if each.nbytes()]
         with get_filesystem(path).open(str(path), "rb") as stream:
             if stream.read(2) != b"PK":
                 return
             with _reporting_damage(str(path)), _open_archive(stream) as archive:
                 records = archive.infolist()
-                unmatched = Counter((r.file_size, r.CRC) for r in records) - self._loaded
-                _verify(archive, [r for r in records if unmatched[r.file_size, r.CRC]])
+                # `torch.save` writes them in the order in which they are loaded. At any mismatch, all are read.
+                data = [r for r in records if "/data/" in r.filename and r.file_size]
+                pairs = zip(storages, data, strict=True)
+                found = (x.data_ptr() in unused or _crc(x) == record.CRC for x, record in pairs)
+                if len(data) == len(storages) and all(found):
+                    records = [r for r in records if "/data/" not in r.filename]
+                _verify(archive, records)
+
+
+def _crc(storage: torch.UntypedStorage) -> int:
+    return zlib.crc32(torch.empty(0, dtype=torch.uint8, device="cpu").set_(storage).numpy().data)
+
+
+class _Storages(Pickler):
+    """Finds the addresses of the storages in objects of any class, as ``torch.save`` does."""
+
+    def __init__(self, root: object) -> None:
+        super().__init__(io.BytesIO())
+        self.found: set[int] = set()
+        self.dump(root)
+
+    def persistent_id(self, thing: Any) -> int | None:
+        if is_storage := torch.is_storage(thing):
+            self.found.add(getattr(thing, "_untyped_storage", thing).data_ptr())
+        return 0 if is_storage or isinstance(thing, FunctionType) else None
 
 
 class _DamagedError(Exception):

@@ -279,6 +279,17 @@ def test_a_rank_reads_only_its_part_and_all_report_its_damage(frozen, tmp_path):
 
 
 @pytest.mark.ranks
+def test_damage_that_one_rank_meets_while_averaging_is_raised_on_all(frozen, tmp_path):
+    flip_a_bit(frozen, rank=3)  # in the second replica, which rank 1 reads
+
+    def work(rank):
+        with pytest.raises(ValueError, match=r"rank-3/__0_0\.distcp is damaged.*On rank 1"):
+            fit(tmp_path, rank, 3, FOLDER, Tied, resume=frozen)
+
+    on_ranks(tmp_path, 3, work)
+
+
+@pytest.mark.ranks
 def test_unsupported_targets_and_too_little_memory_are_reported_before_the_first_step(tmp_path):
     def work(rank):
         def start(strategy, folder=tmp_path, **settings):

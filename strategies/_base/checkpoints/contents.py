@@ -10,14 +10,15 @@ Every part holds full tensors. The ranks of a replica refer to the same objects,
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from itertools import starmap
+from itertools import chain, starmap
 from typing import Any, NamedTuple, TypeAlias
 
+import torch
 from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import InputError, Words, expect
-from lightning_sgd.strategies._base.checkpoints.deferred import Deferred, Mean
+from lightning_sgd.strategies._base.checkpoints.deferred import ALONE, Deferred, Mean, Readers
 from lightning_sgd.strategies._base.checkpoints.trees import Place
 from lightning_sgd.strategies._base.views import with_copies
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
@@ -179,6 +180,7 @@ def for_rank(
     num_ranks: int,
     own_keys: Collection[str] = (),
     layout: Layout = SINGLE_RANKS,
+    readers: Readers = ALONE,
 ) -> Checkpoint:
     """Return the checkpoint from which a rank of this training resumes."""
     if KEY not in checkpoint:
@@ -191,7 +193,7 @@ def for_rank(
     else:
         why = _describe_difference(checkpoint, num_ranks, layout)
         state = {**_shared(parts[0][KEY]), **_same_on_all(checkpoint)}
-    if not can_average_optimizers(checkpoint):
+    if not can_average_optimizers(checkpoint, readers):
         start = f"the mean of their weights, and {STATES_OF_RANK_ZERO}"
     elif any("optimizer_states" in part for part in parts):
         start = "the mean of their weights and of their optimizer states"
@@ -200,17 +202,17 @@ def for_rank(
             "the shared weights and optimizer states, without its own momentum and random states"
         )
     rank_zero_warn(f"{why}: every rank starts from {start}.")
-    return {**mean_model(checkpoint), KEY: state}
+    return {**mean_model(checkpoint, readers), KEY: state}
 
 
-def for_evaluation(checkpoint: Checkpoint) -> Checkpoint:
+def for_evaluation(checkpoint: Checkpoint, readers: Readers = ALONE) -> Checkpoint:
     """Return the mean model, also if the parts of the ranks are malformed; optimizer states are those of rank 0."""
     try:
         refuse_malformed(checkpoint)
     except InputError:
         return {key: value for key, value in checkpoint.items() if key != KEY}
     first = {key: checkpoint[key] for key in checkpoint.keys() & {"optimizer_states"}}
-    return mean_model(checkpoint) | first
+    return mean_model(checkpoint, readers) | first
 
 
 def sharded_in(checkpoint: Checkpoint) -> Sequence[Place]:
@@ -220,33 +222,40 @@ def sharded_in(checkpoint: Checkpoint) -> Sequence[Place]:
     return places
 
 
-def mean_model(checkpoint: Checkpoint) -> Checkpoint:
+def mean_model(checkpoint: Checkpoint, readers: Readers = ALONE) -> Checkpoint:
     """Return an ordinary checkpoint, with the means of what the ranks kept for their own models.
 
     These are the optimizer states, and the states of callbacks that set ``has_diverged``, as ``TailAveraging`` does.
     """
     parts = checkpoint[KEY]["ranks"] if KEY in checkpoint else []
     mean = {key: value for key, value in checkpoint.items() if key != KEY}
+    size = _layout_of(checkpoint).ranks_per_replica if parts else 1
+    readers = readers if len(parts) > size else ALONE  # of one replica, each reads only its rows
+    # Counted from the end: of a first replica that was rejected, only rank 0 is there.
+    replicas = [parts[max(end - size, 0) : end] for end in range(len(parts), 0, -size)][::-1]
+    parts = parts[:1] + list(chain(*replicas[readers.rank :: readers.num_ranks]))
     if states := [part["optimizer_states"] for part in parts if "optimizer_states" in part]:
-        is_linear = can_average_optimizers(checkpoint)
-        mean["optimizer_states"] = mean_of_states(states) if is_linear else states[0]
+        is_linear = can_average_optimizers(checkpoint, readers)
+        mean["optimizer_states"] = mean_of_states(states, readers) if is_linear else states[0]
     for key, state in checkpoint.get("callbacks", {}).items():
         if parts and isinstance(state, Mapping) and state.get("has_diverged") is True:
             states = [part.get("callbacks", {}).get(key, state) for part in parts]
-            mean["callbacks"] = {**mean["callbacks"], key: mean_of_states(states)}
+            mean["callbacks"] = {**mean["callbacks"], key: mean_of_states(states, readers)}
     return mean
 
 
-def can_average_optimizers(checkpoint: Checkpoint) -> bool:
+def can_average_optimizers(checkpoint: Checkpoint, readers: Readers = ALONE) -> bool:
     """Tell whether the optimizer states of the replicas, if there are several, are known to be linear."""
     parts = checkpoint[KEY]["ranks"] if KEY in checkpoint else []
     if not parts or len(parts) <= _layout_of(checkpoint).ranks_per_replica:
         return True
-    optimizers = [each for part in parts for each in part.get("optimizer_states", ())]
+    distinct = {id(part): part for part in parts}.values()
+    optimizers = [each for part in distinct for each in part.get("optimizer_states", ())]
     states = [state for each in optimizers for state in each.get("state", {}).values()]
-    return all(each.keys() <= {"state", "param_groups"} for each in optimizers) and all(
+    is_linear = all(each.keys() <= {"state", "param_groups"} for each in optimizers) and all(
         isinstance(state, Mapping) and all(starmap(_is_linear, state.items())) for state in states
     )
+    return not readers.add_up(torch.tensor([int(not is_linear)], device="cpu"))
 
 
 def _is_linear(key: str, value: Any) -> bool:
@@ -284,24 +293,24 @@ def _shared(state: Mapping[str, Any]) -> Checkpoint:
     return {key: value for key, value in state.items() if key not in ("random", "own")}
 
 
-def mean_of_states(states: Sequence[Any]) -> Any:
+def mean_of_states(states: Sequence[Any], readers: Readers = ALONE) -> Any:
     """Average the floating-point tensors of nested containers of the same structure; the rest is that of the first.
 
     The means are deferred, so that a rank computes only the rows that it holds.
 
     Example:
-        >>> import torch
         >>> mean = mean_of_states([{"m": torch.tensor([1.0]), "n": 3}, {"m": torch.tensor([2.0]), "n": 3}])
         >>> mean["m"].read(), mean["n"]
         (tensor([1.5000]), 3)
     """
     first = states[0]
     if isinstance(first, (Tensor, Deferred)):
-        return Mean(states) if first.dtype.is_floating_point else first
+        return Mean(states, readers) if first.dtype.is_floating_point else first
     if isinstance(first, Mapping):
         return {
-            key: mean_of_states([state[key] for state in states if key in state]) for key in first
+            key: mean_of_states([state[key] for state in states if key in state], readers)
+            for key in first
         }
     if isinstance(first, (list, tuple)):
-        return type(first)(map(mean_of_states, zip(*states, strict=True)))
+        return type(first)(mean_of_states(each, readers) for each in zip(*states, strict=True))
     return first

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
-from typing import TypeAlias
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor
@@ -68,17 +68,32 @@ class Joined(Deferred):
         return torch.cat(found) if found else empty
 
 
-class Mean(Deferred):
-    """The mean of floating-point tensors, summed in float64 one at a time."""
+class Readers(NamedTuple):
+    """The ranks that load a checkpoint together, each some of its replicas; ``add_up`` all-reduces in place."""
 
-    def __init__(self, terms: Sequence[Saved]) -> None:
+    rank: int = 0
+    num_ranks: int = 1
+    add_up: Callable[[Tensor], Tensor] = lambda tensor: tensor
+
+
+ALONE = Readers()
+
+
+class Mean(Deferred):
+    """The mean of floating-point tensors, summed in float64; several readers have only the first term in common."""
+
+    def __init__(self, terms: Sequence[Saved], readers: Readers = ALONE) -> None:
         # The ranks of a replica refer to one object, which counts once.
-        self.terms = list({id(term): term for term in terms}.values())
-        self.shape, self.dtype = terms[0].shape, terms[0].dtype
+        self.terms = list({id(term): term for term in terms}.values())[bool(readers.rank) :]
+        self.shape, self.dtype, self.readers = terms[0].shape, terms[0].dtype, readers
 
     def read(self, rows: slice | None = None) -> Tensor:
-        """Average the rows."""
-        total = read(self.terms[0], rows).double()
-        for term in self.terms[1:]:
-            total.add_(read(term, rows))
-        return total.div_(len(self.terms)).to(self.dtype)
+        """Average the rows. With several readers, this is a collective, and each adds all rows of its terms."""
+        added, kept = (rows, None) if self.readers.num_ranks == 1 else (None, rows)
+        shape = torch.empty(self.shape, device="meta")[added or ...].shape
+        total = torch.zeros(shape.numel() + 1, dtype=torch.float64, device="cpu")
+        mean, total[-1] = total[:-1].view(shape), len(self.terms)
+        for term in self.terms:
+            mean.add_(read(term, added))
+        self.readers.add_up(total)
+        return mean[kept or ...].div_(float(total[-1])).to(self.dtype, copy=True)

@@ -88,6 +88,6 @@ def read_mean_model(
 
 def read_entries(path: str | Path, *keys: str) -> dict[str, Any]:
     """Return some top-level entries of a distributed checkpoint, such as its hyperparameters."""
-    saved = FolderReader(Path(path).expanduser()).checkpoint(only=0)
+    saved = FolderReader(Path(path).expanduser()).checkpoint(only=())
     content: dict[str, Any] = in_memory({key: saved[key] for key in keys if key in saved})
     return content

@@ -10,9 +10,10 @@ import glob
 import re
 import secrets
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from lightning_sgd._run.checkpoint_checks import read_manifest, reject
@@ -140,16 +141,12 @@ class FolderReader:
         self.manifest = read_manifest(path)
         self.layout = Layout(self.manifest.ranks_per_replica, self.manifest.is_sharded)
 
-    def checkpoint(self, only: int | None = None) -> Checkpoint:
-        """Read the structure of the checkpoint.
-
-        Args:
-            only: A rank whose part stands in for all, so that other replicas than its own and the first stay closed.
-        """
+    def checkpoint(self, only: Iterable[int] | None = None) -> Checkpoint:
+        """Read the structure of all replicas, or of the first and ``only`` some; rank 0's stands in for the rest."""
         size, count = self.layout.ranks_per_replica, self.manifest.num_parts
-        rank = None if only is None else min(only, count - 1)
-        firsts = range(0, count, size) if rank is None else sorted({0, rank - rank % size})
-        replicas = [list(map(self._piece, range(r, min(r + size, count)))) for r in firsts]
+        firsts = range(0, count, size) if only is None else sorted({0, *(i * size for i in only)})
+        ranks = [range(first, min(first + size, count)) for first in firsts if first < count]
+        replicas = [list(map(self._piece, each)) for each in ranks]
         try:
             assembled = [assemble(pieces) for pieces in replicas]
             common: Checkpoint = dict(assembled[0][0])
@@ -159,9 +156,8 @@ class FolderReader:
         parts = [part for _, of_replica in assembled for part in of_replica]
         if parts[0] is None:  # only weights were saved
             return common
-        parts = [with_objects(part, parts[0]) for part in parts]
-        if rank is not None:
-            parts = [parts[rank % size - len(replicas[-1])]] * count
+        read = dict(zip(chain(*ranks), (with_objects(x, parts[0]) for x in parts), strict=True))
+        parts = [read.get(rank, read[0]) for rank in range(count)]
         places = sharded_places([piece for pieces in replicas for piece in pieces])
         shared = common.pop(KEY)["shared"]
         return with_ranks(common, parts, self.manifest.num_ranks, shared, self.layout, places)

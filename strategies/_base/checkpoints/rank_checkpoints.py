@@ -26,6 +26,7 @@ from lightning_sgd._run.manifest import Manifest, is_distributed
 from lightning_sgd._run.random_states import PendingRandomStates, random_states
 from lightning_sgd.strategies._base.checkpoints import contents
 from lightning_sgd.strategies._base.checkpoints.contents import KEY, Checkpoint, Layout
+from lightning_sgd.strategies._base.checkpoints.deferred import ALONE, Readers
 from lightning_sgd.strategies._base.checkpoints.files import (
     agree_on_loading,
     can_map,
@@ -176,35 +177,42 @@ class RankCheckpoints:
             weights_only = default_weights_only(trainer)
         load = partial(self._load, rank, path, weights_only)
         if trainer is None or not self.is_awaited or trainer.ckpt_path != path:
-            return load()  # called by the user, possibly on one rank only
+            return load(ALONE)  # called by the user, possibly on one rank only
         self.is_awaited = False
         # Lightning restores the weights before `setup` would allocate them.
         materialize(trainer.lightning_module, rank.device)
         return load_on_all_ranks(trainer, path, load)
 
-    def _load(self, rank: Rank, path: CheckpointPath, weights_only: bool | None) -> Checkpoint:
+    def _load(
+        self, rank: Rank, path: CheckpointPath, weights_only: bool | None, readers: Readers
+    ) -> Checkpoint:
         trainer, layout = attached_trainer(rank.module), rank.layout
         is_fit = trainer is not None and trainer.state.fn == TrainerFn.FITTING
         run = rank.world_size, self.method.own_keys, layout
-        is_mapped, position = False, None
+
+        def select(saved: Checkpoint) -> tuple[Checkpoint, Any]:
+            if is_fit:
+                contents.refuse_malformed(saved)
+                is_own = contents.is_complete(saved, *run)
+                self.restored = frozenset(saved.get("state_dict", ())) if is_own else None
+                mine = contents.for_rank(saved, rank.global_rank, *run, readers)
+            else:
+                mine = saved if trainer is None else contents.for_evaluation(saved, readers)
+            return mine, contents.sharded_in(saved)
+
+        is_mapped, position = can_map(rank.io, path), None
         if is_distributed(path):
             folder = FolderReader(Path(path).expanduser(), weights_only)
-            saved = folder.checkpoint(only=rank.global_rank)
+            own = rank.global_rank // folder.layout.ranks_per_replica
+            saved = folder.checkpoint(only=[own])
             if not (is_fit and contents.is_complete(saved, *run)):
-                saved = folder.checkpoint()
+                averaged = range(readers.rank, folder.manifest.num_parts, readers.num_ranks)
+                saved = folder.checkpoint(only=[own, *averaged])
             if folder.layout == layout:
                 position = rank.global_rank % layout.ranks_per_replica
+            mine, sharded = select(saved)
         else:
-            saved = load_verified(rank.io, path, weights_only)
-            is_mapped = can_map(rank.io, path)
-        if is_fit:
-            contents.refuse_malformed(saved)
-            is_own = contents.is_complete(saved, *run)
-            self.restored = frozenset(saved.get("state_dict", ())) if is_own else None
-            mine = contents.for_rank(saved, rank.global_rank, *run)
-        else:
-            mine = saved if trainer is None else contents.for_evaluation(saved)
-        sharded = contents.sharded_in(saved)
+            mine, sharded = load_verified(rank.io, path, weights_only, select)
         return placed(mine, rank.module, sharded=sharded, position=position, is_mapped=is_mapped)
 
     def restore(self, trainer: Trainer, checkpoint: Mapping[str, Any]) -> None:
