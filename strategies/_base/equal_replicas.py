@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+import torch.distributed as dist
 from lightning.pytorch import Trainer
 from lightning.pytorch.strategies import Strategy
 from lightning.pytorch.trainer.states import TrainerFn
@@ -66,7 +67,8 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
 
     def make_exchange(self) -> AllToAll:
         """Create the collectives, with direct messages between all ranks."""
-        return AllToAll(self._timeout, device=self.root_device)
+        group = dist.group.WORLD if self._needs_peers else None
+        return AllToAll(self._timeout, group=group, device=self.root_device)
 
     def setup_distributed(self) -> None:
         """Create the process group; a single process needs none."""

@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 
 RanksPerReplica: TypeAlias = int | Literal["node"]
 
-BETWEEN, INSIDE = "replica", "data_parallel"
-"""Dimensions of the device mesh. A third, ``tensor_parallel``, has size 1."""
+BETWEEN, INSIDE, ALONE = DIMENSIONS = "replica", "data_parallel", "tensor_parallel"
+"""Dimensions of the device mesh; the last has size 1."""
 
 USE_THE_MESH = (
     'Call `fully_shard(..., mesh=self.device_mesh["data_parallel"])` in `configure_model`'
@@ -111,13 +111,12 @@ def make_mesh(size: int, device: torch.device, timeout: timedelta | None) -> Dev
     ranks = torch.arange(dist.get_world_size(), device="cpu").view(-1, size, 1)
     replica, position = divmod(dist.get_rank(), size)
     # Not `init_device_mesh`, in which every rank creates the groups of all others, and without our timeout.
-    members = {
-        BETWEEN: ranks[:, position],
-        INSIDE: ranks[replica],
-        "tensor_parallel": ranks[replica, position],
-    }
-    groups = [group_for(name, each.flatten().tolist(), timeout) for name, each in members.items()]
-    return DeviceMesh.from_group(groups, device.type, ranks, mesh_dim_names=tuple(members))
+    groups = [
+        group_for(BETWEEN, ranks[:, position, 0].tolist(), timeout),
+        group_for(INSIDE, ranks[replica, :, 0].tolist(), timeout),
+        group_for(ALONE, [dist.get_rank()], timeout, "gloo"),  # never communicates
+    ]
+    return DeviceMesh.from_group(groups, device.type, ranks, mesh_dim_names=DIMENSIONS)
 
 
 def has_shards(module: nn.Module) -> bool:

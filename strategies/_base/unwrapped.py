@@ -84,7 +84,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
     def make_exchange(self) -> Collectives:
         """Create the collectives, and with them process groups."""
         in_background = self.in_background and not self._needs_peers
-        return Collectives(self._timeout, in_background=in_background, device=self.root_device)
+        group, device = dist.group.WORLD if self._needs_peers else None, self.root_device
+        return Collectives(self._timeout, group=group, in_background=in_background, device=device)
 
     @property
     def _needs_peers(self) -> bool:

@@ -99,7 +99,7 @@ class Collectives:
 
     Args:
         timeout: How long a rank waits for the others.
-        group: The ranks to connect, which all construct this object together. Default: all ranks.
+        group: The ranks to connect, which all construct this object together; NCCL reuses it. Default: all ranks.
         in_background: Use a second group for exchanges that overlap with others.
         device: The device of this rank. Default: the CPU.
 
@@ -126,10 +126,11 @@ class Collectives:
         self.inside: Collectives | None = None
         self._between: Collectives | None = None
         self._parent: Collectives | None = None
-        # Creating a group is collective: all ranks do it in this order.
-        self.group = self._group("payload", timeout)
         on_device = device is not None and device.type != "cpu"
-        self._is_nccl = on_device and dist.get_backend(self.group) != "gloo"
+        self._is_nccl = on_device and dist.get_backend(self.world) != "gloo"
+        # Creating a group is collective: all ranks do it in this order. One of NCCL costs GPU memory, whereas one of
+        # gloo must not be shared: `abort` closes only groups that nobody else holds.
+        self.group = group if group and self._is_nccl else self._group("payload", timeout)
         self.background = self.group
         if in_background:
             # Two NCCL groups in flight can deadlock. In the given group, the collectives of metrics and callbacks
@@ -402,7 +403,9 @@ class Collectives:
     # What `Counterparts` overrides to send slices.
 
     def _enter(self, purpose: Purpose, step: int) -> None:
-        """Prepare a blocking exchange."""
+        """Prepare a blocking exchange: in a reused group, it must not be matched with a collective of other code."""
+        if self.group is self.world:
+            self.meet(purpose, step)
 
     def _to_wire(self, buffer: Tensor, step: int, *, is_async: bool = False) -> Tensor:
         """Return what this rank sends of a buffer, with a header."""

@@ -11,9 +11,10 @@ import torch
 from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import OnExceptionCheckpoint
 from support.devices import nccl, stream
-from support.devices.cases import case_of
+from support.devices.cases import case_of, of
 from support.devices.training import build, make_module, make_trainer, on_ranks, result_of
 from support.waiting import HANG_TIMEOUT, short_timeout, wait_until
+from torch.distributed.distributed_c10d import _world
 
 pytestmark = [
     pytest.mark.drill,
@@ -144,6 +145,30 @@ def test_blocked_time_is_that_of_the_device(name, tmp_path):
     reported, communicated = result_of(partial(blocked_seconds, case, tmp_path), case, tmp_path)
     assert communicated > 2 * nccl.SECONDS
     assert reported == pytest.approx(communicated)
+
+
+def count_communicators(case, folder):
+    strategy = fit(case, folder)  # alive while its groups are counted
+    backends = list(map(torch.distributed.get_backend, _world.pg_map))
+    return sum(each != "gloo" for each in backends), strategy.num_replicas
+
+
+REPLICAS = {"ranks_per_replica": 2, "trainer": {"devices": 4, "max_epochs": 1}}
+SHARDED = {"model": of("support.devices.training.ShardedClassifier", hidden_sizes=[8])}
+
+
+@pytest.mark.parametrize(
+    ("name", "settings", "expected"),
+    [
+        ("LocalSGDStrategy", REPLICAS, 3),  # the default group, and the two of the mesh
+        ("OverlapLocalSGDStrategy", REPLICAS | {"config": SHARDED}, 3),
+        ("ByzantineStrategy", REPLICAS, 3),
+        ("LocalSGDStrategy", {"compression": "int8", "trainer": TWO_RANKS}, 1),
+    ],
+)
+def test_communicators_per_gpu(name, settings, expected, tmp_path):
+    case = case_of(name, STRATEGIES[name] | settings)
+    assert result_of(partial(count_communicators, case, tmp_path), case, tmp_path) == (expected, 2)
 
 
 @pytest.mark.parametrize("name", ["GossipPGAStrategy", "StochasticSignStrategy"])
