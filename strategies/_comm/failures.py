@@ -53,7 +53,7 @@ class FailureReports:
                     self.store.add("waiting", 1)
                 if is_first := self.store.add(f"count/{self.rank}", 1) == 1:
                     self.store.set(f"report/{self.rank}", message)
-                    self.store.append("all", f"{json.dumps([self.rank, message])}\n")
+                    self.store.append("all", f"{json.dumps([self.rank, message])}\n")  # type: ignore[attr-defined]  # not in torch's stubs
                 self._position = self.store.add("count", 1)
                 self.store.add("ranks", int(is_first))
                 self._deadline = time.monotonic() + self.seconds

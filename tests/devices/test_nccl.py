@@ -24,6 +24,7 @@ pytestmark = [
 ]
 
 TWO_RANKS = {"devices": 2, "limit_val_batches": 0}
+REPLICAS = {"ranks_per_replica": 2, "trainer": {"devices": 4, "max_epochs": 1}}
 STRATEGIES = {
     "LocalSGDStrategy": {"period": 1},
     "OverlapLocalSGDStrategy": {"period": 1},
@@ -55,9 +56,9 @@ def raises():
     raise ValueError("out of memory")
 
 
-def fail(name, happens, folder, timeout):
+def fail(name, happens, folder, timeout, **others):
     # Without the agreement on signals, whose gloo group would notice the failure first.
-    settings = STRATEGIES[name] | {"sigterm_every_n_batches": 0, "trainer": TWO_RANKS}
+    settings = STRATEGIES[name] | {"sigterm_every_n_batches": 0, "trainer": TWO_RANKS} | others
     saver = OnExceptionCheckpoint(folder, f"rank{os.environ['RANK']}")
     try:
         fit(case_of(name, settings), folder, FailsInAnExchange(happens), saver, timeout=timeout)
@@ -74,6 +75,14 @@ def test_a_rank_in_an_exchange_names_the_failed_one_and_saves(name, tmp_path):
     assert "Rank 1 raised ValueError: out of memory" in waiting.error
     weights = torch.load(tmp_path / "rank0.ckpt", map_location="cpu")["state_dict"]
     assert all(tensor.isfinite().all() for tensor in weights.values())
+
+
+@pytest.mark.needs("simulated")
+def test_ranks_that_wait_in_the_groups_of_the_mesh_name_the_failed_one(tmp_path):
+    work = partial(fail, "LocalSGDStrategy", raises, tmp_path, HANG_TIMEOUT, **REPLICAS)
+    errors = [each.error for each in on_ranks(work, 4, tmp_path)]
+    assert errors.pop(1) == "ValueError: out of memory"
+    assert all("Rank 1 raised ValueError: out of memory" in each for each in errors), errors
 
 
 @pytest.mark.needs("simulated")
@@ -153,7 +162,6 @@ def count_communicators(case, folder):
     return sum(each != "gloo" for each in backends), strategy.num_replicas
 
 
-REPLICAS = {"ranks_per_replica": 2, "trainer": {"devices": 4, "max_epochs": 1}}
 SHARDED = {"model": of("support.devices.training.ShardedClassifier", hidden_sizes=[8])}
 
 
@@ -163,6 +171,7 @@ SHARDED = {"model": of("support.devices.training.ShardedClassifier", hidden_size
         ("LocalSGDStrategy", REPLICAS, 3),  # the default group, and the two of the mesh
         ("OverlapLocalSGDStrategy", REPLICAS | {"config": SHARDED}, 3),
         ("ByzantineStrategy", REPLICAS, 3),
+        ("OverlapLocalSGDStrategy", {"trainer": TWO_RANKS}, 2),
         ("LocalSGDStrategy", {"compression": "int8", "trainer": TWO_RANKS}, 1),
     ],
 )

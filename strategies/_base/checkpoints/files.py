@@ -74,7 +74,7 @@ def load_verified(
     try:
         if can_map(io, path):
             file = Path(path).expanduser()
-            loaded = torch.load(file, checksums, weights_only=weights_only, mmap=True)
+            loaded = torch.load(file, checksums, weights_only=weights_only, mmap=True)  # type: ignore[arg-type]  # storages are untyped
         else:
             loaded = read_checkpoint(io, path, weights_only, map_location=checksums)
     except (RuntimeError, OSError):
