@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import json
 import re
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from importlib import import_module
@@ -19,10 +20,13 @@ from docutils import nodes
 from docutils.core import publish_doctree
 
 import lightning_sgd
-from lightning_sgd._claims import CLAIMS, WITHOUT_CLAIM, gains
+from lightning_sgd._claims import CLAIMS, WITHOUT_CLAIM
 from lightning_sgd._claims.tables import claims_table
 from lightning_sgd._compat.aliases import METRIC_KEYS
 from lightning_sgd.catalogue import CATALOGUE, GROUPS, Group, Method, find, plugins
+
+sys.path.insert(0, str(Path(__file__).parent))  # the tests load this file by its path
+import gains
 
 DOCS = Path(__file__).resolve().parents[1]
 INCLUDE = re.compile(r"^(<!-- include: (\S+) -->\n).*?^(<!-- /include -->)", re.M | re.S)

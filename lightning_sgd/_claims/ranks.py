@@ -5,8 +5,7 @@ from __future__ import annotations
 from statistics import fmean
 from typing import Any
 
-from lightning_sgd._claims.gains import worst_attack
-from lightning_sgd._claims.record import Claim, Finding, Query, at, gain, over
+from lightning_sgd._claims.record import Claim, Finding, Query, at, gain, over, worst_attack
 
 COMPENSATED = "Overlap, γ × 1.45"
 """Overlap-Local-SGD with the learning rate that compensates for the pullback."""

@@ -98,6 +98,16 @@ def gain(method: str, control: str, field: str = "test") -> Query:
     return of_study(method, field) - of_study(control, field)
 
 
+def worst_attack(rule: str) -> Query:
+    """Compute the change in accuracy of an aggregation rule under the attack that hurts it most."""
+
+    def compute(study: Any) -> float:
+        attacked = {run["method"] for run in study["runs"] if run["method"].startswith(f"{rule}, ")}
+        return min(gain(method, rule)(study) for method in attacked)
+
+    return Query(compute)
+
+
 def speedup(method: str, control: str, unit: str = "steps") -> Query:
     """Compute how many times fewer steps or seconds a method needs to reach a study's target."""
     field = f"{unit}_to_target"

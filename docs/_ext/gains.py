@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from statistics import median
 from typing import TYPE_CHECKING, Any
 
-from lightning_sgd._claims.record import Query, gain, of_study, speedup
+from lightning_sgd._claims.record import Query, gain, of_study, speedup, worst_attack
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -116,13 +116,3 @@ def _byzantine(results: Results) -> list[str]:
         *(results.points("byzantine", "Filter"), "–", "–"),
         f"{worst[0]} under the worst attack, against {worst[1]} for the mean",
     ]
-
-
-def worst_attack(rule: str) -> Query:
-    """Compute the change in accuracy of an aggregation rule under the attack that hurts it most."""
-
-    def compute(study: Any) -> float:
-        attacked = {run["method"] for run in study["runs"] if run["method"].startswith(f"{rule}, ")}
-        return min(gain(method, rule)(study) for method in attacked)
-
-    return Query(compute)
