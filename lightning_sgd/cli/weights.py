@@ -213,21 +213,8 @@ def _refuse_compressed(file: Path) -> None:
             )
 
 
-def find_matrices(checkpoint: object) -> dict[str, Tensor]:
-    """Find the weight matrices of a checkpoint, each once, convolutions as output channels by all else.
-
-    Args:
-        checkpoint: What the file held.
-
-    Example:
-        >>> weights = {"a.weight": torch.ones(16, 8, 3, 3), "a.bias": torch.ones(16)}
-        >>> {name: tuple(matrix.shape) for name, matrix in find_matrices({"state_dict": weights}).items()}
-        {'a.weight': (16, 72)}
-    """
-    return dict(_matrices(weights_in(checkpoint)))
-
-
 def _matrices(weights: Mapping[Any, object]) -> Iterator[tuple[str, Tensor]]:
+    """Yield each weight matrix once, convolutions as output channels by all else."""
     seen: set[tuple[int, torch.Size]] = set()
     for name, weight in _dense_weights(weights):
         place = (weight.data_ptr(), weight.shape)

@@ -11,8 +11,6 @@ import pytest
 import torch
 from torch import nn
 
-from lightning_sgd.cli.weights import find_matrices
-
 
 @pytest.fixture
 def weights():
@@ -90,11 +88,11 @@ def test_files_of_older_versions_of_torch_are_read(show, weights):
     assert len(rows(show(weights, _use_new_zipfile_serialization=False))) == 4
 
 
-def test_attention_is_three_matrices_and_a_tied_weight_one():
+def test_attention_is_three_matrices_and_a_tied_weight_one(show):
     layer = nn.MultiheadAttention(16, 2).state_dict()
     layer["tied"] = layer["out_proj.weight"]
     names = ["in_proj_weight.q", "in_proj_weight.k", "in_proj_weight.v", "out_proj.weight"]
-    assert list(find_matrices(layer)) == names
+    assert [word for word in show(layer).split() if "_proj" in word or word == "tied"] == names
 
 
 def zipped():
