@@ -24,6 +24,7 @@ from lightning_sgd._inputs.validation import (
     warn_no_effect,
     warn_outside_intended_use,
 )
+from lightning_sgd._tensors.shards import full_tensor
 from lightning_sgd.functional.layers import is_transposed_linear
 from lightning_sgd.functional.spectra.experts import expert_suffixes, read_expert
 from lightning_sgd.functional.spectra.lora import (
@@ -101,7 +102,7 @@ class WeightMatrix:
             weight = _effective_weight(self.module, self.weight)
             if self.is_expert:
                 return read_expert(weight.detach(), self.block)
-            weight = _gathered(weight)
+            weight = full_tensor(weight.detach())
             # The unfolding of the authors' code for convolutions. The operator on the input grid has far more singular
             # values.
             rows = weight.mT if self.is_transposed else weight.flatten(1)
@@ -138,7 +139,7 @@ class LoRAUpdate(WeightMatrix):
         return self._scaling() * product_core(*self._read_factors())
 
     def _read_factors(self) -> tuple[Tensor, Tensor]:
-        return self.factors.select(*map(_gathered, self._parameters()))
+        return self.factors.select(*(full_tensor(param.detach()) for param in self._parameters()))
 
     def _parameters(self) -> Iterator[nn.Parameter]:
         return map(self.module.get_parameter, (self.factors.left, self.factors.right))
@@ -335,12 +336,6 @@ def _sources(module: nn.Module) -> dict[str, dict[str, nn.Parameter]]:
 def _uncompiled(name: str) -> str:
     """Return the name without the prefix of ``torch.compile``, so that patterns and logs do not depend on it."""
     return name.replace("_orig_mod.", "")
-
-
-def _gathered(weight: Tensor) -> Tensor:
-    weight = weight.detach()
-    # Checked by attribute, because DTensor is not part of every build of torch.
-    return weight.full_tensor() if hasattr(weight, "full_tensor") else weight
 
 
 def _effective_weight(module: nn.Module, name: str) -> Tensor:
