@@ -159,13 +159,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
         )
         self.window = window
         super().__init__(
-            collector,
-            every_n_steps,
-            every_n_epochs,
-            max_overhead,
-            self.collector_interval,
-            log_layers,
-            save_figure,
+            collector, every_n_steps, every_n_epochs, max_overhead, log_layers, save_figure
         )
 
     @property

@@ -180,7 +180,7 @@ class GaussianityMonitor(GradientMonitor):
         )
         self.seed = seed
         super().__init__(
-            collector, every_n_steps, every_n_epochs, max_overhead, 500, log_layers, save_figure
+            collector, every_n_steps, every_n_epochs, max_overhead, log_layers, save_figure
         )
 
     def reset(self) -> None:

@@ -133,7 +133,6 @@ class TailIndexMonitor(StepMonitor):
     )
     figure_stem, figure_key, headline = "tail_index", "tail_index/profile", "pooled"
     min_gradients, min_final_gradients, num_sample_copies = 4, 16, 12
-    collector_interval = 500
     _clipped_at: float | None = None
     _can_clip = _is_automatic = True
 
@@ -162,13 +161,7 @@ class TailIndexMonitor(StepMonitor):
         )
         self.seed = seed
         super().__init__(
-            collector,
-            every_n_steps,
-            every_n_epochs,
-            max_overhead,
-            self.collector_interval,
-            log_layers,
-            save_figure,
+            collector, every_n_steps, every_n_epochs, max_overhead, log_layers, save_figure
         )
 
     @property

@@ -28,7 +28,6 @@ class GradientMonitor(Monitor):
         every_n_steps: As of :class:`Monitor`.
         every_n_epochs: As of :class:`Monitor`.
         max_overhead: As of :class:`Monitor`.
-        default_every_n_steps: As of :class:`Monitor`.
         log_layers: Whether to log one value per parameter, too.
         save_figure: Whether to publish a figure at the end.
     """
@@ -46,6 +45,8 @@ class GradientMonitor(Monitor):
     """Fewest gradients to which the final measurement shrinks."""
     num_sample_copies: ClassVar[int] = 4
     """Peak memory of the analysis, as a multiple of the size of the sample."""
+    collector_interval: ClassVar[int] = 500
+    """Default interval in optimizer steps while the gradients come from the collector."""
 
     history: TimeSeries
     _awaited: tuple[int, int] | None = None
@@ -57,7 +58,6 @@ class GradientMonitor(Monitor):
         every_n_steps: int | None,
         every_n_epochs: int | None,
         max_overhead: float | None,
-        default_every_n_steps: int | None = None,
         log_layers: bool = False,
         save_figure: bool = False,
     ) -> None:
@@ -65,7 +65,7 @@ class GradientMonitor(Monitor):
             every_n_steps,
             every_n_epochs,
             max_overhead,
-            default_every_n_steps=default_every_n_steps,
+            default_every_n_steps=self.collector_interval,
         )
         self.collector, self.takes_passes = collector, collector.takes_passes
         if collector.takes_passes:

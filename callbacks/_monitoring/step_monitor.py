@@ -7,7 +7,7 @@ import time
 from abc import abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Any, ClassVar, Literal, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.utilities import rank_zero_info
@@ -42,9 +42,6 @@ class StepMonitor(GradientMonitor):
     Attributes:
         recorder: Follows the training steps; ``None`` while gradients come from the collector.
     """
-
-    collector_interval: ClassVar[int]
-    """Default interval in optimizer steps without a recorder."""
 
     recorder: Recorder | None = None
     _is_auto = _allows_passes = False
