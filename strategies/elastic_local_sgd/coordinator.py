@@ -303,7 +303,7 @@ class Coordinator:
                     seconds=BACKGROUND_PATIENCE * roster.exchange_seconds,
                 )
                 diagnose = partial(self._probes.check, [ends[1 - rank].store])
-                self.recovery.open(name, is_source=rank == SOURCE).start(connect, diagnose)
+                self.recovery.endpoint(name, is_source=rank == SOURCE).start(connect, diagnose)
 
     # An attempt.
 

@@ -76,7 +76,7 @@ class Recovery:
 
     # In the background.
 
-    def open(self, name: str, *, is_source: bool) -> Sender | Receiver:
+    def endpoint(self, name: str, *, is_source: bool) -> Sender | Receiver:
         """Return this rank's end of a transfer, which is new unless it has that name."""
         if self.prefetch is None or self.prefetch.name != name:
             self.cancel()
