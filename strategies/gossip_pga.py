@@ -33,7 +33,8 @@ from lightning_sgd.strategies._base.parameter_averaging import (
 )
 from lightning_sgd.strategies._base.replica import Replica, copy_all_, copy_matching_
 from lightning_sgd.strategies._base.replica_layout import RanksPerReplica
-from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
+from lightning_sgd.strategies._comm.collectives import Purpose
+from lightning_sgd.strategies._comm.finite_means import FiniteMeans
 from lightning_sgd.strategies._comm.in_flight import PendingSendRecv
 
 MixingOrder: TypeAlias = Literal["adapt_then_combine", "overlap"]
@@ -214,6 +215,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         self._reset()
         if (peers := self._peers) is None:
             return
+        assert isinstance(peers, FiniteMeans)
         for replica in self.replicas:
             self._mixers.append(Mixer(peers, self.mixing, replica, self.wire_dtype))
             self._losses.append(Smoothed(self.loss_smoothing))
@@ -246,7 +248,8 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
 
     def _average(self, replica: Replica) -> None:
         for tensor in replica.extra_tensors:
-            tensor.copy_(self._losses[replica.index].value)
+            # Without a finite loss, the mean is negative and so ignored; a NaN would stop the run.
+            tensor.copy_(self._losses[replica.index].value.nan_to_num(-1e30))
             if self._layout.inside is not None:
                 self._layout.inside.meet(Purpose.ROUND, replica.num_steps)
                 self._layout.inside.mean_([tensor], Purpose.ROUND, replica.num_steps)
@@ -323,7 +326,7 @@ class Mixer:
 
     def __init__(
         self,
-        exchange: Collectives,
+        exchange: FiniteMeans,
         mixing: Mixing,
         replica: Replica,
         wire_dtype: torch.dtype | None,
@@ -334,6 +337,7 @@ class Mixer:
         self._flat: FlatBuffers | None = None
         self._pending: PendingSendRecv | None = None
         self._weights: list[float] = []
+        self._maxima: list[Tensor] = []
         self._outgoing: list[Tensor] = []
         self._incoming: list[list[Tensor]] = []
         self._change: list[Tensor] | None = None
@@ -355,13 +359,17 @@ class Mixer:
         rank, number = self.exchange.rank, self.num_rounds
         self._flat = self.replica.flat
         self._flat.pack()
-        self._outgoing = self._copy(self._flat.buffers)
         receive = self.mixing.receive(rank, number)
+        self._allocate(self._flat.buffers, len(receive))
+        # Not the buffers themselves: an evaluation may average in them while messages are pending.
+        copy_all_(self._outgoing, self._flat.buffers)
+        # They reach the host while it waits for the messages.
+        self._maxima = [x.amax().to("cpu", non_blocking=True) for x in self._flat.buffers]
         self._weights = list(receive.values())
         self._pending = self.exchange.send_recv_async(
             self._outgoing,
             self.mixing.send(rank, number),
-            dict(zip(receive, self._receive_buffers(len(receive)), strict=True)),
+            dict(zip(receive, self._incoming, strict=False)),
             self.replica.num_steps,
         )
         self.num_rounds += 1
@@ -371,11 +379,12 @@ class Mixer:
         if self._pending is None or self._flat is None:
             return
         self.exchange.wait_send_recv(self._pending)
-        received = list(self._pending.receive.values())
-        self._pending = None
-        self._change = [
-            weighted_differences(sent, [each[i] for each in received], self._weights, buffer.dtype)
-            for i, (sent, buffer) in enumerate(zip(self._outgoing, self._flat.buffers, strict=True))
+        if any(x.isnan() for x in self._maxima):
+            raise self.exchange.error([self.exchange.rank], Purpose.GOSSIP, self._pending.step)
+        incoming, self._pending = self._pending.receive.values(), None
+        self._change = [  # without the NaNs of a neighbour, which raises
+            weighted_differences(sent, got, self._weights, own.dtype).nan_to_num_(0, 0, 0)
+            for own, sent, *got in zip(self._flat.buffers, self._outgoing, *incoming, strict=True)
         ]
 
     def apply(self) -> None:
@@ -400,28 +409,10 @@ class Mixer:
             pairs = zip(state["change"], self._flat.buffers, strict=True)
             self._change = [change.to(buffer.device) for change, buffer in pairs]
 
-    def _copy(self, buffers: Sequence[Tensor]) -> list[Tensor]:
-        # Not the buffers themselves: an evaluation may average in them while messages are pending.
-        if not _have_same_shapes(self._outgoing, buffers):
-            self._outgoing = self._like(buffers)
-        for outgoing, buffer in zip(self._outgoing, buffers, strict=True):
-            outgoing.copy_(buffer)
-        return self._outgoing
-
-    def _receive_buffers(self, num_peers: int) -> list[list[Tensor]]:
-        self._incoming = [
-            each for each in self._incoming if _have_same_shapes(each, self._outgoing)
-        ]
+    def _allocate(self, buffers: Sequence[Tensor], num_peers: int) -> None:
+        shapes = [(buffer.shape, buffer.device) for buffer in buffers]
+        if shapes != [(each.shape, each.device) for each in self._outgoing]:
+            self._outgoing = [torch.empty_like(x, dtype=self.wire_dtype) for x in buffers]
+            self._incoming = []
         while len(self._incoming) < num_peers:
-            self._incoming.append(self._like(self._outgoing))
-        return self._incoming[:num_peers]
-
-    def _like(self, buffers: Sequence[Tensor]) -> list[Tensor]:
-        return [
-            torch.empty_like(buffer, dtype=self.wire_dtype or buffer.dtype) for buffer in buffers
-        ]
-
-
-def _have_same_shapes(buffers: Sequence[Tensor], others: Sequence[Tensor]) -> bool:
-    shapes = [(tensor.shape, tensor.device) for tensor in buffers]
-    return shapes == [(tensor.shape, tensor.device) for tensor in others]
+            self._incoming.append([torch.empty_like(each) for each in self._outgoing])

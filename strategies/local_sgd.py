@@ -11,13 +11,8 @@ from lightning.pytorch import Trainer
 from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
-from lightning_sgd._inputs.validation import (
-    expect,
-    expect_one_of,
-    expect_whole,
-)
+from lightning_sgd._inputs.validation import expect, expect_one_of, expect_whole
 from lightning_sgd._run.tail_start import expect_tail_start, num_steps_before_tail
-from lightning_sgd.functional.distributed.flat_buffers import elements
 from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
 from lightning_sgd.functional.distributed.outer_optimizer import (
     MakeOptimizer,
@@ -182,13 +177,8 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         self.outer_optimizer, self.outer_lr, self.fragments = outer_optimizer, outer_lr, fragments
         expect_compression(compression)
         remedy = "Only rounds are compressed, not the final average. Set a period, such as 32."
-        expect(
-            compression is None or period is not None,
-            "compression",
-            "null without a period",
-            compression,
-            remedy,
-        )
+        is_possible = compression is None or period is not None
+        expect(is_possible, "compression", "null without a period", compression, remedy)
         self.compression = compression
         self._rounds: list[OuterRounds] = []
         self._peak_bytes = PeakBytes()
@@ -233,9 +223,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         if self._layout.is_sharded:
             refuse_on_shards(make)
         if make is None and self.compression is not None and self._peers is not None:
-            make = partial(
-                torch.optim.SGD, lr=1.0
-            )  # an average, which remembers where the round began
+            make = partial(torch.optim.SGD, lr=1.0)  # an average that remembers the round's start
         if self.common_model is not None and (make is not None or self.fragments > 1):
             self._rounds = [
                 OuterRounds(
@@ -302,11 +290,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         """Return the mean of this rank's models since the tail began."""
         if self.average_of != "tail" or replica.num_steps <= self._first_step_of_tail:
             return None
-        means = self._tail(replica).values
-        for mean, weight in zip(map(elements, means), map(elements, replica.tensors), strict=True):
-            # The running mean of a constant infinite entry is NaN.
-            mean.copy_(mean.where(~weight.isinf(), weight.detach()))
-        return means
+        return self._tail(replica).values
 
     def own_metrics(self) -> dict[str, float]:
         """Return the peak bytes sent in one step since the last logged step."""

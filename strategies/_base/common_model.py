@@ -14,7 +14,7 @@ from torch.nn import Module
 from torch.optim import Optimizer
 
 from lightning_sgd._inputs.validation import warn_no_effect
-from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, real, unique
+from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, elements, real, unique
 from lightning_sgd.functional.robust.robust_statistics import finite_median, most_frequent
 from lightning_sgd.strategies._base.hook_edits import add_edit_, is_unedited
 from lightning_sgd.strategies._base.replica import Replica, clone_all, copy_all_, state_tensors
@@ -22,6 +22,7 @@ from lightning_sgd.strategies._base.views import copier, with_copies
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import checksums, layout
+from lightning_sgd.strategies._comm.finite_means import FiniteMeans
 from lightning_sgd.strategies._comm.roll_call import RollCall
 
 BufferPolicy: TypeAlias = Literal["average", "local", "rank0"]
@@ -305,9 +306,7 @@ class MeanModel(CommonModel):
             layers = [part for part in module.modules() if trained.isdisjoint(part.parameters())]
             buffers = unique([x for layer in layers for x in layer.buffers(recurse=False)])
             buffers = [x for x in buffers if x.is_floating_point()]
-            self._combine_buffers(
-                self.exchange, self.exchange.differing(buffers, step), Purpose.ROUND
-            )
+            self._combine_buffers(self.exchange.differing(buffers, step), Purpose.ROUND)
             self._varying_names -= self._names(buffers)  # until a checksum differs again
 
     def average(self, replica: Replica, *, measure: bool = False) -> Tensor | None:
@@ -320,7 +319,11 @@ class MeanModel(CommonModel):
         moved = None
         if self.exchange is not None:
             # All ranks exchange weights, buffers and optimizer state in this order.
-            moved = self._average(self.exchange, replica, None, Purpose.ROUND, measure=measure)
+            flat = replica.flat
+            flat.pack()
+            self.exchange.peers.all_reduce_mean(flat, Purpose.ROUND, replica.num_steps)
+            moved = replica.distance() if measure else None
+            flat.unpack()
             self.average_rest(replica)
         replica.share()
         return moved
@@ -332,7 +335,7 @@ class MeanModel(CommonModel):
                 varying = self._varying
                 unknown = [x for x in self._buffers if x.is_floating_point() and x not in varying]
                 self._varying_names |= self._names(self.exchange.differing(unknown, self._step))
-                self._average_buffers(self.exchange, Purpose.ROUND)
+                self._average_buffers(Purpose.ROUND)
             self._average_state(self.exchange, replica)
 
     def finalize(self) -> None:
@@ -360,10 +363,17 @@ class MeanModel(CommonModel):
 
     def _load(self) -> None:
         for replica in self.replicas:
-            source = self.model_to_average(replica)
-            if source is not None or not replica.is_shared:
-                self._back_up(replica.flat.tensors, replica.flat.views)
-                self._average(self.exchange, replica, source, Purpose.CONSENSUS)
+            if (source := self.model_to_average(replica)) is None and replica.is_shared:
+                continue
+            flat = replica.flat
+            self._back_up(flat.tensors, flat.views)
+            flat.pack(None if source is None else [*source, *replica.extra_tensors])
+            # A source must not hide a NaN in the weights, and a running mean of infinities is NaN.
+            for view, own in zip(flat.views, flat.tensors, strict=True) if source else ():
+                view.copy_(view.where(elements(own).isfinite(), elements(own).detach()))
+            if self.exchange is not None:
+                self.exchange.peers.all_reduce_mean(flat, Purpose.CONSENSUS, replica.num_steps)
+            flat.unpack()
         if self.exchange is None:
             return
         # After the weights, whose tag detects a rank that is in another exchange.
@@ -371,47 +381,31 @@ class MeanModel(CommonModel):
         differing = set(self.exchange.differing(compared, self._step))
         self.identical = [tensor for tensor in compared if tensor not in differing]
         self._varying_names |= self._names(list(differing))
-        self._average_buffers(self.exchange, Purpose.CONSENSUS)
+        self._average_buffers(Purpose.CONSENSUS)
         params = [p for p in self._parameters if p in differing and real(p).is_floating_point()]
         self._back_up(params)
         self.exchange.average_(params, Purpose.CONSENSUS, self._step)
 
-    @staticmethod
-    def _average(
-        exchange: Collectives | None,
-        replica: Replica,
-        source: Sequence[Tensor] | None,
-        purpose: Purpose,
-        *,
-        measure: bool = False,
-    ) -> Tensor | None:
-        flat = replica.flat
-        flat.pack(None if source is None else [*source, *replica.extra_tensors])
-        if exchange is not None:
-            exchange.peers.all_reduce_mean(flat, purpose, replica.num_steps)
-        moved = replica.distance() if measure else None
-        flat.unpack()
-        return moved
-
-    def _average_buffers(self, exchange: Collectives, purpose: Purpose) -> None:
+    def _average_buffers(self, purpose: Purpose) -> None:
         varying = self._varying
         buffers = [x for x in self._buffers if x in varying and x.is_floating_point()]
         self._back_up(buffers)
         if self.buffer_policy == "local":
             return
-        self._combine_buffers(exchange, buffers, purpose)
+        self._combine_buffers(buffers, purpose)
         if purpose is Purpose.ROUND:
             self._buffers_diverged = False
 
-    def _combine_buffers(
-        self, exchange: Collectives, buffers: Sequence[Tensor], purpose: Purpose
-    ) -> None:
+    def _combine_buffers(self, buffers: Sequence[Tensor], purpose: Purpose) -> None:
+        assert isinstance(self.exchange, FiniteMeans)
         # In float64, so that elements that are equal on all ranks keep their value.
         flat = FlatBuffers(buffers, exact=True)
         flat.pack()
-        is_mean = self.buffer_policy == "average"
-        combine = exchange.all_reduce_mean if is_mean else exchange.broadcast
-        combine(flat, purpose, self._step)
+        if self.buffer_policy == "average":
+            self.exchange.all_reduce_mean(flat, purpose, self._step)
+        else:
+            self.exchange.broadcast(flat, purpose, self._step)
+            self.exchange.check(flat, purpose, self._step)
         flat.unpack()
 
     def _average_state(self, exchange: Collectives, replica: Replica) -> None:
@@ -424,19 +418,16 @@ class MeanModel(CommonModel):
         tensors = state_tensors(replica)
         # A rank may lack the state of a parameter that it has not used yet, or whose first step a GradScaler skipped.
         if not exchange.all_equal(sum(tensor.numel() for tensor in tensors), replica.num_steps):
-            self._warn_of_missing_state()
+            if not self._has_warned:
+                warn_no_effect(
+                    "optimizer_state='average' waits until all ranks have state for the same parameters."
+                )
+            self._has_warned = True
         elif tensors:
             flat = FlatBuffers(tensors)
             flat.pack()
             exchange.peers.all_reduce_mean(flat, Purpose.STATE, replica.num_steps)
             flat.unpack()
-
-    def _warn_of_missing_state(self) -> None:
-        if not self._has_warned:
-            warn_no_effect(
-                "optimizer_state='average' waits until all ranks have state for the same parameters."
-            )
-        self._has_warned = True
 
 
 class AgreedBuffers(CommonModel):

@@ -5,6 +5,7 @@ from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from lightning.pytorch import Trainer
+from lightning.pytorch.utilities import rank_zero_warn
 from torch.nn import Module
 
 from lightning_sgd._lightning.checkpoints import wrap_dump_checkpoint
@@ -17,6 +18,7 @@ from lightning_sgd.strategies._base.common_model import CommonModel
 from lightning_sgd.strategies._base.hook_edits import warn_of_own_averages
 from lightning_sgd.strategies._base.method import Method
 from lightning_sgd.strategies._base.replica_layout import ReplicaLayout
+from lightning_sgd.strategies._comm.finite_means import has_met_nan
 
 
 class Evaluation:
@@ -85,6 +87,17 @@ class Evaluation:
         if self.layout.is_sharded and not self.method._has_failed:
             written.gather_copied(checkpoint, own, self.layout.inside)
         return written.for_rank(checkpoint, own, common.identical)
+
+    def withholds(self, filepath: object) -> bool:
+        """Tell whether a checkpoint must not replace an earlier one, because the run has failed with a NaN."""
+        weights = [tensor for replica in self.method.replicas for tensor in replica.tensors]
+        if not (self.method._has_failed and has_met_nan(self.method.exchange, weights)):
+            return False
+        rank_zero_warn(f"{filepath} was not saved: the run has failed with a NaN or an infinity.")
+        for callback in self._module.trainer.checkpoint_callbacks:
+            if getattr(callback, "save_last", None) == "link":  # it would point to the missing file
+                self._patches.replace(callback, "save_last", False)
+        return True
 
     @property
     def _common(self) -> CommonModel:

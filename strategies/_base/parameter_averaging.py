@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from abc import ABC
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -28,6 +29,7 @@ from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.replica_layout import refuse_other_shards
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod, UnwrappedStrategy
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
+from lightning_sgd.strategies._comm.finite_means import FiniteCounterparts, NonFiniteError, count
 from lightning_sgd.strategies._comm.replica_groups import Counterparts, ReplicaGroup
 from lightning_sgd.strategies._comm.round_means import CompressedMean, ExactMean
 
@@ -116,7 +118,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         return super()._needs_peers or self.compression is not None or self.drift_correction
 
     def _make_peers(self, group: ProcessGroup, inside: ReplicaGroup | None) -> Counterparts:
-        return Counterparts(
+        return FiniteCounterparts(
             self._timeout,
             group=group,
             inside=inside,
@@ -272,9 +274,8 @@ def describe_warm_up(num_steps: int) -> str:
 def expect_compression(compression: object) -> None:
     """Raise unless this is a format of compression or ``None``."""
     if compression is not None:
-        expect_one_of(
-            compression, Compression, "compression", "Omit it to send 32 bits per weight."
-        )
+        remedy = "Omit it to send 32 bits per weight."
+        expect_one_of(compression, Compression, "compression", remedy)
 
 
 @torch.no_grad()
@@ -307,8 +308,20 @@ def average_gradients(exchange: Collectives, replica: Replica) -> None:
     gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in params]
     flat = FlatBuffers([*gradients, used])
     flat.pack()
-    exchange.all_reduce_mean(flat, Purpose.GRADIENTS, replica.num_steps)
+    try:
+        exchange.all_reduce_mean(flat, Purpose.GRADIENTS, replica.num_steps)
+    except NonFiniteError as error:  # a GradScaler or a hook may still discard these gradients
+        replica.flat.pack()
+        replica.on_step.append(partial(_undo_unless_finite, error))
     flat.unpack()
     if any(p.grad is None for p in params):
         for param, gradient, share in zip(params, gradients, used.tolist(), strict=True):
             param.grad = gradient if share else None
+
+
+def _undo_unless_finite(error: NonFiniteError, replica: Replica) -> None:
+    replica.on_step.pop()
+    flat = replica.flat
+    if count(flat.tensors, [torch.isfinite]) != count(flat.views, [torch.isfinite]):
+        flat.unpack()
+        raise error

@@ -37,6 +37,7 @@ from lightning_sgd.strategies._base.preemption import SharedStop
 from lightning_sgd.strategies._base.replica_layout import RanksPerReplica, ReplicaLayout, has_shards
 from lightning_sgd.strategies._base.traffic_log import TrafficLog
 from lightning_sgd.strategies._comm.collectives import Collectives
+from lightning_sgd.strategies._comm.finite_means import FiniteMeans
 from lightning_sgd.strategies._comm.objects import broadcast
 
 StartMethod: TypeAlias = Literal["popen", "spawn", "fork", "forkserver"]
@@ -84,7 +85,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
     def make_exchange(self) -> Collectives:
         """Create the collectives, and with them process groups."""
         in_background = self.in_background and not self._needs_peers
-        return Collectives(self._timeout, in_background=in_background, device=self.root_device)
+        return FiniteMeans(self._timeout, in_background=in_background, device=self.root_device)
 
     @property
     def _needs_peers(self) -> bool:
@@ -303,7 +304,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         self, checkpoint: dict[str, Any], filepath: CheckpointPath, storage_options: Any = None
     ) -> None:
         """Write the common model, and what each rank needs to resume."""
-        self._checkpoints.save(self._rank, checkpoint, filepath, storage_options)
+        if not self._evaluation.withholds(filepath):
+            self._checkpoints.save(self._rank, checkpoint, filepath, storage_options)
 
     def load_checkpoint(
         self, checkpoint_path: CheckpointPath, weights_only: bool | None = None
@@ -343,6 +345,10 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         """Wait for the others, unless a rank has failed and will never come."""
         if not self._has_failed:
             super().barrier(*args, **kwargs)
+
+    def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:  # noqa: A002  # as in the base
+        """Combine the decisions of all ranks, unless a rank has failed; ``save_on_exception`` asks for one."""
+        return decision if self._has_failed else super().reduce_boolean_decision(decision, all)
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """Send an object from one rank to all, unless a rank has failed; no code in it is run."""

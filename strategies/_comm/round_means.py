@@ -17,6 +17,7 @@ from lightning_sgd.functional.distributed.quantization import (
     pack_with_feedback_,
 )
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
+from lightning_sgd.strategies._comm.finite_means import FiniteMeans
 from lightning_sgd.strategies._comm.in_flight import PendingMean
 from lightning_sgd.strategies._comm.replica_groups import PendingPacked, Slices
 
@@ -153,6 +154,8 @@ class CompressedMean(ExactMean):
             )
         if flat.views:
             torch._foreach_add_(flat.views, list(origin))
+        if pending and isinstance(self.peers, FiniteMeans):
+            self.peers.check(flat, Purpose.ROUND, pending[0].step)
 
     def _residual(self, key: str, num_blocks: int, like: Tensor, dtype: torch.dtype) -> Tensor:
         residual = self._residuals.get(key)

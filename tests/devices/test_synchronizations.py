@@ -28,7 +28,7 @@ LIMITS = {
     "AdversarialTraining": (2, 2),
     "BatchSizeDoubling": (0, 1),  # doubles, and logs that
     "LocalSGDStrategy": (0, 3),  # averages weights, and compares and averages buffers
-    "LocalSGDStrategy-drift": (0, 4),  # also exchanges the corrections
+    "LocalSGDStrategy-drift": (0, 5),  # also checks the mean, and exchanges the corrections
     "OverlapLocalSGDStrategy": (0, 1),  # ends a round
     "GossipPGAStrategy": (1, 3),  # as Local SGD
     "ElasticLocalSGDStrategy": (1, 3),  # one replica of two ranks, which average their gradients
@@ -113,4 +113,4 @@ def test_a_replica_waits_once_per_step_however_many_buckets_it_averages(tmp_path
     settings = {"period": 3, "ranks_per_replica": 2, "compression": "int4", "buffers": "local"}
     case = case_of(name, {**settings, "trainer": trainer})
     (small, large), _ = result_of(partial(watch, case, tmp_path), case, tmp_path)
-    assert list(map(len, small)) == list(map(len, large)) == [1, 3, 1, 1], (small, large)
+    assert list(map(len, small)) == list(map(len, large)) == [1, 4, 1, 1], (small, large)

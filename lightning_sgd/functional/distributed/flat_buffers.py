@@ -39,7 +39,7 @@ class FlatBuffers:
 
     def __init__(self, tensors: Sequence[Tensor], *, exact: bool = False) -> None:
         self.tensors = unique(tensors)
-        self._exact = exact
+        self.exact = exact
         self._keys = [self._key(tensor) for tensor in map(elements, self.tensors)]
         # In order of first occurrence, which is that of the parameters and so the same on all ranks: buffers need no
         # names.
@@ -71,7 +71,7 @@ class FlatBuffers:
         _copy(self.tensors if into is None else into, self.views)
 
     def _key(self, tensor: Tensor) -> tuple[torch.device, torch.dtype]:
-        dtype = torch.float64 if self._exact else accumulation_dtype(tensor.dtype)
+        dtype = torch.float64 if self.exact else accumulation_dtype(tensor.dtype)
         return tensor.device, dtype
 
     def _carve(self, flat: dict[tuple[torch.device, torch.dtype], Tensor]) -> list[Tensor]:
