@@ -541,7 +541,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
             decision: Decision of this rank.
             all: Whether DDP asks for all ranks, or for any.
         """
-        if self.robust_metrics and self.world_size > 1:
+        if self.robust_metrics and self.world_size > 1 and not self._has_failed:
             return RobustReduce().decide(decision, self.root_device)
         return super().reduce_boolean_decision(decision, all)
 
