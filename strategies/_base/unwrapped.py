@@ -85,7 +85,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
     def make_exchange(self) -> Collectives:
         """Create the collectives, and with them process groups."""
         in_background = self.in_background and not self._needs_peers
-        group, device = dist.group.WORLD if self._needs_peers else None, self.root_device
+        is_split = self._needs_peers or self._replica_size > 1
+        group, device = dist.group.WORLD if is_split else None, self.root_device
         return FiniteMeans(self._timeout, group=group, in_background=in_background, device=device)
 
     @property

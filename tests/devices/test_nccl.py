@@ -171,13 +171,15 @@ SHARDED = {"model": of("support.devices.training.ShardedClassifier", hidden_size
         ("LocalSGDStrategy", REPLICAS, 3),  # the default group, and the two of the mesh
         ("OverlapLocalSGDStrategy", REPLICAS | {"config": SHARDED}, 3),
         ("ByzantineStrategy", REPLICAS, 3),
+        ("ElasticLocalSGDStrategy", {"num_replicas": 1, "trainer": TWO_RANKS}, 3),
         ("OverlapLocalSGDStrategy", {"trainer": TWO_RANKS}, 2),
         ("LocalSGDStrategy", {"compression": "int8", "trainer": TWO_RANKS}, 1),
     ],
 )
 def test_communicators_per_gpu(name, settings, expected, tmp_path):
-    case = case_of(name, STRATEGIES[name] | settings)
-    assert result_of(partial(count_communicators, case, tmp_path), case, tmp_path) == (expected, 2)
+    case = case_of(name, STRATEGIES.get(name, {}) | settings)
+    counts = result_of(partial(count_communicators, case, tmp_path), case, tmp_path)
+    assert counts == (expected, settings.get("num_replicas", 2))
 
 
 @pytest.mark.parametrize("name", ["GossipPGAStrategy", "StochasticSignStrategy"])
