@@ -31,7 +31,7 @@ LIMITS = {
     "LocalSGDStrategy-drift": (0, 5),  # also checks the mean, and exchanges the corrections
     "OverlapLocalSGDStrategy": (0, 1),  # ends a round
     "GossipPGAStrategy": (1, 3),  # as Local SGD
-    "ElasticLocalSGDStrategy": (1, 3),  # one replica of two ranks, which average their gradients
+    "ElasticLocalSGDStrategy": (1, 4),  # two ranks average gradients; a round also checks for NaN
     "ShardedStepStrategy": (2, 2),
     "StochasticSignStrategy": (3, 3),
     "ByzantineStrategy": (3, 3),

@@ -83,6 +83,29 @@ def test_fragments_that_change_meanwhile_are_sent_again(job, model):
     torch.testing.assert_close(late["state_dict"], first["state_dict"], rtol=0, atol=0)
 
 
+@pytest.mark.parametrize(("unfrozen", "admitted"), [(99, 16), (14, 20)], ids=["frozen", "unfrozen"])
+def test_a_frozen_layer_arrives_and_unfreezing_it_restarts_the_transfer(job, unfrozen, admitted):
+    class Frozen(Net):
+        def on_fit_start(self):
+            self.layers[0].requires_grad_(False)
+
+        def on_train_start(self):
+            if (job.folder / "late2").exists():
+                self.layers[0].weight.add_(1)
+
+        def on_train_batch_start(self, *_):
+            self.layers[0].requires_grad_(self.global_step >= unfrozen)
+
+        def configure_optimizers(self):
+            return torch.optim.Adam(self.parameters())
+
+    replicas = rejoin(job, [finished_at(15), finished_at(19)], model=Frozen)
+    results = [each.result() for each in replicas]
+    assert_identical(*results)
+    assert summary(results[2]["events"])[-1] == (admitted, 2, "joined")
+    assert results[2]["validated"][20] == results[0]["validated"][20]
+
+
 def test_a_receiver_that_dies_costs_no_attempt(job):
     replicas = rejoin(job, [job.reports(13)], partial(stalled_until, job, 13, die))
     results = [each.result() for each in replicas[:2]]
