@@ -120,11 +120,11 @@ class Probe(Callback):
                 self.journal.write("broken", phase=phase)
 
     def _watch(self, owner: type, name: str, phase: str) -> None:
-        def watched(original: Callable[..., Any], link: Link, *args: Any) -> Any:
+        def watched(original: Callable[..., Any], link: Link, *args: Any, **kwargs: Any) -> Any:
             if threading.current_thread() is not threading.main_thread():
-                return original(link, *args)
+                return original(link, *args, **kwargs)
             with self._in_phase(phase, link):
-                return original(link, *args)
+                return original(link, *args, **kwargs)
 
         _wrap(owner, name, watched)
 

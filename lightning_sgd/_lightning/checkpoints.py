@@ -10,6 +10,7 @@ from lightning.fabric.plugins import CheckpointIO, TorchCheckpointIO
 from lightning.fabric.utilities.cloud_io import _load
 from lightning.fabric.utilities.types import _PATH
 from lightning.pytorch import Callback, Trainer
+from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning.pytorch.trainer.connectors.checkpoint_connector import _CheckpointConnector
 from lightning.pytorch.trainer.states import TrainerFn
@@ -68,6 +69,19 @@ def space_requeue_versions(patches: Patches, trainer: Trainer, index: int, count
         return f"{stem}_{int(number) + (index - int(number)) % count}.ckpt"
 
     patches.wrap(require(trainer, "_checkpoint_connector"), "hpc_save_path", save_path)
+
+
+def guard_model_checkpoints(patches: Patches, trainer: Trainer, allows: Callable[[], bool]) -> None:
+    """Let each ``ModelCheckpoint`` write and remove files, and note that it did, only if ``allows()``."""
+
+    def save(original: Callable[..., None], *args: Any) -> None:
+        if allows():
+            original(*args)
+
+    for callback in trainer.checkpoint_callbacks:
+        if is_instance(callback, ModelCheckpoint):
+            patches.wrap(callback, "_save_topk_checkpoint", save)
+            patches.wrap(callback, "_save_last_checkpoint", save)
 
 
 def resolve_checkpoint_path(

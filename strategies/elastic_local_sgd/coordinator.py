@@ -264,8 +264,7 @@ class Coordinator:
             ids = listed(m.replica_id for m in roster.members if not m.is_finite)
             raise FloatingPointError(
                 f"The weights of {ids} are not finite at step {roster.leader.progress.step}, and no replica is left "
-                "to recover from. Resume from a checkpoint from before that round, with a lower learning rate or "
-                "gradient clipping."
+                "to recover from. Lower the learning rate or clip the gradients, and resume from the last checkpoint."
             )
 
     def _expect_reachable(self, roster: Roster, num_failed: int) -> None:
@@ -388,4 +387,5 @@ class Coordinator:
         """Restore :meth:`state_dict`; the checkpoint of another strategy starts a new history."""
         self.history, self.num_commits = state.get("history"), state.get("num_commits", 0)
         self.events.entries = list(state.get("events", ()))
-        self.committed.step, self.committed.num_lost = state.get("committed", (0, 0))
+        step = self.model.replica.num_steps
+        self.committed.step, self.committed.num_lost = state.get("committed", (step, 0))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from typing import TYPE_CHECKING, Any
 
 from lightning.fabric.utilities.data import has_iterable_dataset, sized_len
@@ -16,6 +17,8 @@ from lightning_sgd.strategies.elastic_local_sgd.events import NAME
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
+
+SLOW_SECONDS = 2.0
 
 
 class DataPosition:
@@ -56,20 +59,24 @@ class DataPosition:
             loader.load_state_dict(state)
             position.restart_batches(trainer, num_skipped=target)
             return
+        began = time.monotonic()
         if epoch != trainer.current_epoch or num_read > target:
             if trainer.num_training_batches < math.inf and any(map(_is_stream, self._loaders)):
                 self._skip_epochs(epoch, num_read)
             position.restart_batches(trainer)
             num_read = 0
         position.discard_batches(trainer, target - num_read)
+        if (seconds := time.monotonic() - began) > SLOW_SECONDS:
+            rank_zero_info(
+                f"{NAME}: skipping the batches that this replica missed took {seconds:.0f} s, which makes it late for "
+                "the next round. Use `lightning_sgd.ResumableDataLoader`, or a stream with a `state_dict`."
+            )
 
     def _skip_epochs(self, epoch: int, num_read: int) -> None:
         trainer = self.trainer
         length, missed = int(trainer.num_training_batches), range(epoch + 1, trainer.current_epoch)
         if epoch >= 0:
             position.discard_batches(trainer, length - num_read)
-        if missed:
-            rank_zero_info(f"{NAME}: skipping {len(missed) * length} batches of the data stream.")
         for _ in missed:  # one by one, because Lightning drops a prefetched batch in each
             position.restart_batches(trainer)
             position.discard_batches(trainer, length)

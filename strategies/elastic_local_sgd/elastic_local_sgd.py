@@ -16,7 +16,11 @@ from lightning.pytorch.utilities.exceptions import SIGTERMException
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, expect_one_of, warn_at_user_line
-from lightning_sgd._lightning.checkpoints import CheckpointPath, space_requeue_versions
+from lightning_sgd._lightning.checkpoints import (
+    CheckpointPath,
+    guard_model_checkpoints,
+    space_requeue_versions,
+)
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._lightning.signals import sigterm_exception
@@ -316,6 +320,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         self._patches.wrap(loop, "on_advance_end", self._end_batch)
         self._patches.wrap(loop.val_loop, "run", self._validate)
         space_requeue_versions(self._patches, trainer, self.replica_id, self.num_replicas)
+        guard_model_checkpoints(self._patches, trainer, self._may_save)
         super().on_train_start()
 
     def _introduction(self) -> str:
@@ -485,6 +490,18 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         super().teardown()
 
     # Checkpoints.
+
+    def _may_save(self) -> bool:
+        """Tell whether a checkpoint could be resumed from, so that it may replace an earlier one."""
+        self._layout.reshard(self._module)
+        has_nan = not self._rounds.is_finite()
+        has_nan = has_nan if self._has_failed else self._running.anywhere(has_nan)
+        if has_nan and self.is_global_zero:
+            warn_at_user_line(
+                f"The weights of replica {self.replica_id} are not finite. ModelCheckpoint keeps its earlier files, "
+                "and saves nothing until the replica has recovered."
+            )
+        return not has_nan
 
     def load_checkpoint(
         self, checkpoint_path: CheckpointPath, weights_only: bool | None = None

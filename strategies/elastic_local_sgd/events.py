@@ -85,7 +85,7 @@ class Events:
 
 def _cause_of_loss(roster: Roster, member: Member | None) -> str:
     if member is None:
-        return "it sends no heartbeats, or missed the lighthouse's join timeout"
+        return "it has exited, hangs, is cut off, or missed the lighthouse's join timeout"
     if member.name in roster.cut_off:
         return f"it {describe_partition(member, roster.cut_off[member.name])}"
     return "it is behind" if member.is_finite else "its weights are not finite"
@@ -126,12 +126,14 @@ class CommittedSteps:
         step, absent = roster.leader.progress.step, set(range(self.num_replicas)) - ids
         self.num_lost += len(absent) * (step - self.step)
         self.step = step
+        if roster.action != "round":
+            return
         self._num_low = self._num_low + 1 if len(ids) < LOW_FRACTION * self.num_replicas else 0
         if self._num_low == LOW_ROUNDS and trainer.is_global_zero:
             warn_at_user_line(
                 f"Fewer than {LOW_FRACTION:.0%} of the replicas contributed to each of the last {LOW_ROUNDS} rounds; "
-                f"the last one lacked {listed(absent)}. Restart replicas that have exited. If they are running, see "
-                "their logs, and raise the lighthouse's `--join_timeout_ms` if they are slower than the others."
+                f"the last one lacked {listed(absent)}. Their logs give the cause. Restart those that have exited, "
+                "and raise the lighthouse's `--join_timeout_ms` for those that are slower than the others."
             )
 
 

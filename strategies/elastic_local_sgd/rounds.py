@@ -118,13 +118,15 @@ class CommittedModel(MeanModel):
 
     @torch.no_grad()
     def is_finite(self) -> bool:
-        """Tell whether this rank's weights and averaged buffers have gained no NaN or infinity."""
-        params, buffers = self.replica.tensors, self._checked_buffers()
+        """Tell whether this rank's own weights and averaged buffers have gained no NaN or infinity."""
+        swapped = self._own or {}
+        params = {x: elements(swapped.get(x, x)) for x in self.replica.tensors}
+        buffers = {name: swapped.get(x, x) for name, x in self._checked_buffers().items()}
         # One pass and one synchronization find the few tensors to inspect.
-        sums = to_host([elements(x).sum().view(1) for x in (*params, *buffers.values())])
+        sums = to_host([elements(x).sum().view(1) for x in (*params.values(), *buffers.values())])
         is_suspect = [not each.isfinite() for each in sums]
-        for param in compress(params, is_suspect):
-            if (self._outer.whole([param])[0].isfinite() & ~elements(param).isfinite()).any():
+        for param, own in compress(params.items(), is_suspect):
+            if (self._outer.whole([param])[0].isfinite() & ~own.isfinite()).any():
                 return False
         suspects = compress(buffers.items(), is_suspect[len(params) :])
         return all(_count_invalid(x) <= self._num_invalid.get(name, 0) for name, x in suspects)

@@ -568,6 +568,22 @@ def test_a_running_loop_can_be_moved(reloads):
     assert loops.num_stepped_batches(trainer) == trainer.global_step == 12
 
 
+def test_a_guarded_model_checkpoint_neither_writes_nor_removes(patches, tmp_path):
+    saver = ModelCheckpoint(tmp_path / "saved", "{step}", save_last=True, every_n_train_steps=1)
+    trainer = make_trainer(callbacks=[saver], enable_checkpointing=True)
+    checkpoints.guard_model_checkpoints(patches, trainer, lambda: trainer.global_step == 1)
+    trainer.fit(BoringModel())
+    steps = {x.name: torch.load(x)["global_step"] for x in (tmp_path / "saved").iterdir()}
+    assert steps == {"step=1.ckpt": 1, "last.ckpt": 1}
+
+
+def test_requeue_checkpoints_skip_the_numbers_of_other_jobs(patches, tmp_path):
+    trainer = make_trainer()
+    (tmp_path / "hpc_ckpt_4.ckpt").touch()
+    checkpoints.space_requeue_versions(patches, trainer, index=1, count=3)
+    assert trainer._checkpoint_connector.hpc_save_path(tmp_path).endswith("hpc_ckpt_7.ckpt")
+
+
 def test_a_checkpoint_in_memory_restores_the_optimizer():
     trainer = make_trainer()
     trainer.fit(BoringModel())

@@ -288,6 +288,7 @@ def _work(function, stem):
     sys.stdout = sys.stderr = stem.with_suffix(".log").open("a", buffering=1, encoding="utf-8")
     for descriptor in (1, 2):
         os.dup2(sys.stdout.fileno(), descriptor)
+    warnings.showwarning = lambda message, *_: sys.stdout.write(f"{message}\n")
     logging.getLogger("lightning.pytorch").handlers = [logging.StreamHandler(sys.stdout)]
     logging.getLogger("lightning.pytorch").setLevel(logging.INFO)
     try:

@@ -189,11 +189,18 @@ def test_nan_in_one_ranks_buffer_is_found_and_an_infinite_mask_is_not(job):
     assert "step 4: Replica 1 was lost: its weights are not finite" in replicas[0].output
 
 
-def test_nan_in_all_replicas_stops_the_run(job):
+@pytest.mark.filterwarnings("default:The weights of replica . are not finite")
+@pytest.mark.parametrize("saved", [{"every_n_train_steps": 7}, {}], ids=["step", "validation"])
+def test_nan_in_all_replicas_stops_the_run_and_keeps_the_last_checkpoint(job, saved):
     job.settings["num_replicas"] = 2
     job.lighthouse()
-    for replica in [job.replica(i, callbacks=[At(6, poison)]) for i in range(2)]:
-        assert "The weights of replicas 0, 1 are not finite at step 8" in replica.outcome()
+    saver = ModelCheckpoint(job.folder / "saved", "{step}", save_last=True, **saved)
+    settings = {"callbacks": [At(12, poison), saver], "val_check_interval": 7}
+    for replica in [job.replica(i, enable_checkpointing=True, **settings) for i in range(2)]:
+        assert "The weights of replicas 0, 1 are not finite at step 16" in replica.outcome()
+        assert "ModelCheckpoint keeps its earlier files" in replica.output
+    files = list((job.folder / "saved").iterdir())
+    assert [torch.load(file)["global_step"] for file in files] == [7] * 4
 
 
 def test_a_replica_that_reaches_only_the_lighthouse_sits_out_until_it_is_reconnected(job):
