@@ -397,7 +397,7 @@ class MeanModel(CommonModel):
             self._buffers_diverged = False
 
     def _combine_buffers(self, buffers: Sequence[Tensor], purpose: Purpose) -> None:
-        assert isinstance(self.exchange, FiniteMeans)
+        assert self.exchange is not None
         # In float64, so that elements that are equal on all ranks keep their value.
         flat = FlatBuffers(buffers, exact=True)
         flat.pack()
@@ -405,7 +405,8 @@ class MeanModel(CommonModel):
             self.exchange.all_reduce_mean(flat, purpose, self._step)
         else:
             self.exchange.broadcast(flat, purpose, self._step)
-            self.exchange.check(flat, purpose, self._step)
+            if isinstance(self.exchange, FiniteMeans):
+                self.exchange.check(flat, purpose, self._step)
         flat.unpack()
 
     def _average_state(self, exchange: Collectives, replica: Replica) -> None:
