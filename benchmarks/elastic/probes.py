@@ -85,6 +85,7 @@ class Probe(Callback):
         self._watch(Link, "connect", "reconfiguration")
         self._watch(Link, "vote", "vote")
         _wrap(Prefetch, "_run", self._prefetch)
+        _wrap(Sender, "send", self._snapshot)
         _wrap(Coordinator, "meet", self._meet)
         _wrap(Recovery, "run", self._recover)
         _wrap(Recovery, "load", self._load)
@@ -136,6 +137,11 @@ class Probe(Callback):
         kind, num_bytes = "pass" if is_done else "interrupted", bytes_moved() - before
         self.journal.write(kind, phase=f"recovery, {role}", start=start, num_bytes=num_bytes)
         return is_done
+
+    def _snapshot(self, original: Callable[..., None], *args: Any) -> None:
+        start = time.monotonic()
+        original(*args)
+        self.journal.write("snapshot", start=start)
 
     def _meet(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         start = time.monotonic()

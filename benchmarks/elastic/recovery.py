@@ -19,16 +19,18 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 HIDDEN_SIZES = (4096,) * 7
-PERIOD, NUM_STEPS, KILLED_AFTER = 2, 24, 5
+PERIOD, KILLED_AFTER = 2, 5
 CASES = {
-    "background, rounds of 12 s": (6.0, True),
-    "background, rounds without sleep": (0.0, True),
-    "blocking (control)": (0.0, False),
+    "background, rounds of 12 s": (6.0, 20, True),
+    "background, rounds without sleep": (0.0, 44, True),
+    "blocking (control)": (0.0, 24, False),
 }
-"""Seconds per step, and whether the state is sent in the background."""
+"""Seconds per step, number of steps, and whether the state is sent in the background."""
 
 
-def _replica(lab: Lab, replica: int, step_seconds: float, is_background: bool) -> None:
+def _replica(
+    lab: Lab, replica: int, step_seconds: float, num_steps: int, is_background: bool
+) -> None:
     pin(replica)
     if not is_background:
         prefetch.LARGE_BYTES = 2**62
@@ -36,8 +38,8 @@ def _replica(lab: Lab, replica: int, step_seconds: float, is_background: bool) -
     before, model = memory("VmRSS"), Workload(MLP(HIDDEN_SIZES), lr=1e-5)
     settings = {"period": PERIOD, "outer_optimizer": "nesterov", "min_replicas": 1}
     strategy = elastic(lab.lighthouse, replica, NUM_REPLICAS, **settings)
-    trainer = trainer_for(strategy, NUM_STEPS, [Probe(lab.journal, step_seconds)])
-    trainer.fit(model, random_batches((8, 784), NUM_STEPS, replica))
+    trainer = trainer_for(strategy, num_steps, [Probe(lab.journal, step_seconds)])
+    trainer.fit(model, random_batches((8, 784), num_steps, replica))
     lab.journal.write("end", memory=memory("VmHWM") - before, weights=digest(model))
 
 
@@ -65,14 +67,16 @@ def _run(folder: Path, name: str) -> Row:
         for x in rounds
         if began < x["time"] and x["start"] < admission["time"]
     ]
+    snapshots = [x["time"] - x["start"] for x in select(own, kind="snapshot")]
     assert any(x["time"] > admission["time"] for x in rounds), "It joined at the end only."
     # The first round allocates the buffers.
     ordinary = median(x["time"] - x["start"] for x in rounds[1 : KILLED_AFTER - 1])
     return {
         "recovery": name,
         "ordinary round, s": round(ordinary, 1),
-        "its rounds, s": ", ".join(f"{each:.1f}" for each in pauses),
+        "rounds of the recovery, s": ", ".join(f"{each:.1f}" for each in pauses),
         "longest ÷ ordinary": round(max(pauses) / ordinary, 1),
+        "snapshot, s": round(max(snapshots, default=0.0), 1),
         "MB in the background": round(sum(x["num_bytes"] for x in passes) / 1e6),
         "MB while waiting": round(admission["num_bytes"] / 1e6),
         "peak GB, source": round(ends[0]["memory"] / 1e9, 1),
