@@ -207,6 +207,11 @@ def _gloo_group(address: str, timeout: timedelta) -> Any:
             gloo: Any = dist.ProcessGroupGloo
             options = gloo._Options()
             options._devices, options._timeout = [gloo.create_device(hostname=address)], timeout
-            return gloo(store, rank, world_size, options)
+            try:
+                return gloo(store, rank, world_size, options)
+            except RuntimeError:
+                # The traceback would keep the device listening, and a late peer would crash gloo.
+                options._devices = []
+                raise
 
     return BoundGroup(timeout)
