@@ -1,11 +1,10 @@
 """Connections between replicas."""
 
 import gc
-from datetime import timedelta
 
 import torch.distributed as dist
 from support.elastic import MARKS
-from support.waiting import HANG_SECONDS
+from support.waiting import HANG_SECONDS, HANG_TIMEOUT
 
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.strategies.elastic_local_sgd import lighthouse
@@ -25,7 +24,7 @@ def test_a_peer_that_connects_after_a_failed_attempt_is_refused(job):
         listener = listen_on("127.0.0.1")
         host, port = listener.getsockname()
         server = dist.TCPStore(host, port, is_master=True, master_listen_fd=listener.detach())
-        server.set_timeout(timedelta(seconds=1))
+        server.set_timeout(HANG_TIMEOUT)
         store, link = dist.PrefixStore("group/0", server), Link(None, False, Traffic())
 
         class Partitioned(dist.Store):
@@ -46,13 +45,13 @@ def test_a_peer_that_connects_after_a_failed_attempt_is_refused(job):
         # Of each pair, the rank with the higher address connects to the other.
         options, partitioned = dist.ProcessGroupGloo._Options(), Partitioned()
         options._devices = [dist.ProcessGroupGloo.create_device(hostname="127.0.0.2")]
-        options._timeout = timedelta(seconds=0.2)
+        options._timeout = HANG_TIMEOUT
         try:
             dist.ProcessGroupGloo(partitioned, 1, 2, options)
-        except RuntimeError:
-            return {"error": link.error, "is_refused": True}
-        return {"error": link.error, "is_refused": False}
+        except RuntimeError as error:
+            return {"replica": link.error, "peer": str(error)}
+        return {"replica": link.error, "peer": "connected"}
 
     result = job.start(run).result()
-    assert result["error"].startswith("no connection to")
-    assert result["is_refused"]
+    assert result["replica"].startswith("no connection to")
+    assert "Connection refused" in result["peer"]
