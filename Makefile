@@ -16,7 +16,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr $(CORES) + 1)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo elastic finetune tables check test test-rest test-all test-cpu test-devices test-standalone test-gpu matrix lint docs oldest ecosystem bench netlab netlab-transformer bench-elastic examples defaults study reproduce build installs clean
+.PHONY: help demo elastic finetune tables check test test-rest test-all test-cpu test-devices test-standalone test-gpu matrix fuzz lint docs oldest ecosystem bench netlab netlab-transformer bench-elastic examples defaults study reproduce build installs clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -99,6 +99,9 @@ test-gpu: $(VENV)/.dev ## Run the device tests and benchmarks on real GPUs, over
 matrix: MATRIX = --full-matrix
 matrix: test-all ## Run every combination in the compatibility tables, and the example configs at full length
 	$(BIN)/python examples/run_all.py
+
+fuzz: $(VENV)/.dev ## Judge per-sample scores on new generated programs; FUZZ="--first 0 --count 1000" passes options
+	PYTHONPATH=tests $(BIN)/python -m support.programs --jobs $(CORES) $(FUZZ)
 
 lint: $(VENV)/.dev ## Check style, types and the direction of imports
 	$(BIN)/ruff check .

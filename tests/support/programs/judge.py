@@ -183,28 +183,34 @@ def are_identical(first, second):
     return all(torch.equal(a.nan_to_num(), b.nan_to_num()) for a, b in pairs)
 
 
-def judge_monitor(program, monitor, messages):
-    plain, reference = program.build(), Recorder()
-    dataset = plain.loader.dataset
+def run_plainly(program):
+    """Train without the package, and return the setup, its steps and their oracle."""
+    setup, recorder = program.build(), Recorder()
+    dataset = setup.loader.dataset
     watched = Watched(dataset)
-    plain = plain._replace(loader=program.load()["make_loader"](watched))
-    fit(plain, [reference])
+    fit(setup._replace(loader=program.load()["make_loader"](watched)), [recorder])
+    for step, indices in zip(recorder.steps, watched.batches, strict=True):
+        step.indices, step.sample_weights = indices, torch.ones(len(indices)).double()
+    return setup, recorder.steps, Oracle(program, dataset, setup.loader.collate_fn)
+
+
+def judge_monitor(program, monitor, messages):
+    plain, steps, oracle = run_plainly(program)
     setup, recorder = program.build(), Recorder()
     if failure := failure_of(setup, [monitor, recorder]):
         return failure
     states = [each.module.state_dict().values() for each in (plain, setup)]
     if not are_identical(*states) or not all(
         are_identical([a.random_state, *a.gradient], [b.random_state, *b.gradient])
-        for a, b in zip(reference.steps, recorder.steps, strict=True)
+        for a, b in zip(steps, recorder.steps, strict=True)
     ):
         return Verdict(WRONG, "training differs from the plain run")
     if messages:
         return Verdict(DECLINED, messages[0])
 
-    oracle = Oracle(program, dataset, plain.loader.collate_fn)
-    sums, magnitudes, visits, blanks = torch.zeros(4, len(dataset), dtype=torch.float64)
-    for step, indices in zip(reference.steps, watched.batches, strict=True):
-        step.indices, rows = indices, torch.tensor(indices)
+    sums, magnitudes, visits, blanks = torch.zeros(4, len(oracle.dataset)).double()
+    for step in steps:
+        rows = torch.tensor(step.indices)
         with torch.no_grad():
             batch = oracle.replay(step)
         sums.index_add_(0, rows, batch.alone_losses())

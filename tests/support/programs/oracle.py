@@ -133,9 +133,9 @@ class Batch:
             for term, counts in zip(self.terms, self.counts, strict=True)
         ]
         self.losses = torch.stack([torch.stack(row) for row in self.values])
-        self.is_mean = torch.tensor([[term.count is not None] for term in self.terms])
+        is_mean = torch.tensor([[term.count is not None] for term in self.terms])
         totals = self.counts.sum(1, keepdim=True).clamp(min=1e-30)
-        self.fractions = torch.where(self.is_mean, self.counts / totals, 1.0)
+        self.fractions = torch.where(is_mean, self.counts / totals, 1.0)
         self.has_loss = (self.counts > 0).any(0)
         self.magnitudes = self.losses.detach().abs().sum(0)
         if oracle.program.is_separable:
@@ -157,16 +157,20 @@ class Batch:
         return self.losses.detach().sum(0)
 
     def gradients(self, weights):
-        """Yield the weighted gradient, with each term's normalizer weighted or not."""
+        """Yield the weighted gradient for each choice of normalizers.
+
+        A normalizer that depends on the data may be unweighted, weighted, or weighted by weights of mean one.
+        """
         parameters = self.oracle.parameters
         options = [[gradient(self.penalty, parameters)]]
-        for losses, fractions, is_mean in zip(
-            self.losses, self.fractions, self.is_mean, strict=True
-        ):
+        for term, losses, fractions in zip(self.terms, self.losses, self.fractions, strict=True):
             plain = gradient((weights * fractions * losses).sum(), parameters)
-            normalizer = float((weights * fractions).sum())
-            is_ratio = is_mean and normalizer > 0
-            options.append([plain, [g / normalizer for g in plain]] if is_ratio else [plain])
+            options.append([plain])
+            # The batch size is never weighted: that would bias every step.
+            if ".sum()" in (term.count or "") and fractions.any():
+                normalizer = float((weights * fractions).sum())
+                for divisor in (normalizer, normalizer / float(weights.mean())):
+                    options[-1].append([part / divisor for part in plain])
         for choice in itertools.product(*options):
             yield [sum(parts) for parts in zip(*choice, strict=True)]
 

@@ -1,0 +1,152 @@
+"""Per-sample scores and weights are right or declined, on programs that were not written for them."""
+
+import subprocess
+import sys
+
+import pytest
+import torch
+from lightning.pytorch import Callback, Trainer
+
+from lightning_sgd import HardSampleMonitor, PrioritySampling
+from support.programs import generate
+from support.programs.judge import (
+    CALLBACKS,
+    DECLINED,
+    RIGHT,
+    WRONG,
+    judge,
+    our_warnings,
+    run_plainly,
+    script_of,
+    wrong_gradient,
+)
+
+SEEDS = range(80)
+
+
+@pytest.fixture(scope="module")
+def classifier():
+    """A plain cross-entropy; every fifth seed is judged with the default score."""
+    return next(
+        program
+        for program in map(generate, range(0, 10_000, 5))
+        if "class_loss = F.cross_entropy(logits, y)\n" in program.source
+        and len(program.terms) == 1
+        and program.precision == "32-true"
+        and "data=vectors" in program.traits
+    )
+
+
+@pytest.mark.core
+@pytest.mark.parametrize("name", CALLBACKS)
+def test_no_program_is_silently_wrong_and_most_are_answered(name):
+    verdicts = {seed: judge(generate(seed), name) for seed in SEEDS}
+    wrong = {seed: each.reason for seed, each in verdicts.items() if each.outcome == WRONG}
+    assert not wrong, 'Print a program with `make fuzz FUZZ="--show SEED"`.'
+    separable = [seed for seed in SEEDS if generate(seed).is_separable]
+    declined = {s: verdicts[s].reason for s in separable if verdicts[s].outcome == DECLINED}
+    assert len(declined) <= 0.15 * len(separable), declined
+
+
+def test_a_seed_determines_its_program_and_few_are_coupled():
+    programs = [generate(seed) for seed in range(500)]
+    assert programs == [generate(seed) for seed in range(500)]
+    assert 40 <= sum(not program.is_separable for program in programs) <= 80
+
+
+@pytest.mark.core
+def test_the_parts_of_the_oracle_add_up_to_the_gradient_unless_samples_are_coupled():
+    for program in map(generate, range(100, 120)):
+        with our_warnings():
+            _, steps, oracle = run_plainly(program)
+        step = steps[-2]  # a full batch, after every term has started
+        error = wrong_gradient(oracle.replay(step), step, program.precision)
+        assert (error is None) == program.is_separable, (program.seed, error)
+
+
+def test_a_program_learns_at_any_length(classifier):
+    class Losses(Callback):
+        def on_train_batch_end(self, trainer, module, outputs, *_):
+            losses.append(float(outputs["loss"]))
+
+    losses = []
+    module, loader, arguments = classifier.build(0.05, num_samples=200, max_steps=60, batch_size=16)
+    with our_warnings():
+        trainer = Trainer(callbacks=[Losses()], **arguments)
+        trainer.fit(module, loader)
+    assert trainer.global_step == 60
+    assert sum(losses[-10:]) < 0.9 * sum(losses[:10])
+
+
+@pytest.mark.ranks
+def test_a_printed_script_runs_by_itself(classifier, tmp_path):
+    (tmp_path / "program.py").write_text(script_of(classifier, "HardSampleMonitor"))
+    output = subprocess.check_output([sys.executable, "program.py"], cwd=tmp_path, text=True)
+    assert "tensor([" in output
+
+
+class PermutedScores(HardSampleMonitor):
+    @property
+    def scores(self):
+        return super().scores.roll(1)
+
+
+class NoScores(HardSampleMonitor):
+    @property
+    def scores(self):
+        return super().scores * torch.nan
+
+
+class DrawsRandomNumbers(HardSampleMonitor):
+    def on_train_epoch_start(self, trainer, module):
+        super().on_train_epoch_start(trainer, module)
+        torch.rand(1)
+
+
+class Crashes(HardSampleMonitor):
+    def on_train_epoch_end(self, trainer, module):
+        raise RuntimeError("not an error of the package")
+
+
+class IgnoredWeights(PrioritySampling):
+    """Train with unit weights, but report others."""
+
+    def __init__(self, **arguments):
+        super().__init__(beta=0.0, **arguments)
+
+    def on_train_batch_start(self, trainer, module, batch, batch_idx):
+        super().on_train_batch_start(trainer, module, batch, batch_idx)
+        self.used = self.run._weights
+        self.run._weights = torch.linspace(0.8, 1.2, len(self.run._draw.indices))
+        # Later callbacks have read the weights by then.
+        self.hook = next(module.children()).register_forward_pre_hook(self.restore)
+
+    def restore(self, *_):
+        self.run._weights = self.used
+        self.hook.remove()
+
+
+class OtherScore(PrioritySampling):
+    def __init__(self, **arguments):
+        super().__init__(score="loss", **arguments)
+
+
+@pytest.mark.core
+@pytest.mark.parametrize(
+    ("kind", "outcome", "reason"),
+    [
+        (HardSampleMonitor, RIGHT, ""),
+        (PermutedScores, WRONG, "scores are not"),
+        (NoScores, DECLINED, "NaN"),
+        (DrawsRandomNumbers, WRONG, "training differs"),
+        (Crashes, WRONG, "crash"),
+        (PrioritySampling, RIGHT, ""),
+        (IgnoredWeights, WRONG, "the gradient"),
+        (OtherScore, WRONG, "wrong scores"),
+    ],
+)
+def test_the_judge_notices_a_faulty_callback(classifier, kind, outcome, reason):
+    name = "HardSampleMonitor" if issubclass(kind, HardSampleMonitor) else "PrioritySampling"
+    verdict = judge(classifier, name, kind(save_figure=False))
+    assert verdict.outcome == outcome, verdict
+    assert verdict.reason.startswith(reason)
