@@ -1,25 +1,25 @@
 """Per-sample scores and weights are right or declined, on programs that were not written for them."""
 
-import subprocess
-import sys
+import runpy
 
 import pytest
 import torch
 from lightning.pytorch import Callback, Trainer
-
-from lightning_sgd import HardSampleMonitor, PrioritySampling
 from support.programs import generate
 from support.programs.judge import (
     CALLBACKS,
     DECLINED,
     RIGHT,
     WRONG,
+    Recorder,
     judge,
     our_warnings,
     run_plainly,
     script_of,
     wrong_gradient,
 )
+
+from lightning_sgd import HardSampleMonitor, PrioritySampling
 
 SEEDS = range(80)
 
@@ -78,11 +78,13 @@ def test_a_program_learns_at_any_length(classifier):
     assert sum(losses[-10:]) < 0.9 * sum(losses[:10])
 
 
-@pytest.mark.ranks
-def test_a_printed_script_runs_by_itself(classifier, tmp_path):
-    (tmp_path / "program.py").write_text(script_of(classifier, "HardSampleMonitor"))
-    output = subprocess.check_output([sys.executable, "program.py"], cwd=tmp_path, text=True)
-    assert "tensor([" in output
+@pytest.mark.parametrize("name", CALLBACKS)
+def test_a_printed_script_runs_by_itself(classifier, name, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "program.py").write_text(script_of(classifier, name))
+    with our_warnings():
+        runpy.run_path("program.py", run_name="__main__")
+    assert "]" in capsys.readouterr().out.splitlines()[-1]
 
 
 class PermutedScores(HardSampleMonitor):
@@ -108,24 +110,6 @@ class Crashes(HardSampleMonitor):
         raise RuntimeError("not an error of the package")
 
 
-class IgnoredWeights(PrioritySampling):
-    """Train with unit weights, but report others."""
-
-    def __init__(self, **arguments):
-        super().__init__(beta=0.0, **arguments)
-
-    def on_train_batch_start(self, trainer, module, batch, batch_idx):
-        super().on_train_batch_start(trainer, module, batch, batch_idx)
-        self.used = self.run._weights
-        self.run._weights = torch.linspace(0.8, 1.2, len(self.run._draw.indices))
-        # Later callbacks have read the weights by then.
-        self.hook = next(module.children()).register_forward_pre_hook(self.restore)
-
-    def restore(self, *_):
-        self.run._weights = self.used
-        self.hook.remove()
-
-
 class OtherScore(PrioritySampling):
     def __init__(self, **arguments):
         super().__init__(score="loss", **arguments)
@@ -141,7 +125,6 @@ class OtherScore(PrioritySampling):
         (DrawsRandomNumbers, WRONG, "training differs"),
         (Crashes, WRONG, "crash"),
         (PrioritySampling, RIGHT, ""),
-        (IgnoredWeights, WRONG, "the gradient"),
         (OtherScore, WRONG, "wrong scores"),
     ],
 )
@@ -150,3 +133,16 @@ def test_the_judge_notices_a_faulty_callback(classifier, kind, outcome, reason):
     verdict = judge(classifier, name, kind(save_figure=False))
     assert verdict.outcome == outcome, verdict
     assert verdict.reason.startswith(reason)
+
+
+@pytest.mark.core
+def test_the_judge_notices_ignored_weights(classifier, monkeypatch):
+    record = Recorder.on_train_batch_start
+
+    def claim_weights(self, *arguments):
+        record(self, *arguments)
+        self.steps[-1].sample_weights[0] = 1.05
+
+    monkeypatch.setattr(Recorder, "on_train_batch_start", claim_weights)
+    verdict = judge(classifier, "PrioritySampling", PrioritySampling(beta=0.0, save_figure=False))
+    assert (verdict.outcome, verdict.reason) == (WRONG, "the gradient is not the weighted sum")
