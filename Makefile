@@ -162,7 +162,7 @@ bench: $(VENV)/.dev ## Benchmark every method beside its peers; those on Fashion
 	if [ -d /usr/share/datasets/fashion-mnist ]; then $(BIN)/python -m benchmarks.pretrained.rescaling; fi
 	if [ -d /usr/share/datasets/fashion-mnist ]; then \
 		for name in compression gradient_clipping priority_workloads; do $(BIN)/python benchmarks/$$name.py || exit 1; done; \
-		$(BIN)/python benchmarks/wrong_labels.py --parts overhead published && $(BIN)/python -m benchmarks.backdoors; fi
+		$(BIN)/python benchmarks/wrong_labels.py --parts overhead published large && $(BIN)/python -m benchmarks.backdoors; fi
 
 netlab: $(VENV)/.dev ## Compare strategies on hosts with slow links, in network namespaces (Linux, root), half an hour
 	$(BIN)/python -m benchmarks.netlab

@@ -27,7 +27,8 @@ from typing import Any
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from sklearn.metrics import average_precision_score
-from torch import Tensor
+from torch import Tensor, nn
+from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_sgd import HardSampleMonitor
@@ -91,13 +92,9 @@ class Turns(Callback):
         self.seconds += time.thread_time()
 
 
-def fit(
-    data: Images, seed: int, folder: str, *callbacks: Callback, num_epochs: int = NUM_EPOCHS
-) -> Model:
-    """Train a new model on shuffled batches."""
-    torch.manual_seed(seed)
-    model = Model()
-    Trainer(
+def make_trainer(folder: str, num_epochs: int, *callbacks: Callback) -> Trainer:
+    """Return a quiet trainer."""
+    return Trainer(
         max_epochs=num_epochs,
         accelerator="cpu",
         default_root_dir=folder,
@@ -106,7 +103,17 @@ def fit(
         enable_progress_bar=False,
         enable_model_summary=False,
         callbacks=list(callbacks),
-    ).fit(model, DataLoader(data, BATCH_SIZE, shuffle=True))
+    )
+
+
+def fit(
+    data: Images, seed: int, folder: str, *callbacks: Callback, num_epochs: int = NUM_EPOCHS
+) -> Model:
+    """Train a new model on shuffled batches."""
+    torch.manual_seed(seed)
+    model = Model()
+    loader = DataLoader(data, BATCH_SIZE, shuffle=True)
+    make_trainer(folder, num_epochs, *callbacks).fit(model, loader)
     return model.eval()
 
 
@@ -209,9 +216,48 @@ def published(data: Images, num_seeds: int, folder: str) -> list[str]:
     ]
 
 
+class Timer(Callback):
+    """Time the ``on_train_end`` hooks between two instances."""
+
+    def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Read the clock."""
+        self.ended = time.perf_counter()
+
+
+class Regression(LightningModule):
+    """A linear model of one feature."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.net = nn.Linear(1, 1)
+
+    def training_step(self, batch: list[Tensor]) -> Tensor:
+        """Return the mean squared error."""
+        return functional.mse_loss(self.net(batch[0]), batch[1])
+
+    def configure_optimizers(self) -> Any:
+        """Plain SGD."""
+        return torch.optim.SGD(self.parameters(), LR)
+
+
+def large(_data: Images, _num_seeds: int, folder: str) -> list[str]:
+    """Time the end of a run in which every sample has a score."""
+    lines = ["| samples | end of the run, s | files, MB |", "|---" * 3 + "|"]
+    for size in (10**5, 10**6, 10**7):
+        samples = TensorDataset(*torch.randn(2, size, 1))
+        batches = torch.arange(size).split(10**5)
+        timers = Timer(), Timer()
+        make_trainer(folder, 1, timers[0], HardSampleMonitor(), timers[1]).fit(
+            Regression(), DataLoader(samples, None, sampler=batches)
+        )
+        megabytes = sum(x.stat().st_size for x in Path(folder).glob("hard_samples.*")) / 1e6
+        lines.append(f"| {size:,} | {timers[1].ended - timers[0].ended:.1f} | {megabytes:.0f} |")
+    return lines
+
+
 def main() -> None:
     """Measure and print."""
-    parts = {part.__name__: part for part in (precision, overhead, published)}
+    parts = {part.__name__: part for part in (precision, overhead, published, large)}
     parser = argparse.ArgumentParser(description="Find wrong labels in Fashion-MNIST.")
     parser.add_argument("--data", default=DEBIAN_FOLDER, help="the folder of Fashion-MNIST")
     parser.add_argument("--parts", nargs="+", choices=list(parts), default=list(parts))

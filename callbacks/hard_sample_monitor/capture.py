@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sized
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple
 
 import torch
@@ -12,11 +13,12 @@ from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signatu
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SequentialSampler
 
+from lightning_sgd._lightning.loops import around_iterator_creation
 from lightning_sgd._lightning.modules import is_compiled
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd.callbacks.priority_sampling.loss_listener import LossListener
 from lightning_sgd.callbacks.priority_sampling.transfer import BatchTransfer, has_transfer_hooks
-from lightning_sgd.sampling.index_tracer import TracedBatch, traced_iterator
+from lightning_sgd.sampling.index_tracer import TracedBatch, _tracing
 from lightning_sgd.sampling.loss_recorder import LossRecorder
 from lightning_sgd.sampling.priority_loader import own_methods
 from lightning_sgd.sampling.priority_table import UNKNOWN
@@ -86,8 +88,7 @@ class LossCapture:
         self._current: TracedBatch | None = None
         self._recorder: LossRecorder | None = None
         self._patches = Patches()
-        # On the class, so that the user's loader can still be copied and pickled.
-        self._patches.wrap(DataLoader, "_get_iterator", self._iterator)
+        around_iterator_creation(trainer, self._patches, self._trace_loader)
         self._patches.wrap(trainer.precision_plugin, "convert_input", self._before_transfer)
         self._patches.wrap(trainer.strategy, "training_step", self._step)
         if self._transfer is not None:
@@ -137,9 +138,11 @@ class LossCapture:
         if self._transfer is not None:
             self._transfer.end()
 
-    def _iterator(self, original: Callable[[Any], Any], loader: DataLoader[Any]) -> Any:
-        wanted = None if capture_obstacle(self._trainer) else self._trainer.train_dataloader
-        return traced_iterator(original, loader, wanted, self._loaded.appendleft)
+    def _trace_loader(self) -> AbstractContextManager[None]:
+        loader: Any = self._trainer.train_dataloader
+        if capture_obstacle(self._trainer):
+            return nullcontext()
+        return _tracing(loader, self._loaded.appendleft)
 
     def _before_transfer(self, original: Callable[[Any], Any], batch: Any) -> Any:
         converted = original(batch)

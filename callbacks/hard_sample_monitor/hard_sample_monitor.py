@@ -36,9 +36,9 @@ class HardSampleMonitor(Monitor):
     is no extra pass, no sample is dropped, and training is bitwise identical.
 
     :attr:`scores` has one score per index of the training data set. At the end, ``hard_samples.csv`` in the log
-    directory lists all samples, hardest first, and ``lightning-sgd report`` shows the 32 hardest with their image or
-    text, label and prediction. The training data must come from one ``DataLoader`` over a map-style data set, with any
-    sampler; otherwise the monitor warns and stays idle.
+    directory lists up to a million samples, hardest first, ``hard_samples.pt`` holds all of them, and ``lightning-sgd
+    report`` shows the 32 hardest with their image or text, label and prediction. The training data must come from one
+    ``DataLoader`` over a map-style data set, with any sampler; otherwise the monitor warns and stays idle.
 
     Every rank keeps 16 bytes per sample on the host, and so does a checkpoint. Ranks exchange their losses every 256
     batches, and at each measurement, epoch and checkpoint.

@@ -6,9 +6,11 @@ import json
 import math
 from dataclasses import dataclass
 from functools import partial
+from itertools import starmap
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import torch
 from lightning.fabric.utilities.cloud_io import get_filesystem
 from lightning.pytorch import Trainer
 from torch import nn
@@ -30,6 +32,8 @@ if TYPE_CHECKING:
 
 STEM, NUM_SHOWN, NUM_COLUMNS = "hard_samples", 32, 8
 MAX_TEXT, ROWS_PER_WRITE = 400, 2**16
+_MAX_ROWS = 10**6
+"""Of the CSV file. Formatting takes seconds per million rows, while the other ranks wait."""
 
 
 @dataclass(slots=True)
@@ -49,8 +53,8 @@ def publish(trainer: Trainer, table: SampleTable, save_figure: bool) -> str:
     folder, said = log_folder(trainer), ""
     samples: list[Sample] = []
     if trainer.is_global_zero:
-        with reporting(trainer, f"{STEM}.csv cannot be written to {folder}"):
-            said = f" All scores: {_write_scores(table, folder, dataset_of(trainer))}"
+        with reporting(trainer, f"{STEM}.csv and {STEM}.pt cannot be written to {folder}"):
+            said = _write_scores(table, folder, dataset_of(trainer))
         with reporting(trainer, "The hardest samples cannot be shown"):
             samples = _hardest(trainer, table)
             rows = [[x.index, f"{x.score:.3g}", x.label, x.prediction, x.text] for x in samples]
@@ -82,20 +86,41 @@ def describe_index(dataset: Any, index: int) -> str:
 
 
 def _write_scores(table: SampleTable, folder: str, dataset: Any) -> str:
-    """Write numbers only, so that no cell can be a spreadsheet formula."""
-    files, path = get_filesystem(folder), f"{folder.rstrip('/')}/{STEM}.csv"
-    columns = table.scores, table.counts, table.labels, table.predictions
+    """Write numbers only, so that no cell can be a spreadsheet formula; return the sentence that says where."""
+    files, stem = get_filesystem(folder), f"{folder.rstrip('/')}/{STEM}"
+    original = torch.arange(len(table.counts), device="cpu")
+    while isinstance(dataset, Subset):
+        dataset, original = (
+            dataset.dataset,
+            torch.as_tensor(dataset.indices, device="cpu")[original],
+        )
+    columns = {
+        "score": table.scores,
+        "visits": table.counts,
+        "label": table.labels,
+        "prediction": table.predictions,
+        "original_index": original,
+    }
+    is_whole = len(original) <= _MAX_ROWS
+    ranking = table.ranking(None if is_whole else _MAX_ROWS)
     files.makedirs(folder, exist_ok=True)
-    with files.open(path, "w", encoding="utf-8", newline="") as file:
-        file.write("index,score,visits,label,prediction,original_index\n")
-        for part in table.ranking().split(ROWS_PER_WRITE):
-            rows = zip(part.tolist(), *(column[part].tolist() for column in columns), strict=True)
-            for index, score, count, label, prediction in rows:
-                seen = (
-                    f"{score:.7g},{count},{_name(label)},{_name(prediction)}" if count else ",0,,"
-                )
-                file.write(f"{index},{seen},{original_index(dataset, index)}\n")
-    return path
+    with files.open(f"{stem}.csv", "w", encoding="utf-8", newline="") as file:
+        file.write(f"index,{','.join(columns)}\n")
+        for part in ranking.split(ROWS_PER_WRITE):
+            rows = zip(part.tolist(), *(x[part].tolist() for x in columns.values()), strict=True)
+            file.write("".join(starmap(_row, rows)))
+    with files.open(f"{stem}.pt", "wb") as file:
+        torch.save(columns, file)
+    if is_whole:
+        return f" All scores: {stem}.csv"
+    return f" The {len(ranking):,} hardest: {stem}.csv All scores: {stem}.pt"
+
+
+def _row(index: int, score: float, count: int, label: int, prediction: int, original: int) -> str:
+    if not count:
+        return f"{index},,0,,,{original}\n"
+    classes = f"{'' if label < 0 else label},{'' if prediction < 0 else prediction}"
+    return f"{index},{score:.7g},{count},{classes},{original}\n"
 
 
 def _name(label: int, classes: Any = None) -> str:

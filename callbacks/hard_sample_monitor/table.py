@@ -52,11 +52,15 @@ class SampleTable:
         return self.sums / self.counts
 
     def ranking(self, limit: int | None = None) -> Tensor:
-        """Return the indices by descending score, those without one last."""
-        scores = self.scores.nan_to_num_(-torch.inf)
+        """Return the indices by descending score, those without one last; with a limit, only those with one."""
+        keys = self.scores.neg_().numpy()  # NumPy sorts NaN last
         if limit is None:
-            return scores.argsort(descending=True, stable=True)
-        return scores.topk(min(limit, int(self.counts.count_nonzero()))).indices
+            return torch.from_numpy(keys.argsort(kind="stable"))
+        limit = min(limit, int(self.counts.count_nonzero()))
+        if not limit:
+            return torch.zeros(0, dtype=torch.int64)
+        (candidates,) = np.nonzero(keys <= np.partition(keys, limit - 1)[limit - 1])
+        return torch.from_numpy(candidates[keys[candidates].argsort(kind="stable")[:limit]])
 
     def update(self, records: Tensor) -> None:
         """Enter :func:`exchange`'s records. The result does not depend on how they are split among calls."""

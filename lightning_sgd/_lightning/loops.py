@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from contextlib import AbstractContextManager, ExitStack
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from lightning.pytorch import Callback, Trainer
@@ -54,6 +55,46 @@ def data_source(trainer: Trainer, entry_point: TrainerFn = TrainerFn.FITTING) ->
 def discard_train_dataloader(trainer: Trainer) -> None:
     """Make the fit loop load the training data again when it next sets it up."""
     assign(trainer.fit_loop, "_combined_loader", None)
+
+
+def around_iterator_creation(
+    trainer: Trainer, patches: Patches, context: Callable[[], AbstractContextManager[object]]
+) -> None:
+    """Enter a context wherever the fit loop may make an iterator of its data loader; no hook runs in it."""
+    loop, entered = trainer.fit_loop, ExitStack()
+
+    def set_up(original: Callable[[], None]) -> None:
+        with entered:
+            original()
+
+    def load_states(original: Callable[[], None]) -> None:
+        original()
+        entered.enter_context(context())  # only now is the loader final, with Lightning's sampler
+
+    def run_epoch(original: Callable[[Any], None], fetcher: Any) -> None:
+        def restart(iterate: Callable[[], object]) -> None:
+            start(lambda _: iterate(), fetcher)
+
+        with Patches() as own:  # for `restart_batches`; a reload makes a new fetcher
+            own.wrap(fetcher, "__iter__", restart)
+            original(fetcher)
+
+    def start(original: Callable[[Any], object], fetcher: Any) -> None:
+        with context():
+            original(fetcher)
+        batches = require(fetcher, "iterator")
+
+        def fetch_first() -> Any:
+            fetcher.iterator = batches
+            with context():  # for a loader whose `__iter__` is a generator
+                return next(batches)
+
+        fetcher.iterator = iter(fetch_first, None)
+
+    patches.wrap(loop, "setup_data", set_up)
+    patches.wrap(loop, "_load_combined_loader_states", load_states)
+    patches.wrap(loop.epoch_loop, "run", run_epoch)
+    patches.wrap(loop.epoch_loop, "on_run_start", start)
 
 
 def training_results(trainer: Trainer) -> Results:

@@ -49,7 +49,7 @@ def num_batches_read(trainer: Trainer) -> int:
 def restart_batches(trainer: Trainer, num_skipped: int = 0) -> None:
     """Iterate over the training data anew; ``num_skipped`` batches are left out by the data loader itself."""
     fetcher = require(trainer.fit_loop, "_data_fetcher")
-    iter(fetcher)
+    fetcher.__iter__()  # `iter` would bypass the patch of `around_iterator_creation`
     if num_skipped:
         fetcher.fetched, fetcher.done = num_skipped, num_skipped >= fetcher.length
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import numpy as np
 from torch.utils.data import DataLoader
 
+from lightning_sgd._lightning.patches import Patches
 from lightning_sgd.sampling.batch_rows import BatchRows, FollowedCollate
 from lightning_sgd.sampling.sum_tree import Indices
 
@@ -21,26 +23,21 @@ class TracedBatch(NamedTuple):
     rows: BatchRows
 
 
-def traced_iterator(
-    make_iterator: Callable[[Any], Any],
-    loader: Any,
-    wanted: Any,
-    report: Callable[[TracedBatch], None],
-) -> Any:
-    """Wrap ``DataLoader._get_iterator``, to report the indices of each batch of one loader as it is handed out.
+@contextmanager
+def _tracing(loader: DataLoader[Any], report: Callable[[TracedBatch], None]) -> Iterator[None]:
+    """Let the first iterator that a loader makes in this block report each batch as it is handed out.
 
-    Args:
-        make_iterator: What is wrapped.
-        loader: Its argument.
-        wanted: The loader to trace: one over a map-style data set, with ``in_order=True``.
-        report: Called with each batch.
+    The loader must be over a map-style data set, with ``in_order=True``. It is patched only until it makes that
+    iterator, so it can be copied and pickled whenever code of the user runs.
     """
-    if isinstance(loader, _LoaderView) and loader.original is wanted:  # it is being traced already
-        loader.reports.append(report)
-    if loader is not wanted:
-        return make_iterator(loader)
-    view = _LoaderView(loader, report)
-    return _TracedIterator(make_iterator(view), view)
+    method: Any = loader._get_iterator
+    with Patches() as patches:
+        if isinstance(view := getattr(method, "__self__", None), _LoaderView):  # of another monitor
+            view.reports.append(report)
+        elif getattr(method, "__func__", None) is DataLoader._get_iterator:
+            view = _LoaderView(loader, report, patches)
+            patches.replace(loader, "_get_iterator", view.traced_iterator)
+        yield
 
 
 class _TracedIterator:
@@ -74,10 +71,16 @@ class _TracedIterator:
 class _LoaderView:
     """What torch's iterator sees of a loader. The data set stays the user's, as ``worker_init_fn`` expects."""
 
-    def __init__(self, loader: DataLoader[Any], report: Callable[[TracedBatch], None]) -> None:
-        self.original, self.reports = loader, [report]
+    def __init__(
+        self, loader: DataLoader[Any], report: Callable[[TracedBatch], None], patches: Patches
+    ) -> None:
+        self.original, self.reports, self._patches = loader, [report], patches
         self._index_sampler = _RecordingSampler(loader._index_sampler)
         self.collate_fn = FollowedCollate(loader.collate_fn, loader.batch_sampler is None)
+
+    def traced_iterator(self) -> _TracedIterator:
+        self._patches.remove()  # before workers pickle a data set that may refer to the loader
+        return _TracedIterator(DataLoader._get_iterator(self), self)  # type: ignore[arg-type]  # stands for one
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.original, name)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import csv
 import json
+import pickle
 import signal
 from collections import defaultdict
 from types import SimpleNamespace
@@ -37,7 +39,9 @@ from lightning_sgd import (
     PrioritySampling,
     ResumableDataLoader,
 )
+from lightning_sgd._lightning.position import restart_batches
 from lightning_sgd._lightning.requeue import is_requeueing
+from lightning_sgd.callbacks.hard_sample_monitor import outputs
 from lightning_sgd.report import report
 
 NUM, WRONG, FUSED = 45, [4, 17, 30], "_transformer_encoder_layer_fwd"
@@ -146,6 +150,10 @@ def persistent():
     )
 
 
+def resumable(**settings):
+    return ResumableDataLoader(dataset(), 8, shuffle=True, **settings)
+
+
 def whole_batches():
     return DataLoader(dataset(), None, sampler=BatchSampler(RandomSampler(range(NUM)), 8, False))
 
@@ -165,6 +173,14 @@ def with_replacement():
         pytest.param(shuffled, {"module": FrozenEncoder}, id="fast path"),
         pytest.param(shuffled, {"module": Flipping}, id="transfer hook"),
         pytest.param(shuffled, {"module": OwnLoss, "accumulate_grad_batches": 2}, id="own loss"),
+        pytest.param(resumable, {}, id="resumable"),
+        pytest.param(shuffled, {"reload_dataloaders_every_n_epochs": 1}, id="reloading"),
+        pytest.param(
+            lambda: resumable(num_workers=1, persistent_workers=True),
+            {"reload_dataloaders_every_n_epochs": 2},
+            id="resumable with workers",
+            marks=pytest.mark.ranks,
+        ),
         pytest.param(persistent, {"limit_train_batches": 2}, id="workers", marks=pytest.mark.ranks),
     ],
 )
@@ -175,6 +191,55 @@ def test_scores_are_the_mean_losses_and_training_is_unchanged(tmp_path, loader, 
     assert model.seen == alone.seen
     assert torch.equal(torch.get_rng_state(), state)
     torch.testing.assert_close(monitor.scores, means(model.seen), equal_nan=True)
+
+
+class Copying(Callback):
+    """Uses the loader in each hook around the creation of its iterator."""
+
+    def __init__(self, loader):
+        self.loader, self.method = loader, DataLoader._get_iterator
+
+    def check(self, trainer, *_):
+        assert DataLoader._get_iterator is self.method
+        assert trainer.train_dataloader is self.loader
+        assert "_get_iterator" not in vars(self.loader)
+        for duplicate in (copy.copy, copy.deepcopy, lambda x: pickle.loads(pickle.dumps(x))):
+            assert len(duplicate(self.loader)) == len(self.loader)
+
+    on_train_start = on_train_epoch_start = on_train_batch_start = on_train_end = check
+
+
+@pytest.mark.parametrize("make", [shuffled, resumable])
+def test_neither_the_loader_nor_its_class_is_left_patched_in_a_hook(tmp_path, make):
+    loader, monitor = make(), HardSampleMonitor(save_figure=False)
+    model = fit(tmp_path, lambda: loader, monitor, Copying(loader))
+    torch.testing.assert_close(monitor.scores, means(model.seen))
+
+
+@pytest.mark.parametrize("make", [resumable, pytest.param(persistent, marks=pytest.mark.ranks)])
+def test_two_monitors_score_repeated_fits_on_one_loader(tmp_path, make):
+    monitors = [HardSampleMonitor(every_n_epochs=n, save_figure=False) for n in (1, 2)]
+    model, loader, run = Witness(), make(), trainer(tmp_path, callbacks=monitors)
+    for num_epochs in (2, 4):
+        run.fit_loop.max_epochs = num_epochs
+        model.seen.clear()  # each fit starts with new scores
+        run.fit(model, loader)
+        for monitor in monitors:
+            torch.testing.assert_close(monitor.scores, means(model.seen))
+
+
+class Restarting(Callback):
+    """Starts the batches anew in mid-epoch, as TrajectoryRegularization does."""
+
+    def on_train_batch_end(self, trainer, *_):
+        if trainer.global_step == 2:
+            restart_batches(trainer)
+
+
+def test_batches_that_start_anew_within_an_epoch_are_scored(tmp_path):
+    monitor = HardSampleMonitor(save_figure=False)
+    model = fit(tmp_path, shuffled, monitor, Restarting())
+    torch.testing.assert_close(monitor.scores, means(model.seen))
 
 
 def test_extra_batches_of_another_monitor_are_not_scored(tmp_path):
@@ -243,6 +308,22 @@ def test_the_file_has_the_indices_from_before_a_split(tmp_path):
     rows = list(csv.DictReader((tmp_path / "hard_samples.csv").read_text().splitlines()))
     assert sorted(int(row["original_index"]) for row in rows[:3]) == WRONG
     assert f"{NUM - 2 - 17} (17)" in (tmp_path / "findings.json").read_text()
+
+
+def test_a_large_run_lists_the_hardest_and_saves_all(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(outputs, "_MAX_ROWS", 10)
+    order = list(range(NUM))[::-1]
+    monitor = HardSampleMonitor(save_figure=False)
+    model = fit(tmp_path, lambda: DataLoader(Subset(dataset(), order), 8, drop_last=True), monitor)
+    expected = means(model.seen)[order]
+    saved = torch.load(tmp_path / "hard_samples.pt", weights_only=True)
+    torch.testing.assert_close(saved["score"], expected, equal_nan=True)
+    assert saved["original_index"].tolist() == order
+    assert saved["visits"].tolist() == [3] * 40 + [0] * 5
+    rows = list(csv.DictReader((tmp_path / "hard_samples.csv").read_text().splitlines()))
+    assert list(rows[0]) == ["index", *saved]
+    assert [int(x["index"]) for x in rows] == expected.nan_to_num().topk(10).indices.tolist()
+    assert f"The 10 hardest: {tmp_path}/hard_samples.csv All scores: {tmp_path}" in caplog.text
 
 
 class Texts(list):

@@ -4,6 +4,7 @@ import os
 import queue
 import signal
 import sys
+from contextlib import contextmanager
 from datetime import timedelta
 from types import SimpleNamespace
 from unittest import mock
@@ -657,3 +658,36 @@ def test_a_function_runs_between_the_two_kinds_of_end_hooks(patches, entry):
     run = make_trainer(callbacks=[hooks], max_epochs=1, num_sanity_val_steps=0, **limits)
     getattr(run, entry)(module)
     assert events == ["last epoch end hook", "function", "first end hook"]
+
+
+@pytest.mark.parametrize("reload", [0, 1])
+@pytest.mark.parametrize("is_lazy", [False, True])
+def test_the_fit_loop_makes_each_iterator_inside_the_context(patches, reload, is_lazy):
+    inside, made, in_hooks = [], [], []
+
+    class Loader(DataLoader):
+        def __iter__(self):
+            return self.lazily() if is_lazy else super().__iter__()
+
+        def lazily(self):
+            yield from super().__iter__()
+
+        def _get_iterator(self):
+            made.append(inside == [self])
+            return super()._get_iterator()
+
+    @contextmanager
+    def context():
+        inside.append(trainer.train_dataloader)
+        yield
+        inside.pop()
+
+    hooks = "on_train_start", "on_train_epoch_start", "on_train_batch_start"
+    watcher = LambdaCallback(**dict.fromkeys(hooks, lambda *_: in_hooks.extend(inside)))
+    settings = {"max_epochs": 3, "reload_dataloaders_every_n_epochs": reload}
+    trainer = Trainer(**QUIET | settings, callbacks=[watcher])
+    loops.around_iterator_creation(trainer, patches, context)
+    trainer.fit(BoringModel(), Loader(torch.zeros(4, 32)))
+    assert len(made) >= 3
+    assert all(made)
+    assert not in_hooks
