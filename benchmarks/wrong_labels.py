@@ -1,6 +1,6 @@
-"""HardSampleMonitor on Fashion-MNIST: average precision beside cleanlab, overhead, and what it finds as published.
+"""HardSampleMonitor: average precision beside cleanlab, its closing message, its cost, and what it finds as published.
 
-The comparison needs ``pip install cleanlab``; ``--parts overhead published`` runs without it.
+Debian's ``dataset-fashion-mnist`` and ``fortunes`` have the data. ``--parts precision`` needs ``pip install cleanlab``.
 
     python benchmarks/wrong_labels.py --output docs/results
 """
@@ -10,14 +10,17 @@ from __future__ import annotations
 import argparse
 import gc
 import logging
+import re
 import shutil
 import time
 import warnings
-from collections import defaultdict
+from collections import Counter, defaultdict
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
-from itertools import combinations
+from itertools import combinations, product
 from pathlib import Path
 from statistics import fmean
 from tempfile import TemporaryDirectory
@@ -26,6 +29,7 @@ from typing import Any
 
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
+from sklearn.datasets import load_digits, make_friedman1
 from sklearn.metrics import average_precision_score
 from torch import Tensor, nn
 from torch.nn import functional
@@ -50,6 +54,16 @@ CLASSES = [
     "bag",
     "ankle boot",
 ]
+SIMILAR = {
+    "T-shirt": "shirt",
+    "shirt": "T-shirt",
+    "pullover": "coat",
+    "coat": "pullover",
+    "sneaker": "ankle boot",
+    "ankle boot": "sneaker",
+}
+TOPICS = ("computers", "definitions", "men-women", "politics", "songs-poems", "startrek", "zippy")
+NUM_WORDS, MAX_LENGTH = 5000, 64
 
 
 class Images(TensorDataset):
@@ -66,6 +80,74 @@ class Model(CNN):
         optimizer = torch.optim.AdamW(self.parameters(), LR)
         schedule = WarmupCosine(optimizer, int(self.trainer.estimated_stepping_batches))
         return [optimizer], [{"scheduler": schedule, "interval": "step"}]
+
+
+class Small(LightningModule):
+    """Any network under Adam, with cross-entropy for integer targets and the squared error otherwise."""
+
+    def __init__(self, *layers: nn.Module, lr: float = 3e-3) -> None:
+        super().__init__()
+        self.net, self.lr = nn.Sequential(*layers), lr
+
+    def forward(self, inputs: Tensor) -> Any:
+        """Return logits or predictions."""
+        return self.net(inputs)
+
+    def training_step(self, batch: list[Tensor]) -> Tensor:
+        """Return the mean loss."""
+        loss = functional.mse_loss if batch[1].is_floating_point() else functional.cross_entropy
+        return loss(self(batch[0]), batch[1])
+
+    def configure_optimizers(self) -> Any:
+        """Keep the learning rate constant."""
+        return torch.optim.Adam(self.parameters(), self.lr, fused=True)
+
+
+def mlp(num_inputs: int, num_outputs: int) -> Small:
+    """Return a network with one hidden layer."""
+    return Small(nn.Flatten(), nn.Linear(num_inputs, 128), nn.ReLU(), nn.Linear(128, num_outputs))
+
+
+def bag_of_words() -> Small:
+    """Return a linear classifier on the mean embedding of a text's words."""
+    words = nn.EmbeddingBag(NUM_WORDS + 1, 32, padding_idx=0)
+    nn.init.normal_(words.weight, std=0.1)
+    return Small(words, nn.Linear(32, len(TOPICS)), lr=LR)
+
+
+def read_fortunes(folder: Path) -> TensorDataset:
+    """Return the padded word indices of each text, and the file that it is from as its label."""
+    texts = [
+        (re.findall(r"[a-z']+|\S", text.lower())[:MAX_LENGTH], label)
+        for label, topic in enumerate(TOPICS)
+        for text in (folder / topic).read_text(encoding="utf-8").split("\n%\n")
+        if text.strip()
+    ]
+    common = Counter(word for words, _ in texts for word in words).most_common(NUM_WORDS)
+    index = {word: place for place, (word, _) in enumerate(common, start=1)}
+    rows = [
+        [index.get(x, 0) for x in words] + [0] * (MAX_LENGTH - len(words)) for words, _ in texts
+    ]
+    return TensorDataset(torch.tensor(rows), torch.tensor([label for _, label in texts]))
+
+
+def corrupted(
+    data: TensorDataset, fraction: float, seed: int, similar: bool = False
+) -> tuple[TensorDataset, Tensor]:
+    """Return the data with some wrong labels, and which these are. A real target becomes that of another sample."""
+    inputs, labels = data.tensors
+    generator = torch.Generator().manual_seed(seed)
+    wrong = torch.rand(len(labels), generator=generator) < fraction
+    if similar:
+        others = torch.tensor([CLASSES.index(SIMILAR.get(name, name)) for name in CLASSES])[labels]
+    elif labels.is_floating_point():
+        others = labels[torch.randperm(len(labels), generator=generator)]
+    else:
+        num = int(labels.max()) + 1
+        others = (labels + torch.randint(1, num, labels.shape, generator=generator)) % num
+    changed = labels.clone()
+    changed[wrong] = others[wrong]
+    return TensorDataset(inputs, changed), (changed != labels).view(-1)
 
 
 class Turns(Callback):
@@ -107,67 +189,121 @@ def make_trainer(folder: str, num_epochs: int, *callbacks: Callback) -> Trainer:
 
 
 def fit(
-    data: Images, seed: int, folder: str, *callbacks: Callback, num_epochs: int = NUM_EPOCHS
-) -> Model:
+    data: TensorDataset,
+    seed: int,
+    folder: str,
+    *callbacks: Callback,
+    make: Callable[[], LightningModule] = Model,
+    num_epochs: int = NUM_EPOCHS,
+) -> LightningModule:
     """Train a new model on shuffled batches."""
     torch.manual_seed(seed)
-    model = Model()
+    model = make()
     loader = DataLoader(data, BATCH_SIZE, shuffle=True)
     make_trainer(folder, num_epochs, *callbacks).fit(model, loader)
     return model.eval()
 
 
-def monitor_scores(data: Images, seed: int, folder: str, save_figure: bool = False) -> Tensor:
+def monitor_scores(
+    data: TensorDataset, seed: int, folder: str, save_figure: bool = False, **recipe: Any
+) -> Tensor:
     """Train once with the monitor."""
     monitor = HardSampleMonitor(save_figure=save_figure)
-    fit(data, seed, folder, monitor)
+    fit(data, seed, folder, monitor, **recipe)
     return monitor.scores
 
 
-def cleanlab_scores(data: Images, seed: int, folder: str) -> Tensor:
+def cleanlab_scores(data: TensorDataset, seed: int, folder: str, **recipe: Any) -> Tensor:
     """Rank by cleanlab's default label quality, from out-of-sample probabilities."""
-    images, labels = data.tensors
+    inputs, labels = data.tensors
     folds = torch.randperm(len(labels), generator=torch.Generator().manual_seed(seed)) % NUM_FOLDS
-    probabilities = torch.empty(len(labels), len(CLASSES))
+    probabilities = torch.empty(len(labels), int(labels.max()) + 1)
     for fold in range(NUM_FOLDS):
-        model = fit(Images(*data[folds != fold]), seed, folder)
+        model = fit(TensorDataset(*data[folds != fold]), seed, folder, **recipe)
         with torch.no_grad():
-            probabilities[folds == fold] = model(images[folds == fold]).softmax(1)
+            probabilities[folds == fold] = model(inputs[folds == fold]).softmax(1)
     quality = import_module("cleanlab.rank").get_label_quality_scores(
         labels.numpy(), probabilities.numpy()
     )
     return -torch.from_numpy(quality)
 
 
-def precision(data: Images, num_seeds: int, folder: str) -> list[str]:
-    """Replace a fifth of the labels by other classes at random, and rank the samples."""
+def precision(data: Images, num_seeds: int, folder: str, texts: Path) -> list[str]:
+    """Make a fifth of the labels wrong, and rank the samples."""
     version = import_module("cleanlab").__version__
-    methods = {
+    methods: dict[str, Callable[..., Tensor]] = {
         "`HardSampleMonitor`, one run": monitor_scores,
         f"cleanlab {version}, five folds": cleanlab_scores,
     }
+    images = TensorDataset(*data[:NUM_NOISY])
+    tasks = {
+        "images, any class": (images, False, Model),
+        "images, similar class": (images, True, Model),
+        "texts, any class": (read_fortunes(texts), False, bag_of_words),
+    }
     found: dict[str, list[tuple[float, float, float]]] = defaultdict(list)
-    images, labels = (each[:NUM_NOISY] for each in data.tensors)
-    for seed in range(num_seeds):
-        generator = torch.Generator().manual_seed(seed)
-        wrong = torch.rand(len(labels), generator=generator) < NOISE
-        shifts = wrong * torch.randint(1, len(CLASSES), labels.shape, generator=generator)
+    for (task, (clean, similar, make)), seed in product(tasks.items(), range(num_seeds)):
+        noisy, wrong = corrupted(clean, NOISE, seed, similar)
         for name, method in methods.items():
             begin = time.process_time()
-            scores = method(Images(images, (labels + shifts) % len(CLASSES)), seed, folder)
+            scores = method(noisy, seed, folder, make=make)
             seconds = time.process_time() - begin
             hits = float(wrong[scores.topk(int(wrong.sum())).indices].float().mean())
-            found[name].append((average_precision_score(wrong, scores), hits, seconds))
+            found[f"{task} | {name}"].append(
+                (average_precision_score(wrong, scores), hits, seconds)
+            )
     lines = [
-        "| method | average precision | range | precision at the number of wrong labels | total CPU s |",
-        "|---" * 5 + "|",
+        "| errors | method | average precision | range | precision at the number of wrong labels | total CPU s |",
+        "|---" * 6 + "|",
     ]
     for name, runs in found.items():
         means, hit_rates, times = zip(*runs, strict=True)
         spread = f"{min(means):.3f} to {max(means):.3f}"
         lines.append(
-            f"| {name} | {fmean(means):.3f} | {spread} | {fmean(hit_rates):.3f} | {fmean(times):.0f} |"
+            f"| {name} | {fmean(means):.3f} | {spread} | {fmean(hit_rates):.3f} | {fmean(times):.1f} |"
         )
+    return lines
+
+
+class Snapshots(HardSampleMonitor):
+    """Keep the scores and the finding that a run would have ended with after each epoch."""
+
+    def __init__(self) -> None:
+        super().__init__(save_figure=False)
+        self.kept: list[tuple[Tensor, bool]] = []
+
+    def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Take a snapshot."""
+        self.look(trainer, pl_module)
+        self.kept.append((self.scores, "Check their" in self.describe_end(trainer, pl_module)))
+
+
+def findings(data: Images, num_seeds: int, folder: str, texts: Path) -> list[str]:
+    """Count how often the message asks to check labels, with seeds and models that its rule was not chosen on."""
+    pixels, digits = map(torch.tensor, load_digits(return_X_y=True))
+    x, y = (torch.tensor(each).float() for each in make_friedman1(3000, noise=1, random_state=1))
+    regression = TensorDataset((x - x.mean()) / x.std(), ((y - y.mean()) / y.std())[:, None])
+    tasks: dict[str, tuple[TensorDataset, Callable[[], Small]]] = {
+        "digits": (TensorDataset(pixels.float() / 16, digits), partial(mlp, 64, 10)),
+        "Fashion-MNIST": (TensorDataset(*data[-6000:]), partial(mlp, 784, 10)),
+        "texts": (read_fortunes(texts), bag_of_words),
+        "regression": (regression, partial(mlp, 10, 1)),
+    }
+    lines = [
+        "| data | wrong | average precision after 1, 3, 12 epochs | a group stands out after 3, 12 epochs |",
+        "|---" * 4 + "|",
+    ]
+    for (task, (clean, make)), fraction in product(tasks.items(), (0, 0.02, 0.1, 0.3)):
+        precisions, counts = defaultdict(list), Counter[int]()
+        for seed in range(1, num_seeds + 1):
+            (noisy, wrong), monitor = corrupted(clean, fraction, seed), Snapshots()
+            fit(noisy, seed, folder, monitor, make=make, num_epochs=12)
+            for epoch, (scores, stands_out) in enumerate(monitor.kept, start=1):
+                precisions[epoch].append(average_precision_score(wrong, scores))
+                counts[epoch] += stands_out
+        found = ", ".join(f"{fmean(precisions[x]):.2f}" for x in (1, 3, 12)) if fraction else "–"
+        said = ", ".join(f"{counts[x]}/{num_seeds}" for x in (3, 12))
+        lines.append(f"| {task} | {fraction:.0%} | {found} | {said} |")
     return lines
 
 
@@ -224,22 +360,6 @@ class Timer(Callback):
         self.ended = time.perf_counter()
 
 
-class Regression(LightningModule):
-    """A linear model of one feature."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.net = nn.Linear(1, 1)
-
-    def training_step(self, batch: list[Tensor]) -> Tensor:
-        """Return the mean squared error."""
-        return functional.mse_loss(self.net(batch[0]), batch[1])
-
-    def configure_optimizers(self) -> Any:
-        """Plain SGD."""
-        return torch.optim.SGD(self.parameters(), LR)
-
-
 def large(_data: Images, _num_seeds: int, folder: str) -> list[str]:
     """Time the end of a run in which every sample has a score."""
     lines = ["| samples | end of the run, s | files, MB |", "|---" * 3 + "|"]
@@ -248,7 +368,7 @@ def large(_data: Images, _num_seeds: int, folder: str) -> list[str]:
         batches = torch.arange(size).split(10**5)
         timers = Timer(), Timer()
         make_trainer(folder, 1, timers[0], HardSampleMonitor(), timers[1]).fit(
-            Regression(), DataLoader(samples, None, sampler=batches)
+            Small(nn.Linear(1, 1)), DataLoader(samples, None, sampler=batches)
         )
         megabytes = sum(x.stat().st_size for x in Path(folder).glob("hard_samples.*")) / 1e6
         lines.append(f"| {size:,} | {timers[1].ended - timers[0].ended:.1f} | {megabytes:.0f} |")
@@ -257,9 +377,16 @@ def large(_data: Images, _num_seeds: int, folder: str) -> list[str]:
 
 def main() -> None:
     """Measure and print."""
-    parts = {part.__name__: part for part in (precision, overhead, published, large)}
-    parser = argparse.ArgumentParser(description="Find wrong labels in Fashion-MNIST.")
+    parts: dict[str, Callable[..., list[str]]] = {
+        part.__name__: part for part in (precision, findings, overhead, published, large)
+    }
+    parser = argparse.ArgumentParser(
+        description="Find wrong labels in images, texts and regression."
+    )
     parser.add_argument("--data", default=DEBIAN_FOLDER, help="the folder of Fashion-MNIST")
+    parser.add_argument(
+        "--texts", type=Path, default="/usr/share/games/fortunes", help="the folder of fortunes"
+    )
     parser.add_argument("--parts", nargs="+", choices=list(parts), default=list(parts))
     parser.add_argument("--seeds", type=int, default=3, help="number of seeds")
     parser.add_argument(
@@ -268,8 +395,12 @@ def main() -> None:
     options = parser.parse_args()
     if "precision" in options.parts and find_spec("cleanlab") is None:
         parser.error(
-            "cleanlab is not installed: run `pip install cleanlab`, or pass `--parts overhead published`"
+            "cleanlab is not installed: run `pip install cleanlab`, or leave `precision` out of `--parts`"
         )
+    for name in {"precision", "findings"}.intersection(options.parts):
+        if not (options.texts / TOPICS[0]).exists():
+            parser.error(f"`{name}` needs texts: run `apt-get install fortunes`, or pass `--texts`")
+        parts[name] = partial(parts[name], texts=options.texts)
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")
     logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)

@@ -25,8 +25,10 @@ from lightning_sgd.sampling.priority_table import UNKNOWN
 from lightning_sgd.sampling.sum_tree import Indices
 
 NO_INDICES = (
-    "the sampler's integer indices were not seen; pass `fit` a new DataLoader with a `batch_size`"
+    "its indices were not seen; a loader that was started before `fit`, as by a look at a batch of its persistent "
+    "workers, is not supported"
 )
+_NO_INTEGERS = "the loader does not draw batches of integer indices, which is not supported"
 NO_LOSSES = (
     "the loss has no term per sample; if it is compiled, compile only the model, or else return "
     "`lightning_sgd.priority_mean(losses)`"
@@ -43,20 +45,25 @@ class Visits(NamedTuple):
 
 
 def capture_obstacle(trainer: Trainer) -> str | None:
-    """Return why losses cannot be traced to dataset indices, with a remedy."""
-    loader, remedy = trainer.train_dataloader, "pass `fit` one DataLoader over a map-style data set"
+    """Return why losses cannot be traced to dataset indices, with a remedy that needs no change to module or loader."""
+    loader = trainer.train_dataloader
     if not isinstance(loader, DataLoader):
-        return f"a {type(loader).__name__} has no sample indices; {remedy}"
+        return f"a {type(loader).__name__} has no sample indices; only a single DataLoader is supported"
     if isinstance(loader.dataset, IterableDataset) or not isinstance(loader.dataset, Sized):
-        return f"a {type(loader.dataset).__name__} has no sample indices; {remedy}"
-    if own_methods(type(loader)) or not loader.in_order:
-        return f"{type(loader).__name__} may reorder its batches; pass `fit` a plain DataLoader with `in_order=True`"
+        return f"a {type(loader.dataset).__name__} has no sample indices; only map-style data sets are supported"
+    if names := own_methods(type(loader)):
+        return f"{type(loader).__name__} overrides `{min(names)}` and may reorder its batches, which is not supported"
+    if not loader.in_order:
+        return "the loader has `in_order=False`, which is not supported"
     if is_param_in_hook_signature(
         trainer.lightning_module.training_step, "dataloader_iter", explicit=True
     ):
-        return "`training_step` takes an iterator; let it take a batch"
+        return "`training_step` takes `dataloader_iter` instead of a batch, which is not supported"
     if is_compiled(trainer.lightning_module):
-        return "`training_step` is compiled, and observing it would change its kernels; compile only the model"
+        return (
+            "`training_step` is compiled, and observing it would change its kernels; check the labels in a run "
+            "without `torch.compile`, or compile only the model"
+        )
     sampler = getattr(loader.batch_sampler, "sampler", None)
     num_replicas = (trainer.distributed_sampler_kwargs or {}).get("num_replicas", 1)
     takes_all = (
@@ -64,7 +71,7 @@ def capture_obstacle(trainer: Trainer) -> str | None:
         or getattr(sampler, "num_replicas", 0) == 1
     )
     if takes_all and min(num_replicas, trainer.world_size) > 1:
-        return "each rank may have a data set of its own; split one with a DistributedSampler"
+        return "each rank may have a data set of its own; check the labels on one device"
     return None
 
 
@@ -100,11 +107,10 @@ class LossCapture:
         self._prepared.clear()
         self._current = self._recorder = None
         if traced is None or traced.indices is None:
-            self.problem = NO_INDICES
+            has_keys = any(each.indices is None for each in self._loaded)
+            self.problem = _NO_INTEGERS if has_keys else NO_INDICES
         elif traced.rows.problem:
-            self.problem = (
-                f"`collate_fn` makes {traced.rows.problem}; mix them in `on_after_batch_transfer`"
-            )
+            self.problem = f"`collate_fn` makes {traced.rows.problem}, which is not supported"
         elif len(traced.rows):
             self._current = traced
             self.assumed_order |= not traced.rows.is_known

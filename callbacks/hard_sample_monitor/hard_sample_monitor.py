@@ -21,10 +21,13 @@ from lightning_sgd.callbacks.hard_sample_monitor.capture import LossCapture, cap
 from lightning_sgd.callbacks.hard_sample_monitor.outputs import dataset_of, describe_index, publish
 from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable, exchange
 from lightning_sgd.callbacks.priority_sampling import PrioritySampling
+from lightning_sgd.functional.sampling._score_gap import MIN_GAP, score_gap
 
 EXCHANGE_EVERY = 256
 """Most batches whose losses stay on the device."""
-NUM_NAMED = 5
+NUM_NAMED = 3
+_MIN_VISITS = 3
+"""Before that, a score mostly tells how early in the run a sample came."""
 
 
 @check_arguments
@@ -33,7 +36,8 @@ class HardSampleMonitor(Monitor):
 
     A model fits a mislabeled sample late or never, so its mean loss stays high. The losses are those of the real
     training steps, captured as in :class:`~lightning_sgd.PrioritySampling`; for sequences, they are per token. There
-    is no extra pass, no sample is dropped, and training is bitwise identical.
+    is no extra pass, no sample is dropped, and training is bitwise identical. The closing message says whether a
+    group of samples stands out from the others, or that the run was too short to tell.
 
     :attr:`scores` has one score per index of the training data set. At the end, ``hard_samples.csv`` in the log
     directory lists up to a million samples, hardest first, ``hard_samples.pt`` holds all of them, and ``lightning-sgd
@@ -197,18 +201,30 @@ class HardSampleMonitor(Monitor):
         return f"{self.describe_end(trainer, pl_module)}{files}"
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Name the hardest samples, and what makes the ranking doubtful."""
-        table = self._table
+        """Say what the scores support, and what makes the ranking doubtful."""
+        table, dataset = self._table, dataset_of(trainer)
         hardest, scores = table.ranking(NUM_NAMED), table.scores
-        dataset = dataset_of(trainer)
         indices = ", ".join(describe_index(dataset, index) for index in hardest.tolist())
-        said = (
-            f"the hardest samples have the dataset indices {indices}, with mean losses "
-            f"up to {scores[hardest[0]]:.3g} against {scores.nanmean():.3g} on average; "
-            f"{table.counts.count_nonzero() / len(scores):.0%} of the samples were scored. Check their labels."
-        )
         if isinstance(dataset, Subset):
-            said += " Indices in parentheses are those before the split."
+            indices += "; in parentheses: before the split"
+        losses = (
+            f"mean losses up to {scores[hardest[0]]:.3g} against {scores.nanmean():.3g} on average"
+        )
+        visits = table.counts[table.counts > 0]
+        if visits.median() < _MIN_VISITS:
+            said = (
+                f"the run is too short to tell wrong labels from samples not yet learned ({losses}). "
+                f"Train until each sample has been seen {_MIN_VISITS} times."
+            )
+        elif score_gap(scores) > MIN_GAP:
+            said = f"a group of samples stands out, with {losses}. Check their labels, first at indices {indices}."
+        else:
+            said = (
+                f"no group of samples stands out ({losses}), which does not rule out wrong labels. "
+                f"The hardest are at indices {indices}."
+            )
+        if (scored := len(visits) / len(scores)) < 0.995:
+            said += f" {scored:.0%} of the samples were scored."
         if table.num_not_finite:
             said += f" {table.num_not_finite} losses were not finite, and are left out."
         if self._capture is not None and self._capture.assumed_order:
@@ -243,8 +259,7 @@ class HardSampleMonitor(Monitor):
         size = -1 if obstacle else len(loader.dataset)  # type: ignore[union-attr]  # a DataLoader
         if any(other != [size] for other in gather_numbers(trainer, [size])):
             obstacle = (
-                obstacle
-                or "the ranks have different data sets; split one with a DistributedSampler"
+                obstacle or "the ranks have different data sets; check the labels on one device"
             )
         if obstacle and not self._unsupported and self._has_trained:
             warn_no_effect(f"HardSampleMonitor is idle from now on, because {obstacle}.")
@@ -267,8 +282,8 @@ class HardSampleMonitor(Monitor):
         if was_consistent and self._table.num_relabeled and trainer.is_global_zero:
             warn_at_user_line(
                 "HardSampleMonitor saw the label of a sample change. Unless labels are meant to vary, losses are going "
-                "to the wrong samples: keep one data set for all epochs and ranks, seed its split, and reorder rows "
-                "in `on_after_batch_transfer` instead of `training_step`."
+                "to the wrong samples: call `seed_everything` before the data are split. Data that change between "
+                "epochs, and a `training_step` that reorders rows, are not supported."
             )
 
 

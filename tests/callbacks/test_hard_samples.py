@@ -6,6 +6,7 @@ import copy
 import csv
 import json
 import pickle
+import re
 import signal
 from collections import defaultdict
 from types import SimpleNamespace
@@ -47,11 +48,11 @@ from lightning_sgd.report import report
 NUM, WRONG, FUSED = 45, [4, 17, 30], "_transformer_encoder_layer_fwd"
 
 
-def dataset(num=NUM):
+def dataset(num=NUM, wrong=WRONG):
     labels = torch.arange(num) % 3
     noise = torch.randn(num, 1, 4, 4, generator=torch.Generator().manual_seed(0))
     images = 0.2 * noise + functional.one_hot(labels, 16).view(num, 1, 4, 4)
-    labels[WRONG] = (labels[WRONG] + 1) % 3
+    labels[wrong] = (labels[wrong] + 1) % 3
     return TensorDataset(images, labels, torch.arange(num))
 
 
@@ -310,6 +311,30 @@ def test_the_file_has_the_indices_from_before_a_split(tmp_path):
     assert f"{NUM - 2 - 17} (17)" in (tmp_path / "findings.json").read_text()
 
 
+@pytest.mark.parametrize(
+    ("num_wrong", "num_epochs", "finding"),
+    [
+        (0, 1, "the run is too short"),
+        (30, 2, "the run is too short"),
+        (0, 3, "no group of samples stands out"),
+        (30, 3, "a group of samples stands out"),
+    ],
+)
+def test_labels_are_questioned_only_if_some_stand_out(
+    tmp_path, caplog, num_wrong, num_epochs, finding
+):
+    wrong = list(range(0, 10 * num_wrong, 10))
+    loader = DataLoader(dataset(300, wrong), 32, shuffle=True)
+    monitor = HardSampleMonitor(save_figure=False)
+    fit(tmp_path, lambda: loader, monitor, max_epochs=num_epochs)
+    *_, said = (each for each in caplog.messages if each.startswith("HardSampleMonitor"))
+    assert said.startswith(f"HardSampleMonitor: {finding}")
+    assert len(said.replace(str(tmp_path / "hard_samples.csv"), "")) <= 2 * 120
+    named = re.search(r"Check their labels, first at indices (\d+), (\d+), (\d+)\.", said)
+    assert bool(named) == finding.startswith("a group")
+    assert not named or set(map(int, named.groups())) <= set(wrong)
+
+
 def test_a_large_run_lists_the_hardest_and_saves_all(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(outputs, "_MAX_ROWS", 10)
     order = list(range(NUM))[::-1]
@@ -382,6 +407,45 @@ def test_what_would_give_wrong_scores_is_said(tmp_path):
         fit(tmp_path, shuffled, monitor, module=Compiled, max_epochs=1, limit_train_batches=1)
     with pytest.raises(ValueError, match="without PrioritySampling"):
         fit(tmp_path, shuffled, monitor, PrioritySampling())
+
+
+class OwnIterator(DataLoader):
+    def __iter__(self):
+        return reversed(list(super().__iter__()))
+
+
+def with_keys():
+    return DataLoader({str(i): item for i, item in enumerate(dataset())}, batch_sampler=["012"])
+
+
+def mixing():
+    def mix(items):
+        images, *others = default_collate(items)
+        return [(images + images.roll(1, 0)) / 2, *others]
+
+    return shuffled(collate_fn=mix)
+
+
+def started():
+    next(iter(loader := persistent()))
+    return loader
+
+
+@pytest.mark.parametrize(
+    ("loader", "reason"),
+    [
+        (lambda: OwnIterator(dataset(), 8), "overrides `__iter__`"),
+        (lambda: shuffled(in_order=False), "`in_order=False`"),
+        (with_keys, "does not draw batches of integer indices"),
+        (mixing, "rows that mix several samples"),
+        pytest.param(started, "started before `fit`", marks=pytest.mark.ranks),
+    ],
+)
+def test_a_loader_without_a_remedy_is_called_unsupported(tmp_path, loader, reason):
+    monitor = HardSampleMonitor(save_figure=False)
+    with pytest.warns(NoEffectWarning, match=f"{reason}.* is not supported"):
+        fit(tmp_path, loader, monitor, max_epochs=1)
+    assert monitor.scores.isnan().all()
 
 
 class OnFirst(Witness):
