@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sized
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple
 
 import torch
@@ -12,19 +13,22 @@ from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signatu
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SequentialSampler
 
+from lightning_sgd._lightning.loops import around_iterator_creation
 from lightning_sgd._lightning.modules import is_compiled
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd.callbacks.priority_sampling.loss_listener import LossListener
 from lightning_sgd.callbacks.priority_sampling.transfer import BatchTransfer, has_transfer_hooks
-from lightning_sgd.sampling.index_tracer import TracedBatch, traced_iterator
+from lightning_sgd.sampling.index_tracer import TracedBatch, _tracing
 from lightning_sgd.sampling.loss_recorder import LossRecorder
 from lightning_sgd.sampling.priority_loader import own_methods
 from lightning_sgd.sampling.priority_table import UNKNOWN
 from lightning_sgd.sampling.sum_tree import Indices
 
 NO_INDICES = (
-    "the sampler's integer indices were not seen; pass `fit` a new DataLoader with a `batch_size`"
+    "its indices were not seen; a loader that was started before `fit`, as by a look at a batch of its persistent "
+    "workers, is not supported"
 )
+_NO_INTEGERS = "the loader does not draw batches of integer indices, which is not supported"
 NO_LOSSES = (
     "the loss has no term per sample; if it is compiled, compile only the model, or else return "
     "`lightning_sgd.priority_mean(losses)`"
@@ -41,20 +45,25 @@ class Visits(NamedTuple):
 
 
 def capture_obstacle(trainer: Trainer) -> str | None:
-    """Return why losses cannot be traced to dataset indices, with a remedy."""
-    loader, remedy = trainer.train_dataloader, "pass `fit` one DataLoader over a map-style data set"
+    """Return why losses cannot be traced to dataset indices, with a remedy that needs no change to module or loader."""
+    loader = trainer.train_dataloader
     if not isinstance(loader, DataLoader):
-        return f"a {type(loader).__name__} has no sample indices; {remedy}"
+        return f"a {type(loader).__name__} has no sample indices; only a single DataLoader is supported"
     if isinstance(loader.dataset, IterableDataset) or not isinstance(loader.dataset, Sized):
-        return f"a {type(loader.dataset).__name__} has no sample indices; {remedy}"
-    if own_methods(type(loader)) or not loader.in_order:
-        return f"{type(loader).__name__} may reorder its batches; pass `fit` a plain DataLoader with `in_order=True`"
+        return f"a {type(loader.dataset).__name__} has no sample indices; only map-style data sets are supported"
+    if names := own_methods(type(loader)):
+        return f"{type(loader).__name__} overrides `{min(names)}` and may reorder its batches, which is not supported"
+    if not loader.in_order:
+        return "the loader has `in_order=False`, which is not supported"
     if is_param_in_hook_signature(
         trainer.lightning_module.training_step, "dataloader_iter", explicit=True
     ):
-        return "`training_step` takes an iterator; let it take a batch"
+        return "`training_step` takes `dataloader_iter` instead of a batch, which is not supported"
     if is_compiled(trainer.lightning_module):
-        return "`training_step` is compiled, and observing it would change its kernels; compile only the model"
+        return (
+            "`training_step` is compiled, and observing it would change its kernels; check the labels in a run "
+            "without `torch.compile`, or compile only the model"
+        )
     sampler = getattr(loader.batch_sampler, "sampler", None)
     num_replicas = (trainer.distributed_sampler_kwargs or {}).get("num_replicas", 1)
     takes_all = (
@@ -62,7 +71,7 @@ def capture_obstacle(trainer: Trainer) -> str | None:
         or getattr(sampler, "num_replicas", 0) == 1
     )
     if takes_all and min(num_replicas, trainer.world_size) > 1:
-        return "each rank may have a data set of its own; split one with a DistributedSampler"
+        return "each rank may have a data set of its own; check the labels on one device"
     return None
 
 
@@ -86,8 +95,7 @@ class LossCapture:
         self._current: TracedBatch | None = None
         self._recorder: LossRecorder | None = None
         self._patches = Patches()
-        # On the class, so that the user's loader can still be copied and pickled.
-        self._patches.wrap(DataLoader, "_get_iterator", self._iterator)
+        around_iterator_creation(trainer, self._patches, self._trace_loader)
         self._patches.wrap(trainer.precision_plugin, "convert_input", self._before_transfer)
         self._patches.wrap(trainer.strategy, "training_step", self._step)
         if self._transfer is not None:
@@ -99,11 +107,10 @@ class LossCapture:
         self._prepared.clear()
         self._current = self._recorder = None
         if traced is None or traced.indices is None:
-            self.problem = NO_INDICES
+            has_keys = any(each.indices is None for each in self._loaded)
+            self.problem = _NO_INTEGERS if has_keys else NO_INDICES
         elif traced.rows.problem:
-            self.problem = (
-                f"`collate_fn` makes {traced.rows.problem}; mix them in `on_after_batch_transfer`"
-            )
+            self.problem = f"`collate_fn` makes {traced.rows.problem}, which is not supported"
         elif len(traced.rows):
             self._current = traced
             self.assumed_order |= not traced.rows.is_known
@@ -137,9 +144,11 @@ class LossCapture:
         if self._transfer is not None:
             self._transfer.end()
 
-    def _iterator(self, original: Callable[[Any], Any], loader: DataLoader[Any]) -> Any:
-        wanted = None if capture_obstacle(self._trainer) else self._trainer.train_dataloader
-        return traced_iterator(original, loader, wanted, self._loaded.appendleft)
+    def _trace_loader(self) -> AbstractContextManager[None]:
+        loader: Any = self._trainer.train_dataloader
+        if capture_obstacle(self._trainer):
+            return nullcontext()
+        return _tracing(loader, self._loaded.appendleft)
 
     def _before_transfer(self, original: Callable[[Any], Any], batch: Any) -> Any:
         converted = original(batch)
