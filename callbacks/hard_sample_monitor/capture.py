@@ -13,15 +13,15 @@ from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signatu
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SequentialSampler
 
+from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._lightning.loops import around_iterator_creation
 from lightning_sgd._lightning.modules import is_compiled
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd.callbacks.priority_sampling.loss_listener import LossListener
 from lightning_sgd.callbacks.priority_sampling.transfer import BatchTransfer, has_transfer_hooks
+from lightning_sgd.sampling._step_scores import StepScores
 from lightning_sgd.sampling.index_tracer import TracedBatch, _tracing
-from lightning_sgd.sampling.loss_recorder import LossRecorder
 from lightning_sgd.sampling.priority_loader import own_methods
-from lightning_sgd.sampling.priority_table import UNKNOWN
 from lightning_sgd.sampling.sum_tree import Indices
 
 NO_INDICES = (
@@ -29,10 +29,8 @@ NO_INDICES = (
     "workers, is not supported"
 )
 _NO_INTEGERS = "the loader does not draw batches of integer indices, which is not supported"
-NO_LOSSES = (
-    "the loss has no term per sample; if it is compiled, compile only the model, or else return "
-    "`lightning_sgd.priority_mean(losses)`"
-)
+_MAX_LEFT_OUT = 0.5
+"""Largest fraction of the loss without which scores are still given, with a warning."""
 
 
 class Visits(NamedTuple):
@@ -76,24 +74,25 @@ def capture_obstacle(trainer: Trainer) -> str | None:
 
 
 class LossCapture:
-    """Observe the training steps of one ``fit``, without waiting for the device.
+    """Observe the training steps of one ``fit``. Only the checks of the loss wait for the device.
 
     Attributes:
         visits: By number of the batch, what was captured since the owner last emptied it.
         problem: Why a batch could not be scored, with a remedy; empty if all were.
+        left_out: What the scores leave out, if anything.
         assumed_order: Whether the rows of a batch could not be traced through ``collate_fn``.
     """
 
     def __init__(self, trainer: Trainer, module: LightningModule) -> None:
         self.visits: dict[int, Visits] = {}
-        self.problem, self.assumed_order = "", False
-        self._trainer, self._listener = trainer, LossListener(module, only_observes=True)
+        self.problem, self.left_out, self.assumed_order = "", "", False
+        self._trainer, self._listener = trainer, LossListener(module, None)
         self._transfer = BatchTransfer("HardSampleMonitor") if has_transfer_hooks(trainer) else None
         # Two, because Lightning fetches one batch ahead from a loader without a length.
         self._loaded: deque[TracedBatch] = deque(maxlen=2)
         self._prepared: dict[int, TracedBatch] = {}  # by number of the batch
         self._current: TracedBatch | None = None
-        self._recorder: LossRecorder | None = None
+        self._found: StepScores | None = None
         self._patches = Patches()
         around_iterator_creation(trainer, self._patches, self._trace_loader)
         self._patches.wrap(trainer.precision_plugin, "convert_input", self._before_transfer)
@@ -105,7 +104,7 @@ class LossCapture:
         """Look up the samples of the batch that is about to be trained on."""
         traced = self._prepared.get(self._trainer.fit_loop.total_batch_idx)
         self._prepared.clear()
-        self._current = self._recorder = None
+        self._current = self._found = None
         if traced is None or traced.indices is None:
             has_keys = any(each.indices is None for each in self._loaded)
             self.problem = _NO_INTEGERS if has_keys else NO_INDICES
@@ -116,22 +115,14 @@ class LossCapture:
             self.assumed_order |= not traced.rows.is_known
 
     def end_batch(self) -> None:
-        """Keep the losses, some of which only the backward pass has measured."""
-        traced, recorder = self._current, self._recorder
-        self._current = self._recorder = None
-        if traced is None or traced.indices is None or recorder is None:
+        """Keep the losses of the batch."""
+        traced, found = self._current, self._found
+        self._current = self._found = None
+        if traced is None or traced.indices is None or found is None or found.scores is None:
             return
-        losses = recorder.token_losses
-        losses = recorder.scores if losses is None else losses
-        if losses is None:
-            if not recorder.gradients.has_scores:
-                return
-            unknown = torch.full((len(traced.rows),), UNKNOWN, device=self._listener.module.device)
-            losses = recorder.gradients.added_to(unknown)
-        if (classified := recorder.classified) is not None and classified[0].ndim == 2:
-            # A clone, since a loader may reuse its memory.
-            labels, predictions = classified[1].clone(), classified[0].detach().argmax(1)
-        else:
+        losses = found.scores
+        labels, predictions = found.classified or (None, None)
+        if labels is None or predictions is None:
             labels = predictions = torch.full_like(losses, -1, dtype=torch.int64)
         order = traced.rows.order
         indices = traced.indices if order is None else traced.indices[list(order)]
@@ -174,18 +165,23 @@ class LossCapture:
 
     def _step(self, original: Callable[..., Any], batch: Any, *others: Any) -> Any:
         # An optimizer may evaluate its closure again, after it has fitted this batch.
-        if self._current is None or self._recorder is not None:
+        if self._current is None or self._found is not None:
             return original(batch, *others)
-        scaler = getattr(self._trainer.precision_plugin, "scaler", None)
-        recorder = LossRecorder(len(self._current.rows), "loss", batch=batch, scaler=scaler)
-        self._recorder = recorder
-        output = self._listener.run(lambda each: original(each, *others), batch, recorder)
-        is_skipped = output is None and not recorder.has_other_terms
-        if not (
-            recorder.num_losses
-            or recorder.gradients.has_scores
-            or recorder.was_missed
-            or is_skipped
-        ):
-            self.problem = NO_LOSSES
+        rows = self._current.rows
+        found, output = self._listener.run(
+            lambda x: original(x, *others), batch, len(rows), rows.layouts
+        )
+        self._found = found
+        if found.error is not None:
+            found.scores, self.problem = (
+                None,
+                f"of an internal error, {found.error!r:.300}; please report this",
+            )
+        elif found.problem and (found.scores is None or found.fraction > _MAX_LEFT_OUT):
+            found.scores, self.problem = None, f"its loss {found.problem.value}"
+        elif found.problem and found.fraction and not self.left_out:
+            self.left_out = f"{found.fraction:.1%} of the loss"
+            warn_at_user_line(
+                f"HardSampleMonitor's scores leave out {self.left_out}, because a term {found.problem.value}."
+            )
         return output

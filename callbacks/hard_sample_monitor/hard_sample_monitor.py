@@ -35,9 +35,10 @@ class HardSampleMonitor(Monitor):
     """Find wrong labels and corrupt samples: rank the training samples by their loss, averaged over training.
 
     A model fits a mislabeled sample late or never, so its mean loss stays high. The losses are those of the real
-    training steps, captured as in :class:`~lightning_sgd.PrioritySampling`; for sequences, they are per token. There
-    is no extra pass, no sample is dropped, and training is bitwise identical. The closing message says whether a
-    group of samples stands out from the others, or that the run was too short to tell.
+    training steps: a sample's loss is the one that it would have in a batch of its own. That is checked on the step,
+    and a loss for which it fails causes a warning. There is no extra forward pass, no sample is dropped, and training
+    is bitwise identical. The closing message says whether a group of samples stands out from the others, or that the
+    run was too short to tell.
 
     :attr:`scores` has one score per index of the training data set. At the end, ``hard_samples.csv`` in the log
     directory lists up to a million samples, hardest first, ``hard_samples.pt`` holds all of them, and ``lightning-sgd
@@ -227,6 +228,8 @@ class HardSampleMonitor(Monitor):
             said += f" {scored:.0%} of the samples were scored."
         if table.num_not_finite:
             said += f" {table.num_not_finite} losses were not finite, and are left out."
+        if self._capture is not None and self._capture.left_out:
+            said += f" The scores leave out {self._capture.left_out}."
         if self._capture is not None and self._capture.assumed_order:
             said += " This assumes that `collate_fn` keeps the order of the samples."
         return said
@@ -283,7 +286,7 @@ class HardSampleMonitor(Monitor):
             warn_at_user_line(
                 "HardSampleMonitor saw the label of a sample change. Unless labels are meant to vary, losses are going "
                 "to the wrong samples: call `seed_everything` before the data are split. Data that change between "
-                "epochs, and a `training_step` that reorders rows, are not supported."
+                "epochs, and rows that are reordered outside of torch, are not supported."
             )
 
 

@@ -70,9 +70,9 @@ class PrioritySampling(TrainerCallback):
     The first ``warmup_epochs`` are uniform and give every sample a score.
 
     The callback replaces the sampler of the training data loader, and needs no change to ``training_step``. Calls of
-    torch's loss functions are weighted as they happen. Any other loss is weighted in the backward pass, at the outputs
-    of the model, which need one row for each sample. A term that cannot be weighted exactly causes a warning. Batches
-    may have any structure, and sequences may be padded or packed.
+    torch's loss functions are weighted as they happen. Any other loss is weighted in the backward pass. The step is
+    checked at intervals, and a term that cannot be weighted exactly causes a warning. Batches may have any structure,
+    and sequences may be padded or packed.
 
     All ranks draw the same batches as one process would, and exchange the scores in one all-gather per batch of
     8 bytes per sample. Scores, generator and prefetched draws are in the checkpoint, so training resumes exactly in
@@ -129,7 +129,7 @@ class PrioritySampling(TrainerCallback):
 
     Raises:
         ValueError: If an argument is out of range, or the data loader cannot be used.
-        RuntimeError: If the model's outputs have no row for each sample, or ``score`` does not suit the loss.
+        RuntimeError: If no term of the loss can be assigned to samples, or ``score`` does not suit the loss.
 
     Example:
         >>> from lightning.pytorch import Trainer

@@ -61,7 +61,7 @@ def _measured(
     rows = run.transfer.take() or rows
     if observer := observer_of(trainer):
         batch = observer.preprocess(batch)
-    scores = run.measured(_step(module, number), batch, len(rows))
+    scores = run.measured(_step(module, number), batch, rows)
     return rows.of_samples(scores, UNKNOWN)
 
 

@@ -34,14 +34,12 @@ from lightning_sgd.functional.sampling.priority_sampling import (
 )
 from lightning_sgd.functional.sampling.sample_losses import NAMES
 from lightning_sgd.sampling import PrioritySampler
+from lightning_sgd.sampling._loss_checks import Problem
+from lightning_sgd.sampling._owners import Layouts
+from lightning_sgd.sampling._step_scores import StepScores
 from lightning_sgd.sampling.batch_rows import BatchRows
 from lightning_sgd.sampling.draw import Draw
-from lightning_sgd.sampling.loss_recorder import (
-    LossRecorder,
-    NeedsGraph,
-    ScoreFunction,
-    ScoreName,
-)
+from lightning_sgd.sampling.loss_recorder import NeedsGraph, ScoreFunction, ScoreName
 from lightning_sgd.sampling.output_gradients import OutputGradients
 from lightning_sgd.sampling.priority_table import UNKNOWN
 from lightning_sgd.sampling.selection import Selection
@@ -72,7 +70,7 @@ class PriorityRun:
         self.selection, self.irreducible = selection, irreducible
         if selection is not None:
             selection.prepare(sampler.batch_size)
-        self.listener = LossListener(module)
+        self.listener = LossListener(module, score)
         self.transfer = BatchTransfer()
         self.fingerprint: Fingerprint = {}
         """Identifies the data that the scores belong to."""
@@ -91,7 +89,7 @@ class PriorityRun:
         """Latest loss per token of each sample, for the closing message; ``None`` unless samples are sequences."""
         self.num_batches = self.num_by_priority = self.num_rows = self.num_trained = 0
         self._generator = torch.Generator().manual_seed(seed)
-        self._has_diverged = self._warned_of_labels = False
+        self._has_diverged = self._warned_of_labels = self._warned_of_loss = False
         self._draw: Draw | None = None
         self._rows = BatchRows(0)
         self._weights: Tensor | None = None
@@ -148,8 +146,9 @@ class PriorityRun:
         num_rows = len(self._rows)
         if self.selection is not None:
             return self._selected_step(step, trial, batch, num_rows)
-        recorder, output = self._listen(step, batch, num_rows, self._own_weights())
-        self._scores, self._gradients = self._scores_or_raise(recorder, output), recorder.gradients
+        weights = self._own_weights()
+        found, output = self.listener.run(step, batch, num_rows, self._rows.layouts, weights)
+        self._scores, self._gradients = self._scores_or_raise(found, num_rows), found.gradients
         return output
 
     def leave_out(self) -> None:
@@ -256,24 +255,22 @@ class PriorityRun:
             # In NumPy, where the last of repeated indices wins on every rank.
             self.token_losses.numpy()[indices[known].numpy()] = losses[known].numpy()
 
-    def measured(self, step: Callable[[Any], Any], batch: Any, num_rows: int) -> Tensor:
+    def measured(self, step: Callable[[Any], Any], batch: Any, rows: BatchRows) -> Tensor:
         """Measure the scores of the rows of a batch without training; in ``side_effect_free_eval``."""
 
-        def listen(needs_graph: bool) -> tuple[LossRecorder, Any]:
-            with torch.set_grad_enabled(needs_graph):
-                return self._listen(step, batch, num_rows, None, is_trial=True)
+        def listen() -> StepScores:
+            with torch.set_grad_enabled(self._needs_graph):
+                copy = clone_batch(
+                    batch
+                )  # a step that runs once more may have taken its batch apart
+                return self.listener.run(step, copy, len(rows), rows.layouts, is_trial=True)[0]
 
         try:
-            recorder, output = listen(self._needs_graph)
+            found = listen()
         except NeedsGraph:
             self._needs_graph = True
-            recorder, output = listen(True)
-        if recorder.num_losses != 1 and not self._needs_graph:
-            self._needs_graph = not recorder.num_losses
-            recorder, output = listen(
-                True
-            )  # only the graph shows what the returned loss consists of
-        return recorder.gradients.added_to(self._scores_or_raise(recorder, output))
+            found = listen()
+        return found.gradients.added_to(self._scores_or_raise(found, len(rows)))
 
     def resize(self, batch_size: int, drop_last: bool) -> None:
         """Draw batches of another size from the next epoch on, as a data loader that was reloaded says."""
@@ -390,7 +387,7 @@ class PriorityRun:
         if self._selects:
             precision = self.module.trainer.precision_plugin
             with side_effect_free_eval(self.module), precision.train_step_context():
-                looked_at = self.measured(trial, batch, num_rows)
+                looked_at = self.measured(trial, batch, self._rows)
             scores, losses = self._read(looked_at, self._token_losses)
             if self.sampler.num_replicas == 1:  # a collective needs them on the device
                 looked_at, self._token_losses = scores, losses
@@ -403,71 +400,56 @@ class PriorityRun:
                 take_candidates(batch, torch.arange(num), num_rows, self.is_ragged),
                 None,
             )
-        recorder, output = self._listen(step, part, num, weights)
-        found = self._scores_or_raise(recorder, output)
+        layouts: Layouts = self._rows.layouts if part is batch else {}
+        scored, output = self.listener.run(step, part, num, layouts, weights)
+        found = self._scores_or_raise(scored, num)
         if looked_at is None:
             looked_at = torch.full((num_rows,), UNKNOWN, device=found.device)
-            looked_at[:num], self._gradients = found, recorder.gradients
+            looked_at[:num], self._gradients = found, scored.gradients
         self._scores = looked_at
         self.num_rows += num_rows
         self.num_trained += num
         return output
 
-    def _listen(
-        self,
-        step: Callable[[Any], Any],
-        batch: Any,
-        num_rows: int,
-        weights: Tensor | None,
-        is_trial: bool = False,
-    ) -> tuple[LossRecorder, Any]:
-        exact = self.score == "grad_norm"
-        params = [p for p in self.module.parameters() if p.requires_grad] if exact else []
-        logged = self.listener.logged or frozenset()
-        scaler = getattr(self.module.trainer.precision_plugin, "scaler", None)
-        recorder = LossRecorder(num_rows, self.score, weights, batch, params, logged, scaler)
-        # A step that runs once more may have taken its batch apart.
-        return recorder, self.listener.run(
-            step, clone_batch(batch) if is_trial else batch, recorder, is_trial
-        )
-
-    def _scores_or_raise(self, recorder: LossRecorder, output: Any) -> Tensor:
+    def _scores_or_raise(self, found: StepScores, num_rows: int) -> Tensor:
         """Return the scores that are known before the backward pass."""
-        scores = recorder.scores
-        if scores is not None:
-            # The first pass sees the whole batch; a later one may see a selection.
-            is_whole = recorder.num_samples == len(self._rows)
-            if self._token_losses is None and is_whole:
-                self._token_losses = recorder.token_losses
-            if self._labels is None and is_whole:
-                self._labels = recorder.classes
+        if found.has_loss and not (found.is_scored or found.was_missed):
+            raise RuntimeError(self._rejection(found.problem, num_rows))
+        if found.problem and not (self._warned_of_loss or found.was_missed):
+            self._warned_of_loss = True
+            warn_at_user_line(
+                f"PrioritySampling cannot weight and score the loss exactly, because a term {found.problem.value}. "
+                "The gradient may be biased towards hard samples; raise `uniform_mix` to reduce that."
+            )
+        if num_rows == len(
+            self._rows
+        ):  # the first pass sees the whole batch; a later one may see a selection
+            if self._token_losses is None:
+                self._token_losses = found.token_losses
+            if self._labels is None and found.classified is not None:
+                self._labels = found.classified[0]
                 # MixUp's second loss and a selection see the labels in another order by design.
-                self._labels_are_comparable = recorder.num_losses == 1 and self.selection is None
-            return scores
-        # A module skips a step by None, for which ByzantineStrategy puts a constant without a graph.
-        is_constant = isinstance(output, Tensor) and output.grad_fn is None
-        skips = output is None or (is_constant and torch.is_grad_enabled())
-        skips &= not recorder.has_other_terms  # in manual optimization any step may return nothing
-        if skips or recorder.was_missed or recorder.gradients.has_scores:
-            return torch.full((recorder.num_samples,), UNKNOWN, device=self.module.device)
-        num, rows = recorder.num_samples, ", ".join(map(str, sorted(recorder.other_rows)))
-        if rows and self._draw is not None and not self._rows.is_known:
-            raise RuntimeError(
-                f"Expected `collate_fn` to make one row for each of the {num} samples when rows cannot be traced to "
-                f"samples, got {rows} rows. Drop samples with torch.utils.data.Subset instead; give packed sequences "
-                "`position_ids`."
+                self._labels_are_comparable = found.num_terms == 1 and self.selection is None
+        if found.scores is None:
+            return torch.full((num_rows,), UNKNOWN, device=self.module.device)
+        return found.scores
+
+    def _rejection(self, problem: Problem | None, num_rows: int) -> str:
+        if self._draw is not None and not self._rows.is_known and problem is not Problem.UNSCORED:
+            return (
+                f"Expected `collate_fn` to make one row for each of the {num_rows} samples when rows cannot be traced "
+                "to samples, got another number. Drop samples with torch.utils.data.Subset instead; give packed "
+                "sequences `position_ids`."
             )
-        if self.score != "grad_norm_bound":
-            raise RuntimeError(
+        if problem is Problem.UNSCORED and self.score != "grad_norm_bound":
+            return (
                 f"Expected a loss from which score={getattr(self.score, '__name__', self.score)!r} can be computed, "
-                f"such as the mean or sum of {NAMES} over {num} rows, got another. Use the default, "
-                "score='grad_norm_bound', which does not depend on the loss function."
+                f"such as the mean or sum of {NAMES}, got another. Use the default, score='grad_norm_bound', which "
+                "does not depend on the loss function."
             )
-        raise RuntimeError(
-            f"Expected the loss to be computed from model outputs with one row for each of the {num} samples, got "
-            f"{f'{rows} rows' if rows else 'none'}. If the loss is compiled, compile only the model. Otherwise "
-            "override `training_step` in a subclass to return lightning_sgd.priority_mean(losses), with one loss for "
-            "each sample."
+        return (
+            f"Expected a loss with a value for each of the {num_rows} samples for PrioritySampling, got one that "
+            f"{(problem or Problem.HIDDEN).value}. Code that you own can return lightning_sgd.priority_mean(losses)."
         )
 
     def _note_classes(self, batch: ScoredBatch) -> None:

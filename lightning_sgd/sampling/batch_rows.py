@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -14,6 +14,7 @@ from torch.utils.data._utils.pin_memory import pin_memory
 
 from lightning_sgd._tensors.batches import map_leaves, packed_lengths
 from lightning_sgd._tensors.devices import upload
+from lightning_sgd.sampling._owners import Layouts
 from lightning_sgd.sampling.collate_follower import CollateFollower
 
 
@@ -26,12 +27,14 @@ class BatchRows:
         order: Position of the sample of each row; ``None`` where every sample has one row, in the order of the draw.
         is_known: Whether that was found out, not assumed.
         problem: Why the rows cannot be assigned to samples; empty where they can.
+        layouts: The rows that the elements of ragged or time-first tensors belong to.
     """
 
     num_items: int
     order: tuple[int, ...] | None = None
     is_known: bool = True
     problem: str = ""
+    layouts: Layouts = field(default_factory=dict, compare=False, repr=False)
 
     def __len__(self) -> int:
         """The number of rows."""
@@ -112,7 +115,10 @@ class FollowedCollate:
         if order is None:
             return FollowedBatch(batch, BatchRows(num, is_known=False))
         in_order = order == list(range(num))
-        return FollowedBatch(batch, BatchRows(num, None if in_order else tuple(order)))
+        layouts = follower.layouts(batch, order)
+        return FollowedBatch(
+            batch, BatchRows(num, None if in_order else tuple(order), layouts=layouts)
+        )
 
 
 def _unpacked(batch: Any) -> Any:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import chain
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -11,7 +12,8 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from lightning_sgd._tensors.batches import children
+from lightning_sgd._tensors.batches import children, tensors_in
+from lightning_sgd.sampling._owners import Layouts
 from lightning_sgd.sampling.row_values import Matches, matches_by_value, resolved, value_leaves
 
 Candidates: TypeAlias = int
@@ -45,11 +47,13 @@ class Origin:
         rows: Candidates of each row or piece along ``dim``; of the whole tensor, where that is ``None``. 0 is unknown.
         dim: Dimension of the rows.
         merges: Whether elements were computed from several items.
+        sizes: Of the pieces, if they were concatenated.
     """
 
     rows: tuple[Candidates, ...]
     dim: int | None = None
     merges: bool = False
+    sizes: tuple[int, ...] = ()
 
 
 _MERGED = Origin((), merges=True)
@@ -125,6 +129,42 @@ class CollateFollower(TorchFunctionMode):
         if found is not None and all(rows & (rows - 1) == 0 for rows in found):
             return [rows.bit_length() - 1 for rows in found]
         return self._order_by_value(batch, found)
+
+    def layouts(self, batch: Any, order: Sequence[int]) -> Layouts:
+        """Find the row of each element, for the tensors of the batch whose first dimension is not the rows."""
+        found = {}
+        for place, tensor in tensors_in(batch).items():
+            origin = self._origin(tensor)
+            if origin is None or tensor.is_nested or not origin.rows:
+                continue
+            # Two draws of a sample share their tensors, so a position in a list decides between them.
+            hints = list(range(len(origin.rows)))
+            if origin.dim is None:
+                hints = [
+                    next(
+                        (
+                            int(key)
+                            for key in place
+                            if key.isdigit() and _fits(origin.rows[0], int(key), order)
+                        ),
+                        0,
+                    )
+                ]
+            rows = [
+                _row_of(each, hint, order) for each, hint in zip(origin.rows, hints, strict=True)
+            ]
+            is_usual = origin.dim == 0 and rows == list(range(len(order))) == list(
+                range(len(tensor))
+            )
+            if (is_usual and set(origin.sizes) <= {1}) or None in rows:
+                continue
+            ids = torch.tensor(rows, device="cpu")
+            if origin.sizes:
+                ids = ids.repeat_interleave(torch.tensor(origin.sizes, device="cpu"))
+            if origin.dim is None or tensor.shape[origin.dim : origin.dim + 1] == ids.shape:
+                shape = [-1 if dim == origin.dim else 1 for dim in range(tensor.ndim)]
+                found[place] = tensor.shape, ids.view(shape)
+        return found
 
     def _order_by_value(self, batch: Any, found: Sequence[Candidates] | None) -> list[int] | None:
         # Items that are None, as of broken files, are what collates leave out.
@@ -233,7 +273,8 @@ class CollateFollower(TorchFunctionMode):
             else:
                 is_whole = origin.dim is None or len(set(origin.rows)) == 1
                 rows += origin.rows[:1] if is_whole else origin.rows
-        return Origin(tuple(rows), dim)
+        sizes = [part.shape[dim] for part in parts if part.ndim == result.ndim]
+        return Origin(tuple(rows), dim, sizes=tuple(sizes) if len(sizes) == len(rows) else ())
 
     def _assign(self, target: Any, index: Any, value: Any) -> None:
         """Note ``target[index] = value``, as in ``for i, x in enumerate(items): padded[i, : len(x)] = x``."""
@@ -299,6 +340,14 @@ class CollateFollower(TorchFunctionMode):
         return _intersection(owners) if owners else 0
 
 
+def _fits(candidates: Candidates, row: int, order: Sequence[int]) -> bool:
+    return row < len(order) and bool(candidates >> order[row] & 1)
+
+
+def _row_of(candidates: Candidates, hint: int, order: Sequence[int]) -> int | None:
+    return next((k for k in chain([hint], range(len(order))) if _fits(candidates, k, order)), None)
+
+
 def _shallow(item: Any) -> Any:
     if isinstance(item, Mapping):
         return dict(item)
@@ -360,7 +409,7 @@ def _by_element(known: Sequence[Origin], result: Tensor) -> Origin | None:
     rows = tuple(_intersection(row) for row in zip(*(each.rows for each in known), strict=True))
     unknown = any(0 in origin.rows for origin in known)
     if all(rows):
-        return Origin(rows, first.dim)
+        return replace(first, rows=rows)
     return None if unknown else _MERGED
 
 

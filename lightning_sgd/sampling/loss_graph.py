@@ -23,6 +23,7 @@ _BROADCAST = re.compile(r"Expand|Repeat")
 _ADDITIVE = re.compile(r"(Add|Sub|Stack|Cat)Backward")
 _RESHAPING = re.compile(r"View|Reshape|ToCopy")
 
+_MAX_PENALTY_NODES = 12
 _RAGGED = torch.Size([-1, -2])  # for nested tensors: several elements, but no rows
 
 
@@ -35,8 +36,10 @@ class LossGraph:
         weighted: Nodes of the terms that have their weights already.
 
     Attributes:
-        border: For each node of the loss function, the positions of its inputs that come from the model.
-        outputs: Outputs of the last layers, or what they become once they have a row per sample.
+        data: The nodes that depend on the batch, inputs first, each with those of its inputs that do.
+        layers: Those of them that are layers.
+        border: For each node of the loss function, the positions of its inputs that come from the model in rows.
+        outputs: Outputs of the last layers.
         is_complete: Whether every gradient that depends on the batch is weighted or crosses ``border``.
     """
 
@@ -49,29 +52,34 @@ class LossGraph:
         if "DDPSink" in self.root.node.name():  # its backward pass may start a collective
             self.root = _edges(self.root.node)[loss.output_nr]
         self.is_complete = True
-        # The nodes that depend on the batch, each with those of its inputs that do.
-        self._data: dict[Node, dict[int, GradientEdge]] = {}
-        self._layers: list[Node] = []
+        self.data: dict[Node, dict[int, GradientEdge]] = {}
+        self.layers: set[Node] = set()
         self._affine: list[Node] = []  # apply other parameters, such as a learned temperature
         nodes = _inputs_first(self.root.node, weighted)
         for node in nodes:
             if node not in weighted:
                 self._classify(node)
-        known = _ancestors(weighted & set(nodes)) if self._data else set()
-        self._model = known | _ancestors(self._layers)
-        edges = [self._data[node][k] for node, inputs in self._border().items() for k in inputs]
-        self.outputs = [edge for edge in dict.fromkeys(edges) if edge.node not in known]
+        self.reached = weighted & set(nodes)
+        known = _ancestors(self.reached) if self.data else set()
+        self._model = known | _ancestors(self.layers)
+        for (
+            node,
+            inputs,
+        ) in self.data.items():  # a linear layer flattens positions, and restores them
+            if _RESHAPING.search(node.name()) and inputs and inputs[0].node in self._model:
+                self._model |= set() if self.has_rows(inputs[0]) else {node}
+        edges = dict.fromkeys(edge for _, _, edge in self._crossings() if edge.node not in known)
+        inner = self._inner(list(edges)) if len(edges) > 1 else set()
+        self.outputs = [edge for edge in edges if edge.node not in inner]
         # Scores come from below such parameters, where gradients still differ by sample; weights go above them.
         self._model |= _ancestors(self._affine, self._model)
-        self.border = self._border()
-        inside = sum(edge.node in self._model for _, _, edge in self._edges_of_loss())
-        self.is_complete &= inside == sum(map(len, self.border.values()))
+        self.border: dict[Node, list[int]] = {}
+        for node, k, edge in self._crossings():
+            if self.has_rows(edge):
+                self.border.setdefault(node, []).append(k)
+            else:
+                self.is_complete = False
         self.is_complete &= self.root.node not in self._model or self.root.node in weighted
-
-    def reduces_samples(self, node: Node) -> bool:
-        """Return whether a node belongs to the loss function, and its first input has a row per sample."""
-        edge = self._data.get(node, {}).get(0)
-        return node not in self._model and edge is not None and self._has_rows(edge)
 
     def gradients(
         self, edges: list[GradientEdge], create_graph: bool = False
@@ -81,20 +89,9 @@ class LossGraph:
             return ()
         return torch.autograd.grad([self.root], edges, [self._one], True, create_graph)
 
-    def compares_samples(self) -> bool:
-        """Return whether the graph has a matrix of similarities between the samples."""
-        square = self.num_samples, self.num_samples
-        return self.num_samples > 1 and any(
-            edge.node.name() == "MmBackward0"
-            and len(self._data[edge.node]) == 2
-            and _shape(edge) == square
-            for edge in (GradientEdge(node, 0) for node in self._layers)
-        )
-
     def couples_samples(self) -> bool:
         """Return whether the gradients of some samples depend on the outputs of others: a Hessian-vector product."""
-        inner = _ancestors(before for edge in self.outputs for before in _inputs(edge.node))
-        last, num = [edge for edge in self.outputs if edge.node not in inner], self.num_samples
+        last, num = list(filter(self.has_rows, self.outputs)), self.num_samples
         try:
             grads = [each.reshape(num, -1) for each in self.gradients(last, create_graph=True)]
             probe = torch.stack([each[::3].float().square().sum() for each in grads]).sum()
@@ -111,12 +108,12 @@ class LossGraph:
 
     def _classify(self, node: Node) -> None:
         inputs = _edges(node)
-        data = {k: edge for k, edge in inputs.items() if edge.node in self._data}
+        data = {k: edge for k, edge in inputs.items() if edge.node in self.data}
         if not data and not _reads_data(node, list(inputs.values())):
             return
-        self._data[node] = data
+        self.data[node] = data
         if not data or _LAYER.search(node.name()):
-            self._layers.append(node)
+            self.layers.add(node)
         elif len(data) < len(inputs):
             shapes = map(_shape, data.values())
             if any(each.numel() > 1 or each[:1] == (self.num_samples,) for each in shapes):
@@ -124,32 +121,40 @@ class LossGraph:
             elif not _ADDITIVE.match(node.name()):
                 self.is_complete = False  # a parameter scales a loss that is reduced already
 
-    def _edges_of_loss(self) -> list[tuple[Node, int, GradientEdge]]:
-        nodes = [node for node in self._data if node not in self._model]
-        return [(node, k, edge) for node in nodes for k, edge in self._data[node].items()]
+    def _crossings(self) -> list[tuple[Node, int, GradientEdge]]:
+        """Return the inputs of the loss function's nodes that come from the model."""
+        nodes = [node for node in self.data if node not in self._model]
+        inputs = [(node, k, edge) for node in nodes for k, edge in self.data[node].items()]
+        return [each for each in inputs if each[2].node in self._model]
 
-    def _border(self) -> dict[Node, list[int]]:
-        """Extend the model until its outputs have a row per sample, as after pooling the nodes of graphs."""
-        while True:
-            size, border = len(self._model), dict[Node, list[int]]()
-            for node, k, edge in self._edges_of_loss():
-                if edge.node not in self._model:
-                    continue
-                if self._has_rows(edge):
-                    border.setdefault(node, []).append(k)
-                elif _shape(GradientEdge(node, 0)).numel() > 1 and _shape(edge).numel() > 1:
-                    self._model |= _ancestors([node], self._model)
-            if size == len(self._model):
-                return border
+    def _inner(self, edges: list[GradientEdge]) -> set[Node]:
+        """Return the nodes from which a later layer computes one of some tensors."""
+        layers = _ancestors(edge.node for edge in edges) & self.layers
+        return _ancestors(before for node in layers for before in _inputs(node))
 
-    def _has_rows(self, edge: GradientEdge) -> bool:
+    def has_rows(self, edge: GradientEdge) -> bool:
         """Return whether a tensor has one row per sample, or is such a tensor flattened."""
         shape, num = _shape(edge), self.num_samples
         if num == 1 or shape[:1] == (num,):
             return True
-        source = self._data[edge.node].get(0)
+        source = self.data[edge.node].get(0)
         is_reshaped = shape.numel() % num == 0 and _RESHAPING.search(edge.node.name())
-        return bool(is_reshaped) and source is not None and self._has_rows(source)
+        return bool(is_reshaped) and source is not None and self.has_rows(source)
+
+
+def is_of_parameters(tensor: Tensor) -> bool:
+    """Return whether a few operations compute a tensor from parameters alone, as for a penalty."""
+    if tensor.grad_fn is None:
+        return isinstance(tensor, nn.Parameter)
+    stack = [tensor.grad_fn]
+    for _ in range(_MAX_PENALTY_NODES):
+        inputs = list(_edges(node := stack.pop()).values())
+        if _reads_data(node, inputs):
+            return False
+        stack += [edge.node for edge in inputs]
+        if not stack:
+            return True
+    return False
 
 
 def _reads_data(node: Node, inputs: list[GradientEdge]) -> bool:
@@ -171,9 +176,14 @@ def _reads_data(node: Node, inputs: list[GradientEdge]) -> bool:
     )
 
 
-def _shape(edge: GradientEdge) -> torch.Size:
+def metadata_of(edge: GradientEdge) -> Any:
+    """Return the shape and dtype of the tensor at an edge."""
     node: Any = edge.node
-    metadata = node._input_metadata[edge.output_nr]
+    return node._input_metadata[edge.output_nr]
+
+
+def _shape(edge: GradientEdge) -> torch.Size:
+    metadata = metadata_of(edge)
     return _RAGGED if metadata.is_nested_tensor else torch.Size(metadata.shape)
 
 

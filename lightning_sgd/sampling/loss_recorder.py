@@ -1,52 +1,57 @@
-"""Find the losses of the samples in a training step that returns their mean, weight them, and measure scores."""
+"""Capture the terms of a training step's loss, weight them by sample, and measure scores."""
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, Literal, TypeAlias
 
 import torch
 from torch import Tensor
-from torch.autograd.graph import Node
+from torch.autograd.graph import GradientEdge
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from lightning_sgd._inputs.validation import expect
-from lightning_sgd._tensors.batches import loss_of, packed_lengths
 from lightning_sgd._tensors.devices import upload
+from lightning_sgd.functional.sampling._loss_elements import (
+    REDUCED_DIMS,
+    RowLoss,
+    elements_of,
+    reduction_of,
+)
 from lightning_sgd.functional.sampling.sample_losses import (
     RULES,
-    Arguments,
     LossFunction,
-    LossRule,
-    SampleLosses,
     bound,
     classes_of,
-    fold_positions,
     plain_cross_entropy,
-    sample_losses,
     sample_scores,
 )
 from lightning_sgd.functional.sampling.sample_scores import (
     last_layer_score,
     output_gradient_score,
-    parameter_gradient_score,
     with_loss_scale,
 )
-from lightning_sgd.functional.sampling.token_losses import TokenLoss, has_class_targets
-from lightning_sgd.sampling.loss_graph import LossGraph
-from lightning_sgd.sampling.output_gradients import OutputGradients
+from lightning_sgd.functional.sampling.token_losses import has_class_targets
+from lightning_sgd.sampling._loss_formula import Term
+from lightning_sgd.sampling._owners import Layouts, TensorTable
+from lightning_sgd.sampling._step_trace import StepTrace, edges_of, is_plain
+from lightning_sgd.sampling.loss_graph import is_of_parameters
 
 ScoreName: TypeAlias = Literal[
     "grad_norm_bound", "last_layer", "loss", "grad_norm", "rho", "loss_per_token"
 ]
 ScoreFunction: TypeAlias = Callable[[Any, Tensor], Tensor]
 
-_LOSS_SCORES = ("loss", "rho", "loss_per_token")
-_REDUCTIONS = frozenset({torch.sum, torch.mean, Tensor.sum, Tensor.mean})
+LOSS_SCORES = ("loss", "rho", "loss_per_token")
+_COMPILED_LOSS = (
+    "PrioritySampling weights the loss outside of compiled code. Compute the loss outside of the compiled model, or "
+    "compile with fullgraph=False."
+)
 
 
 class NeedsGraph(Exception):  # noqa: N818  # a signal, not an error
@@ -54,19 +59,24 @@ class NeedsGraph(Exception):  # noqa: N818  # a signal, not an error
 
 
 class LossRecorder:
-    """Record the losses of one training step.
+    """Record the forward pass of one training step.
 
-    Calls of torch's loss functions and of :func:`priority_mean` are weighted and scored as they happen, so that the
-    step sees a weighted loss. :meth:`weight_rest` leaves every other term to the backward pass.
+    Calls of the functions in ``RULES`` and of :func:`priority_mean` are weighted and scored as they happen, so that the
+    step sees a weighted loss. Any other sum or mean becomes a term that the backward pass weights.
 
     Args:
         num_samples: Rows of the batch [b].
         score: What to measure; ``rho`` is the loss here, the table is subtracted elsewhere.
         weights: Of the samples, of shape (b,), float32; ``None`` leaves the step bitwise identical.
-        batch: What a score function gets first.
-        params: For ``grad_norm``.
-        logged: Numbers of the losses, in the order of the step, that only go to a log: they get no weights.
+        batch: What the step gets.
+        layouts: Of those of its tensors that have no row per sample.
+        logged: Numbers of the loss calls, in the order of the step, that only go to a log: they get no weights.
         scaler: The GradScaler of the run, for scores that take a backward pass.
+        only_observes: No step of the run has weights, so nothing is assumed before it is checked, and compiled code
+            stays whole.
+
+    Attributes:
+        calls: The terms of the loss calls, in order.
     """
 
     def __init__(
@@ -75,137 +85,47 @@ class LossRecorder:
         score: ScoreName | ScoreFunction,
         weights: Tensor | None = None,
         batch: Any = None,
-        params: Sequence[Tensor] = (),
+        layouts: Layouts | None = None,
         logged: AbstractSet[int] = frozenset(),
         scaler: torch.amp.GradScaler | None = None,
+        only_observes: bool = False,
     ) -> None:
         self.num_samples, self.score, self.weights = num_samples, score, weights
-        self.batch, self.params, self.logged = batch, list(params), logged
-        self.scaler = scaler
-        self.classes: Tensor | None = None
-        self.unreached: set[int] = set()
-        self.inputs: list[Tensor] = []
-        self.was_missed = self.has_other_terms = False
-        self.gradients = OutputGradients(
-            num_samples, weights, score in ("loss", "rho"), scaler is not None
-        )
-        self.reduced: dict[Node, Tensor] = {}
-        self.other_rows: set[int] = set()
-        self._found: dict[int, Tensor] = {}
-        self._token_losses: dict[int, Tensor] = {}
-        self._classified: dict[int, tuple[Tensor, Tensor]] = {}
-        self._results: list[Node | None] = []
-        self._unreduced: dict[int, tuple[Tensor, LossFunction, LossRule, Arguments]] = {}
+        self.batch, self.logged, self.scaler = batch, logged, scaler
+        self.only_observes = only_observes
+        self.trace = StepTrace(batch, num_samples, layouts or {})
+        self.calls: list[Term] = []
+        self.classified: tuple[Tensor, Tensor | None] | None = None
+        """Labels and predictions of the first unreduced loss with one class per sample."""
+        self._unreduced: TensorTable[tuple[Callable[[], Tensor], Tensor]] = TensorTable()
         self._linear: tuple[Tensor, Tensor, bool] | None = None
 
-    @property
-    def scores(self) -> Tensor | None:
-        """The score of each sample, of shape (b,), float32; several losses add up, gradients as if orthogonal."""
-        found = list(self._found.values())
-        if len(found) <= 1:
-            return found[0] if found else None
-        stacked = torch.stack(found)
-        adds_up = callable(self.score) or self.score in _LOSS_SCORES
-        return stacked.sum(0) if adds_up else stacked.square().sum(0).sqrt()
-
-    @property
-    def token_losses(self) -> Tensor | None:
-        """The loss per token of each sample, of shape (b,), if the step trains on a loss over tokens."""
-        return next((each for k, each in self._token_losses.items() if k in self._found), None)
-
-    @property
-    def classified(self) -> tuple[Tensor, Tensor] | None:
-        """The outputs and labels of the first loss that counts and has one class per sample."""
-        return next((each for k, each in self._classified.items() if k in self._found), None)
-
-    @property
-    def num_losses(self) -> int:
-        """The number of losses that count."""
-        return len(self._found)
-
-    def drop_unreached(self, output: Any) -> None:
-        """Forget losses that the training step does not return, alone or as a term, because it only logs them."""
-        loss = loss_of(output)
-        if not isinstance(loss, Tensor) or loss.grad_fn is None:
-            return  # in manual optimization a step may return nothing
-        if self._results == [loss.grad_fn] and not self.logged:
-            return  # the usual step returns its only loss
-        targets = {node for node in self._results if node is not None}
-        ends = {tensor.grad_fn for tensor in self.inputs if tensor.grad_fn is not None}
-        reached = _reached(loss.grad_fn, targets, ends)
-        self.unreached = {k for k, node in enumerate(self._results) if node not in reached}
-        self._found = {k: score for k, score in self._found.items() if k not in self.unreached}
-        self.was_missed |= (
-            not self.logged <= self.unreached
-        )  # it has no score, although it is trained on
-
-    def weight_rest(self, loss: Any) -> LossGraph | None:
-        """Prepare the backward pass of a loss; return its graph if some of its terms were not recorded."""
-        if not isinstance(loss, Tensor) or loss.grad_fn is None:
-            return None
-        weighted = {node for k, node in enumerate(self._results) if node and k not in self.logged}
-        if loss.grad_fn in weighted:
-            return None
-        graph = LossGraph(loss, self.num_samples, weighted)
-        if not graph.border and graph.is_complete:
-            return None
-        if self.score != "grad_norm_bound" and (self._found or not self.gradients.measures_losses):
-            graph.outputs, self.reduced = [], {}  # nothing of these terms adds up with such scores
-        self.has_other_terms = True
-        self.gradients.attach(graph, self.reduced)
-        return graph
-
-    def note_linear(self, inputs: Tensor, outputs: Tensor, has_bias: bool) -> None:
-        """Remember a linear layer, which may turn out to be the last one."""
-        self._linear = (inputs, outputs, has_bias)
+    def note_linear(self, args: Sequence[Any], kwargs: Mapping[str, Any], outputs: Tensor) -> None:
+        """Remember a call of ``linear``, which may turn out to be the last layer."""
+        has_bias = (args[2] if len(args) > 2 else kwargs.get("bias")) is not None
+        self._linear = args[0], outputs, has_bias
 
     def call(
-        self,
-        function: LossFunction,
-        rule: LossRule,
-        args: tuple[Any, ...],
-        kwargs: Mapping[str, Any],
+        self, function: LossFunction, args: tuple[Any, ...], kwargs: Mapping[str, Any]
     ) -> Tensor:
-        """Compute ``function(*args, **kwargs)`` with weights, and the scores of the samples."""
-        number = len(self._results)
-        is_usual = function is functional.cross_entropy and self.score in (
-            "grad_norm_bound",
-            "loss",
-        )
-        if is_usual and number not in self.logged:
-            found = plain_cross_entropy(
-                args, kwargs, self.num_samples, self.weights, self.score == "loss"
-            )
-            if found is not None:
-                loss, self._found[number] = found
-                logits, self.classes = args
-                self._classified[number] = args
-                self.inputs.append(logits)
-                return self._returned(loss)
-        arguments = bound(rule, args, kwargs)
-        original = arguments["input"]
-        reduction = arguments.get("reduction", "mean")
-        tokens = None if reduction == "none" else self._as_tokens(function, arguments)
-        if reduction != "none" and _is_flattened(arguments["input"], self.num_samples):
-            arguments = dict(fold_positions(rule, arguments, self.num_samples))
-        if not _is_trained(arguments) or (tokens is None and not self._has_sample_rows(arguments)):
+        """Compute one of torch's loss functions, with weights where its samples are known."""
+        tensors = [each for each in (*args, *kwargs.values()) if isinstance(each, Tensor)]
+        is_metric = torch.is_grad_enabled() and not any(each.requires_grad for each in tensors)
+        is_batched = torch._C._are_functorch_transforms_active()
+        if is_metric or is_batched or not all(map(is_plain, tensors)):
             return function(*args, **kwargs)
-        if reduction == "none":
-            losses = function(*args, **kwargs)
-            self.inputs.append(original)
-            self._unreduced[id(losses)] = (losses, function, rule, arguments)
-            return losses
-        self.inputs.append(original)
-        if number in self.logged:
-            return self._returned(function(*args, **kwargs))
-        if tokens is None:
-            apart = self._apart(function, rule, arguments)
-            self._note(function, rule, arguments, apart)
-        else:
-            apart = self._note_tokens(tokens, arguments["input"])
-        if self.weights is None or apart is None:
-            return self._returned(function(*args, **kwargs))
-        return self._returned(apart.reduced(self._weights_on(apart.losses), reduction))
+        if self.trace.formulas.among(args[:2]):  # compares values of the batch
+            return self.trace.call(function, args, kwargs)  # type: ignore[no-any-return]  # a tensor
+        dim = REDUCED_DIMS[function]
+        operands = tensors if dim is None else args
+        if reduction_of(kwargs) == "none":
+            return self._unreduced_call(function, args, kwargs, operands)
+        if function in RULES:
+            shape = _shape_of_elements(args, dim)
+            ids = self.trace.owners_of_loss(operands, shape, dim)
+            if self._weights_at_once(args, kwargs, shape, ids):
+                return self._known_call(function, args, kwargs, shape, ids)
+        return self._other_call(function, args, kwargs, operands)
 
     def mean(self, losses: Tensor, outputs: Tensor | None) -> Tensor:
         """Compute :func:`priority_mean` within a training step."""
@@ -216,109 +136,210 @@ class LossRecorder:
             tuple(losses.shape),
             "Take the mean over the other dimensions first.",
         )
-        known = self._unreduced.get(id(losses))
-        if known is not None:
-            self._note(*known[1:], SampleLosses(losses))
-        else:
-            self._append(self._score_of(losses, outputs))
-        weighted = losses if self.weights is None else self._weights_on(losses) * losses
-        return self._returned(weighted.mean())
+        ids, rows = self.trace.owners.ids(losses), self.trace.owners.rows
+        ids = rows if ids is None else ids.where(ids >= 0, upload(rows, ids.device))
+        order = None if self.trace.owners.are_rows(ids) else upload(ids, losses.device)
+        weighted = losses
+        if self.weights is not None:
+            weights = upload(self.weights, losses.device)
+            weighted = (weights if order is None else weights[order]) * losses
+        result = weighted.mean()
+        term = self.trace.add_term(result, losses, ids, 1.0)
+        term.edges, term.is_stated, term.is_known = edges_of([losses]), True, True
+        term.is_weighted = self.weights is not None
+        norms, outputs = self._unreduced.get(losses) or (None, outputs)
+        score = self._stated_score(losses, outputs, norms)
+        term.score = score if score is None or order is None else score[order.argsort()]
+        self.calls.append(term)
+        return result
 
-    def _as_tokens(self, function: LossFunction, arguments: Arguments) -> TokenLoss | None:
-        """Recognize a cross-entropy over padded or packed sequences."""
-        if not has_class_targets(function, arguments):
-            return None
-        logits, num = arguments["input"], self.num_samples
-        if logits.ndim == 3 and len(logits) == num:
-            rows = {"input": logits.mT.flatten(0, 1), "target": arguments["target"].flatten()}
-            return TokenLoss(function, {**arguments, **rows}, [logits.shape[2]] * num)
-        if logits.ndim != 2 or len(logits) <= num:
-            return None
-        packed = packed_lengths(self.batch)
-        if packed is not None and len(packed) == num > 1:
-            lengths = packed.tolist()
-            # A causal model that shifts its logits instead of its labels drops the last position.
-            num_dropped = sum(lengths) - len(logits)
-            lengths[-1] -= num_dropped
-            return TokenLoss(function, arguments, lengths) if num_dropped in (0, 1) else None
-        if _is_flattened(logits, num):
-            return TokenLoss(function, arguments, [len(logits) // num] * num)
-        return None
-
-    def _note_tokens(self, tokens: TokenLoss, outputs: Tensor) -> SampleLosses:
-        apart = tokens.losses(with_graph=self.weights is not None or self.score == "grad_norm")
-        self._token_losses[len(self._results)] = apart.per_position()
-        self._note_score(tokens.gradient_norms, apart, outputs)
-        return apart
-
-    def _has_sample_rows(self, arguments: Arguments) -> bool:
-        outputs = arguments["input"]
-        rows = outputs.shape[0] if outputs.ndim else 0
-        if rows != self.num_samples:
-            self.other_rows.add(rows)
-        return bool(rows == self.num_samples)
-
-    def _apart(
-        self, function: LossFunction, rule: LossRule, arguments: Arguments
-    ) -> SampleLosses | None:
-        needs_losses = self.score in (*_LOSS_SCORES, "grad_norm")
-        if self.weights is None and not needs_losses:
-            return None
-        return sample_losses(function, rule, arguments)
-
-    def _note(
-        self,
-        function: LossFunction,
-        rule: LossRule,
-        arguments: Arguments,
-        apart: SampleLosses | None,
-    ) -> None:
-        if (classes := classes_of(arguments)) is not None:
-            self.classes = classes
-            self._classified[len(self._results)] = arguments["input"], classes
-        self._note_score(
-            lambda: sample_scores(function, rule, arguments), apart, arguments["input"]
-        )
-
-    def _note_score(
-        self, gradient_norms: Callable[[], Tensor], apart: SampleLosses | None, outputs: Tensor
-    ) -> None:
-        if self.score in ("grad_norm_bound", "last_layer"):
-            score = gradient_norms()
-            if self.score == "last_layer":
-                score = self._with_inputs(score, outputs)
-        elif self.score == "loss_per_token" and apart is not None:
-            score = apart.per_position()
-        else:
-            losses = None if apart is None else apart.losses
-            score = self._score_of(losses, outputs)
-        self._append(score)
-
-    def _score_of(self, losses: Tensor | None, outputs: Tensor | None) -> Tensor:
-        if callable(self.score):
-            remedy = "Pass them to `priority_mean`, or use score='loss'."
-            expect(outputs is not None, "outputs", "a tensor for a score function", outputs, remedy)
-            assert outputs is not None
-            with torch.no_grad():
-                return self.score(self.batch, outputs.detach())
-        assert losses is not None
-        if self.score == "grad_norm":
-            return self._scaled(partial(parameter_gradient_score, params=self.params), losses)
-        if self.score in _LOSS_SCORES or outputs is None:
-            return losses
-        if not torch.is_grad_enabled():
-            raise NeedsGraph
-        score = self._scaled(partial(output_gradient_score, outputs=outputs), losses)
-        return self._with_inputs(score, outputs) if self.score == "last_layer" else score
-
-    def _scaled(self, score: Callable[[Tensor], Tensor], losses: Tensor) -> Tensor:
+    def scaled(self, score: Callable[[Tensor], Tensor], losses: Tensor) -> Tensor:
+        """Compute gradient norms of the samples' losses under the run's loss scale."""
         # The factor that a sample's loss has in the scaled mean; `get_scale` would wait for the device.
         share = torch.full((), 1 / self.num_samples, dtype=torch.float32, device=losses.device)
         return with_loss_scale(
             score, losses, None if self.scaler is None else self.scaler.scale(share)
         )
 
+    def _weights_at_once(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], shape: torch.Size, ids: Tensor | None
+    ) -> bool:
+        is_usual = (
+            bool(shape.numel() and shape) and args[0].requires_grad == torch.is_grad_enabled()
+        )
+        is_usual &= all(kwargs.get(name) is None for name in ("size_average", "reduce"))
+        if not is_usual or len(self.calls) in self.logged or _is_recomputed():
+            return False
+        if ids is None:
+            has_rows = not self.only_observes and shape[0] == self.num_samples
+            return has_rows and not is_of_parameters(args[0])
+        is_by_row = kwargs.get("reduction") != "batchmean" or ids.shape[1:].numel() == 1
+        return is_by_row and not (
+            self.trace.is_of_one_sample(ids) or self.trace.owners.is_ragged(args)
+        )
+
+    def _known_call(
+        self,
+        function: LossFunction,
+        args: tuple[Any, ...],
+        kwargs: Mapping[str, Any],
+        shape: torch.Size,
+        traced: Tensor | None,
+    ) -> Tensor:
+        arguments, outputs, num = bound(RULES[function], args, kwargs), args[0], self.num_samples
+        term = Term(outputs, shape=shape, is_known=True, is_weighted=self.weights is not None)
+        self.trace.credit(term, traced)
+        if term.ids is None:  # assumed, and checked afterwards
+            term.ids = self.trace.owners.rows.view(-1, *[1] * (len(shape) - 1))
+        ids = None if self.trace.owners.are_rows(term.ids) else term.ids
+        found, by_loss = None, self.score in LOSS_SCORES
+        if (
+            function is functional.cross_entropy
+            and ids is None
+            and (by_loss or self.score == "grad_norm_bound")
+        ):
+            found = plain_cross_entropy(args, kwargs, num, self.weights, by_loss)
+        if found is None:
+            result = self._by_rows(term, RowLoss(function, arguments, ids, num), outputs)
+            result = function(*args, **kwargs) if result is None else result
+        elif by_loss:
+            result, term.sums = found
+        else:
+            result, term.score = found
+        term.value, term.node, term.has_graph = (
+            result.detach().clone(),
+            result.grad_fn,
+            result.requires_grad,
+        )
+        term.is_sum = arguments.get("reduction") == "sum"
+        term.edges = edges_of(args, REDUCED_DIMS[function])
+        term.has_positions = _has_positions(function, args, shape, num)
+        term.classified = self._classified(function, args, term.ids)
+        self.trace.formulas.set(result, term)
+        self.calls.append(term)
+        return result
+
+    def _by_rows(self, term: Term, rows: RowLoss, outputs: Tensor) -> Tensor | None:
+        """Measure a term, and return its weighted value if there are weights."""
+        if self.score in ("grad_norm_bound", "last_layer"):
+            term.score = self._with_inputs(rows.gradient_norms(), outputs)
+        elif callable(self.score):
+            term.score = self._stated_score(outputs, outputs, None)
+        apart = rows.losses(with_graph=self.weights is not None or self.score == "grad_norm")
+        term.sums, term.masses = apart.losses.detach().float(), apart.masses
+        term.score = apart.losses if self.score == "grad_norm" else term.score
+        if self.weights is None:
+            return None
+        reduction = rows.arguments.get("reduction", "mean")
+        reduction = "mean" if reduction == "batchmean" and rows.ids is not None else reduction
+        term.has_weighted_mass = reduction == "mean" and apart.masses is not None
+        return apart.reduced(upload(self.weights, outputs.device), reduction)
+
+    def _other_call(
+        self,
+        function: LossFunction,
+        args: tuple[Any, ...],
+        kwargs: Mapping[str, Any],
+        operands: Sequence[Any],
+    ) -> Tensor:
+        """Note a reduced loss as a sum of its elements. Without weights, its result is torch's own."""
+        dim, has_graph = REDUCED_DIMS[function], torch.is_grad_enabled() and not _is_recomputed()
+        is_own = has_graph and self.weights is not None
+        with torch.set_grad_enabled(is_own):
+            elements, mass = elements_of(function, args, kwargs)
+        ids = self.trace.owners_of_loss(operands, elements.shape, dim)
+        if self.trace.is_of_one_sample(ids) or not elements.ndim:
+            result = function(*args, **kwargs)
+            self.trace.owners.assign(result, ids if ids is None else ids.amin())
+            return result
+        result = total = elements.sum() if is_own else function(*args, **kwargs)
+        if is_own and mass is not None:
+            masses = mass.expand(elements.shape).sum() if isinstance(mass, Tensor) else None
+            result = total / (mass * elements.numel() if masses is None else masses)
+        term = self.trace.add_term(result, elements, ids, mass)
+        term.edges, node = edges_of(args, dim), total.grad_fn
+        if function not in RULES and node is not None and node.name().startswith(("Sum", "Mean")):
+            term.edges = [(GradientEdge(*node.next_functions[0]), None)]  # type: ignore[arg-type]  # it has an input
+        term.reducer = node if is_own else None
+        term.can_be_weighted, term.is_ragged = has_graph, self.trace.owners.is_ragged(args)
+        term.has_positions = _has_positions(function, args, elements.shape, self.num_samples)
+        term.has_positions |= term.is_ragged and has_class_targets(function, {"target": args[1]})
+        term.classified = self._classified(function, args, term.ids)
+        if (
+            self.score == "grad_norm_bound"
+            and term.has_positions
+            and term.masses is not None
+            and has_graph
+        ):
+            # As the backward pass would measure it, without finding the owners of all logits.
+            rows = RowLoss(
+                function, bound(RULES[function], args, kwargs), term.ids, self.num_samples
+            )
+            term.score = (
+                rows.gradient_norms()
+                * self.num_samples
+                / (1 if mass is None else term.masses.sum())
+            )
+        self.calls.append(term)
+        return result
+
+    def _unreduced_call(
+        self,
+        function: LossFunction,
+        args: tuple[Any, ...],
+        kwargs: Mapping[str, Any],
+        operands: Sequence[Any],
+    ) -> Tensor:
+        losses, owners = function(*args, **kwargs), self.trace.owners
+        ids = self.trace.owners_of_loss(operands, losses.shape, REDUCED_DIMS[function])
+        owners.assign(losses, ids, operands)
+        self.classified = self.classified or self._classified(function, args, ids)
+        is_for_mean = function in RULES and losses.shape == (self.num_samples,)
+        if is_for_mean and self.score not in LOSS_SCORES and not _is_recomputed():
+            rule = RULES[function]
+            norms = partial(sample_scores, function, rule, bound(rule, args, kwargs))
+            self._unreduced.set(losses, (norms, args[0]))
+        return losses
+
+    def _classified(
+        self, function: LossFunction, args: Sequence[Any], ids: Tensor | None
+    ) -> tuple[Tensor, Tensor | None] | None:
+        """Return the label and the prediction of each sample, if a call has one class per sample."""
+        labels = classes_of({"target": args[1]}) if REDUCED_DIMS[function] == 1 else None
+        if labels is None or ids is None or not labels.shape == ids.shape == (self.num_samples,):
+            return None
+        found = [labels.clone(), *([args[0].detach().argmax(1)] if self.only_observes else [])]
+        if not self.trace.owners.are_rows(ids):
+            index = upload(ids, labels.device).clamp(min=0)
+            found = [
+                torch.full_like(x, -1, dtype=torch.int64).scatter(0, index, x.long()) for x in found
+            ]
+        return found[0], found[1] if self.only_observes else None
+
+    def _stated_score(
+        self, losses: Tensor, outputs: Tensor | None, norms: Callable[[], Tensor] | None
+    ) -> Tensor | None:
+        if callable(self.score):
+            remedy = "Pass them to `priority_mean`, or use score='loss'."
+            expect(outputs is not None, "outputs", "a tensor for a score function", outputs, remedy)
+            assert outputs is not None
+            with torch.no_grad():
+                return self.score(self.batch, outputs.detach())
+        if self.score in LOSS_SCORES:
+            return None
+        if self.score == "grad_norm" or outputs is None:
+            return losses
+        if norms is not None:
+            return self._with_inputs(norms(), outputs)
+        if not torch.is_grad_enabled():
+            raise NeedsGraph
+        score = self.scaled(partial(output_gradient_score, outputs=outputs), losses)
+        return self._with_inputs(score, outputs)
+
     def _with_inputs(self, score: Tensor, outputs: Tensor) -> Tensor:
+        """Turn the score of the outputs into that of the last layer, if that is asked for."""
+        if self.score != "last_layer":
+            return score
         linear = self._linear
         if linear is None or linear[1] is not outputs or linear[0].ndim != 2:
             raise RuntimeError(
@@ -328,22 +349,18 @@ class LossRecorder:
         with torch.no_grad():
             return last_layer_score(score, linear[0], linear[2])
 
-    def _append(self, score: Tensor) -> None:
-        self._found[len(self._results)] = score.detach().float()
 
-    def _returned(self, result: Tensor) -> Tensor:
-        self._results.append(result.grad_fn)
-        return result
-
-    def _weights_on(self, like: Tensor) -> Tensor:
-        assert self.weights is not None
-        return upload(self.weights, like.device)
+def _shape_of_elements(args: Sequence[Tensor], dim: int | None) -> torch.Size:
+    outputs, target = args[0].shape, args[1].shape
+    if dim is not None:
+        return torch.Size(outputs[:1] + outputs[2:] if len(outputs) > 1 else ())
+    return outputs if outputs == target else torch.broadcast_shapes(outputs, target)
 
 
-def _is_trained(arguments: Arguments) -> bool:
-    """Return whether a call can be a training loss: not a metric, and without deprecated reduction arguments."""
-    is_metric = torch.is_grad_enabled() and not arguments["input"].requires_grad
-    return not is_metric and all(arguments.get(name) is None for name in ("size_average", "reduce"))
+def _has_positions(
+    function: LossFunction, args: Sequence[Any], shape: torch.Size, num: int
+) -> bool:
+    return has_class_targets(function, {"target": args[1]}) and shape != (num,)
 
 
 def _is_recomputed() -> bool:
@@ -352,50 +369,33 @@ def _is_recomputed() -> bool:
     return hooks is not None and getattr(hooks[0], "__module__", "") == "torch.utils.checkpoint"
 
 
-def _is_flattened(outputs: Tensor, num_samples: int) -> bool:
-    """Return whether the rows are the positions of the samples, those of the first sample first.
-
-    That is seen by the shape that was flattened, which the graph knows. Other batches with more rows than samples, such
-    as two views of each, do not come from a tensor with one row per sample.
-    """
-    rows = len(outputs) if outputs.ndim else 0
-    if rows <= num_samples or rows % num_samples:
-        return False
-    node = outputs.grad_fn
-    while node is not None and node.name().startswith(("ToCopyBackward", "AliasBackward")):  # casts
-        node = node.next_functions[0][0]
-    if node is None:
-        # Without a graph nothing tells; the same step has been run with one.
-        return not torch.is_grad_enabled()
-    shape: tuple[int, ...] = getattr(node, "_saved_self_sym_sizes", ())
-    return len(shape) > outputs.ndim and shape[0] == num_samples
-
-
-def _reached(start: Node, targets: set[Node], ends: set[Node]) -> set[Node]:
-    """Search the graph of a loss for nodes, without going beyond others, which are the outputs of the network."""
-    reached: set[Node] = set()
-    seen, stack = {start}, [start]
-    while stack and len(reached) < len(targets):
-        node = stack.pop()
-        if node in targets:
-            reached.add(node)
-        elif node not in ends:
-            following = {after for after, _ in node.next_functions if after is not None} - seen
-            seen |= following
-            stack.extend(following)
-    return reached
+def _with_weight(kwargs: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Restore the ``weight`` that torch's ``l1_loss`` does not pass on to a function mode."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_code is not functional.l1_loss.__code__:
+        frame = frame.f_back
+    weight = None if frame is None else frame.f_locals.get("weight")
+    return kwargs if weight is None else {**kwargs, "weight": weight}
 
 
 class LossInterceptor(TorchFunctionMode):
-    """Pass the losses of torch's functions to a recorder while the mode is on.
+    """Pass the torch calls of a step to a recorder while the mode is on. Compiled code stays opaque.
 
     Args:
         recorder: Of this step.
+        before_backward: Called with a loss whose ``backward`` the step calls itself.
     """
 
-    def __init__(self, recorder: LossRecorder) -> None:
+    def __init__(
+        self, recorder: LossRecorder, before_backward: Callable[[Tensor], None] | None = None
+    ) -> None:
         super().__init__()
-        self.recorder = recorder
+        self.recorder, self.before_backward = recorder, before_backward
+        # Compiled code is guarded by what it reads, so it reads only what is the same in every step.
+        self.only_observes, self.notes_linear = (
+            recorder.only_observes,
+            recorder.score == "last_layer",
+        )
 
     def __torch_function__(
         self,
@@ -404,23 +404,39 @@ class LossInterceptor(TorchFunctionMode):
         args: tuple[Any, ...] = (),
         kwargs: Mapping[str, Any] | None = None,
     ) -> Any:
-        """Call anything but a loss as it is."""
-        rule = RULES.get(func)
-        if rule is not None and not _is_recomputed():
-            return self.recorder.call(func, rule, args, kwargs or {})
-        result = func(*args, **kwargs) if kwargs else func(*args)
-        if func is functional.linear:
-            has_bias = (args[2] if len(args) > 2 else (kwargs or {}).get("bias")) is not None
-            self.recorder.note_linear(args[0], result, has_bias)
-        elif (
-            self.recorder.gradients.measures_losses
-            and func in _REDUCTIONS
-            and args
-            and result.grad_fn
-            and not result.ndim
-        ):
-            self.recorder.reduced[result.grad_fn] = args[0].detach()
+        """Call a function with the same result as without the mode, apart from the weights of losses."""
+        kwargs = kwargs or {}
+        if torch.compiler.is_compiling():
+            if not self.only_observes and func in RULES:
+                torch._dynamo.graph_break(msg=_COMPILED_LOSS)
+                return torch.compiler.disable(self.recorder.call)(func, args, kwargs)
+            result = func(*args, **kwargs)
+        elif func in REDUCED_DIMS:
+            kwargs = _with_weight(kwargs) if func is functional.l1_loss else kwargs
+            try:
+                return self.recorder.call(func, args, kwargs)
+            except Exception as error:
+                if not self.only_observes:
+                    raise
+                self.recorder.trace.error = error.with_traceback(None)
+            return func(*args, **kwargs)  # raises again if the fault is the caller's
+        else:
+            if func is Tensor.backward and self.before_backward is not None:
+                self.before_backward(args[0])
+            result = self.recorder.trace.call(func, args, kwargs)
+        if self.notes_linear and func is functional.linear:
+            self.recorder.note_linear(args, kwargs, result)
         return result
+
+
+def unobserved(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Call a function outside of the interceptors."""
+    if torch.compiler.is_compiling():
+        return function(*args, **kwargs)
+    with ExitStack() as stack:
+        while isinstance(torch.overrides._get_current_function_mode(), LossInterceptor):
+            stack.enter_context(torch.overrides._pop_mode_temporarily())
+        return function(*args, **kwargs)
 
 
 _ACTIVE: list[LossRecorder] = []
@@ -439,8 +455,8 @@ def recording(recorder: LossRecorder) -> Iterator[None]:
 def priority_mean(losses: Tensor, outputs: Tensor | None = None) -> Tensor:
     """The mean of the losses of a batch, with the weights of priority sampling where that is on.
 
-    It tells :class:`~lightning_sgd.PrioritySampling` the losses of the samples, for scores that need them and for
-    models whose outputs have no row per sample. Without that callback it is ``losses.mean()``.
+    It tells :class:`~lightning_sgd.PrioritySampling` the losses of the samples, where it cannot see them, as
+    behind compiled code. Without that callback it is ``losses.mean()``.
 
     Args:
         losses: One for each sample, of shape (b,).
@@ -455,4 +471,8 @@ def priority_mean(losses: Tensor, outputs: Tensor | None = None) -> Tensor:
     is_real = isinstance(losses, Tensor) and losses.is_floating_point()
     remedy = "Use a loss function with reduction='none'."
     expect(is_real, "losses", "a floating-point tensor", losses, remedy)
-    return _ACTIVE[-1].mean(losses, outputs) if _ACTIVE else losses.mean()
+    if not _ACTIVE:
+        return losses.mean()
+    observe = torch.compiler.disable(unobserved) if torch.compiler.is_compiling() else unobserved
+    mean: Tensor = observe(_ACTIVE[-1].mean, losses, outputs)
+    return mean

@@ -2,78 +2,93 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.autograd.graph import Node
+from torch.autograd.graph import GradientEdge, Node
 
 from lightning_sgd._tensors.devices import upload
+from lightning_sgd.functional.sampling._segments import segment_sum
+from lightning_sgd.sampling._loss_formula import Term
 from lightning_sgd.sampling.loss_graph import LossGraph
 from lightning_sgd.sampling.priority_table import UNKNOWN
 
 
 class OutputGradients:
-    """Scale the gradients of the model's outputs by the weights of their samples, and measure scores on the way.
+    """Scale gradients by the weights of their samples, and measure their norms at the model's outputs.
 
     The forward pass is untouched. The graph refers to this object, which therefore must not refer to the graph.
 
     Args:
         num_samples: Rows of the batch [b].
         weights: Of shape (b,); ``None`` leaves the gradients bitwise identical.
-        measures_losses: Score by the losses of the samples instead of the norms of the gradients.
         may_overflow: Whether a ``GradScaler`` makes some backward passes overflow, which then measure nothing.
     """
 
-    def __init__(
-        self, num_samples: int, weights: Tensor | None, measures_losses: bool, may_overflow: bool
-    ) -> None:
-        self.num_samples, self.weights = num_samples, weights
-        self.measures_losses, self.may_overflow = measures_losses, may_overflow
+    def __init__(self, num_samples: int, weights: Tensor | None, may_overflow: bool) -> None:
+        self.num_samples, self.weights, self.may_overflow = num_samples, weights, may_overflow
         self.has_scores = False
         """Whether the backward pass measures anything."""
         self._handles: list[Any] = []
         self._found: dict[int, Tensor] = {}
         self._scale: Tensor | float = 1.0
 
-    def attach(self, graph: LossGraph, reduced: Mapping[Node, Tensor]) -> None:
-        """Hook the graph of a loss, in place of the previous one, with which it may share nodes.
+    def detach(self) -> None:
+        """Unhook the outputs of the previous loss, with which the next may share nodes."""
+        while self._handles:
+            self._handles.pop().remove()
 
-        Args:
-            graph: Before its backward pass.
-            reduced: What each sum or mean of the step was taken of, for ``measures_losses``.
-        """
-        for handle in self._handles:
-            handle.remove()
-        handles = self._handles = [graph.root.node.register_prehook(self._note_scale)]
-        if self.measures_losses:
-            terms = [node for node in reduced if graph.reduces_samples(node)]
-            for key, node in enumerate(terms):  # first, to see the gradients without weights
-                handles.append(node.register_hook(partial(self._note_losses, key, reduced[node])))
+    def weight_term(self, term: Term) -> None:
+        """Weight the elements of a term, or the whole term if it belongs to one sample."""
+        assert self.weights is not None
+        assert term.ids is not None
+        device = term.value.device
+        factors = upload(self.weights, device)[upload(term.ids, device)]
+        if term.reducer is not None:
+            self.scale_input(term.reducer, 0, factors)
         else:
-            for key, edge in enumerate(graph.outputs):
-                handles.append(
-                    edge.node.register_prehook(partial(self._note_norms, key, edge.output_nr))
-                )
-        self.has_scores |= len(handles) > 1
-        if self.weights is not None:
-            for node, positions in graph.border.items():
-                handles.append(node.register_hook(partial(self._weighted, positions)))
+            self.scale_output(term.edges[0][0], factors)
 
-    def measure(self, graph: LossGraph) -> None:
-        """Run the backward pass of an attached graph as far as the outputs, for a step that gets none."""
-        grads = graph.gradients(graph.outputs)
-        for key in range(0 if self.measures_losses else len(grads)):
-            self._note_norms(key, key, grads)
+    def scale_output(self, edge: GradientEdge, factors: Tensor) -> None:
+        """Multiply the gradient of a tensor."""
+        edge.node.register_prehook(partial(_scaled, edge.output_nr, factors))
+
+    def scale_input(self, node: Node, position: int, factors: Tensor) -> None:
+        """Multiply the gradient that a node sends to one of its inputs."""
+        node.register_hook(partial(_scaled, position, factors))
+
+    def weight_rows(self, graph: LossGraph) -> None:
+        """Weight the rows on the border of the model, for a loss whose terms were not captured."""
+        for node, positions in graph.border.items() if self.weights is not None else ():
+            self._handles.append(node.register_hook(partial(self._weighted, positions)))
+
+    def score(
+        self,
+        graph: LossGraph,
+        outputs: Sequence[tuple[GradientEdge, Tensor | None]],
+        is_trial: bool,
+    ) -> None:
+        """Measure the gradients of outputs, each with its owners unless it has rows; in a trial, at once."""
+        self.has_scores |= bool(outputs)
+        if is_trial:
+            grads = graph.gradients([edge for edge, _ in outputs])
+            for key, (_, ids) in enumerate(outputs):
+                self._note_norms(key, key, ids, grads)
+            return
+        self._handles.append(graph.root.node.register_prehook(self._note_scale))
+        for key, (edge, ids) in enumerate(outputs):
+            hook = partial(self._note_norms, key, edge.output_nr, ids)
+            self._handles.append(edge.node.register_prehook(hook))
 
     def added_to(self, scores: Tensor) -> Tensor:
-        """Add what was measured to the first b of the scores of other terms, gradients as if orthogonal."""
+        """Add what was measured to the first b of the scores of other terms, as if they were orthogonal."""
         if not self._found:
             return scores
         num, found = self.num_samples, torch.stack(list(self._found.values()))
-        own = found.sum(0) if self.measures_losses else torch.linalg.vector_norm(found, dim=0)
+        own = torch.linalg.vector_norm(found, dim=0)
         others = scores[:num].to(own.device)
         total = own.where(others == UNKNOWN, own.hypot(others))
         if self.may_overflow:
@@ -84,18 +99,21 @@ class OutputGradients:
         # Gradient accumulation and loss scaling multiply the loss.
         self._scale = next(each for each in grads if each is not None).detach().float().sum()
 
-    def _note_norms(self, key: int, position: int, grads: tuple[Tensor | None, ...]) -> None:
-        if (grad := grads[position]) is not None:
-            dtype = torch.promote_types(grad.dtype, torch.float32)
-            norms = torch.linalg.vector_norm(self._rows(grad.detach()), dim=1, dtype=dtype).float()
-            if self.weights is not None:
-                weights = upload(self.weights, grad.device)
-                norms = (norms / weights).where(weights > 0, 0.0)
-            self._found[key] = norms * (self.num_samples / self._scale)
-
-    def _note_losses(self, key: int, terms: Tensor, grads: tuple[Tensor, ...], _: Any) -> None:
-        losses = self._rows(terms.float() * grads[0].detach()).sum(1).float()
-        self._found[key] = losses * (self.num_samples / self._scale)
+    def _note_norms(
+        self, key: int, position: int, ids: Tensor | None, grads: tuple[Tensor | None, ...]
+    ) -> None:
+        if (grad := grads[position]) is None:
+            return
+        grad, dtype = grad.detach(), torch.promote_types(grad.dtype, torch.float32)
+        if ids is None:
+            norms = torch.linalg.vector_norm(self._rows(grad), dim=1, dtype=dtype).float()
+        else:
+            squares, ids = grad.to(dtype).square().flatten(), ids.clamp(0, self.num_samples - 1)
+            norms = segment_sum(squares, ids, self.num_samples).sqrt().float()
+        if self.weights is not None:
+            weights = upload(self.weights, grad.device)
+            norms = (norms / weights).where(weights > 0, 0.0)
+        self._found[key] = norms * (self.num_samples / self._scale)
 
     def _weighted(
         self, positions: list[int], grads: tuple[Tensor | None, ...], _: Any
@@ -110,3 +128,11 @@ class OutputGradients:
 
     def _rows(self, tensor: Tensor) -> Tensor:
         return tensor.reshape(self.num_samples, -1)
+
+
+def _scaled(
+    position: int, factors: Tensor, grads: tuple[Tensor | None, ...], *_: Any
+) -> tuple[Tensor | None, ...]:
+    grad = grads[position]
+    scaled = None if grad is None else (grad * factors).to(grad.dtype)
+    return *grads[:position], scaled, *grads[position + 1 :]

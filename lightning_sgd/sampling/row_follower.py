@@ -51,10 +51,11 @@ class RowFollower(CollateFollower):
         order = orders[0]
         if (unique := tuple(dict.fromkeys(order))) in orders:  # several views share one target
             order = unique
+        layouts = self.layouts(batch, order)
         if order == tuple(range(len(self._rows))):
-            return self._rows
+            return replace(self._rows, layouts={**layouts, **self._rows.layouts})
         before = self._rows.order or range(len(self._rows))
-        return replace(self._rows, order=tuple(before[row] for row in order))
+        return replace(self._rows, order=tuple(before[row] for row in order), layouts=layouts)
 
     def _order(self, tensor: Tensor) -> tuple[int, ...] | None:
         origin = self._origin(tensor)

@@ -96,6 +96,11 @@ class Flipping(Witness):
         return [each[order] for each in batch]
 
 
+class Reordering(Witness):
+    def training_step(self, batch, batch_idx):
+        return super().training_step([each.flip(0) for each in batch], batch_idx)
+
+
 class FrozenEncoder(Witness):
     """torch runs its encoder with a fused kernel, unless it finds a hook or a function mode."""
 
@@ -173,6 +178,7 @@ def with_replacement():
         pytest.param(lambda: shuffled(collate_fn=sort_and_drop), {}, id="collate"),
         pytest.param(shuffled, {"module": FrozenEncoder}, id="fast path"),
         pytest.param(shuffled, {"module": Flipping}, id="transfer hook"),
+        pytest.param(shuffled, {"module": Reordering}, id="reordered in the step"),
         pytest.param(shuffled, {"module": OwnLoss, "accumulate_grad_batches": 2}, id="own loss"),
         pytest.param(resumable, {}, id="resumable"),
         pytest.param(shuffled, {"reload_dataloaders_every_n_epochs": 1}, id="reloading"),
@@ -377,9 +383,9 @@ def test_text_is_shown_escaped(tmp_path):
         assert "hard_samples.json cannot be read" in (tmp_path / "report.html").read_text()
 
 
-class Reordering(Witness):
-    def training_step(self, batch, batch_idx):
-        return super().training_step([each.flip(0) for each in batch], batch_idx)
+class Relabeled(Witness):
+    def loss(self, logits, labels):
+        return super().loss(logits, (labels + self.current_epoch) % 3)
 
 
 class Pooled(Witness):
@@ -397,8 +403,8 @@ class Compiled(Witness):
 def test_what_would_give_wrong_scores_is_said(tmp_path):
     monitor = HardSampleMonitor(save_figure=False)
     with pytest.warns(UserWarning, match="saw the label of a sample change"):
-        fit(tmp_path, shuffled, monitor, module=Reordering)
-    with pytest.warns(NoEffectWarning, match="the loss has no term per sample"):
+        fit(tmp_path, shuffled, monitor, module=Relabeled)
+    with pytest.warns(NoEffectWarning, match="its samples cannot be seen"):
         fit(tmp_path, shuffled, monitor, module=Pooled)
     assert monitor.scores.isnan().all()
     with pytest.warns(NoEffectWarning, match="is idle: .* a list has no sample indices"):

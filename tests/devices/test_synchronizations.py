@@ -24,7 +24,8 @@ pytestmark = [
 LIMITS = {
     "MLBFGS": (1, 3),  # adds a curvature pair
     "CurvatureMonitor": (1, 3),  # those of MLBFGS
-    "PrioritySampling": (1, 1),
+    "PrioritySampling": (1, 5),  # checks the loss, as once in 256 steps
+    "HardSampleMonitor": (0, 4),  # the same check
     "AdversarialTraining": (2, 2),
     "BatchSizeDoubling": (0, 1),  # doubles, and logs that
     "LocalSGDStrategy": (0, 3),  # averages weights, and compares and averages buffers

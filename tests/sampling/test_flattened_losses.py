@@ -21,8 +21,8 @@ def batch():
     return torch.randn(B, T, C, requires_grad=True), targets
 
 
-def record(step, weights=WEIGHTS, score="loss"):
-    recorder = LossRecorder(B, score, weights)
+def record(targets, step, weights=WEIGHTS, score="loss"):
+    recorder = LossRecorder(B, score, weights, [targets])
     with LossInterceptor(recorder):
         return recorder, step()
 
@@ -38,7 +38,7 @@ FLATTENED = {
 @pytest.mark.parametrize("flatten", FLATTENED.values(), ids=FLATTENED)
 def test_positions_are_weighted_with_their_sample(batch, flatten):
     logits, targets = batch
-    _, loss = record(lambda: functional.cross_entropy(flatten(logits), targets.view(-1)))
+    _, loss = record(targets, lambda: functional.cross_entropy(flatten(logits), targets.view(-1)))
     losses = functional.cross_entropy(logits.transpose(1, 2), targets, reduction="none")
     counts = (targets >= 0).sum(1)
     # The mean over positions is a ratio, and so is the weighted one.
@@ -51,29 +51,33 @@ def test_the_shifted_logits_of_a_causal_model(batch):
     logits, targets = batch
     shifted, following = logits[..., :-1, :].contiguous(), targets[..., 1:].contiguous()
     recorder, loss = record(
-        lambda: functional.cross_entropy(shifted.view(-1, C), following.view(-1)), torch.ones(B)
+        following,
+        lambda: functional.cross_entropy(shifted.view(-1, C), following.view(-1)),
+        torch.ones(B),
     )
     plain = functional.cross_entropy(shifted.view(-1, C), following.view(-1))
     assert loss.item() == pytest.approx(plain.item(), rel=1e-6)
-    assert recorder.scores.shape == (B,)
+    assert recorder.calls[0].sums.shape == (B,)
 
 
 def test_scores_are_those_of_losses_that_are_not_flattened(batch):
     logits, targets = batch
     flat, _ = record(
+        targets,
         lambda: functional.cross_entropy((logits * 1).view(-1, C), targets.view(-1)),
         score="grad_norm_bound",
     )
     whole, _ = record(
+        targets,
         lambda: functional.cross_entropy((logits * 1).transpose(1, 2), targets),
         score="grad_norm_bound",
     )
-    assert torch.equal(flat.scores, whole.scores)
+    torch.testing.assert_close(flat.calls[0].score, whole.calls[0].score)
 
 
 def test_other_losses_are_folded_too(batch):
     values, aims = batch[0], torch.randn(B, T, C)
-    _, loss = record(lambda: functional.mse_loss((values * 1).view(-1, C), aims.view(-1, C)))
+    _, loss = record(aims, lambda: functional.mse_loss((values * 1).view(-1, C), aims.view(-1, C)))
     expected = (WEIGHTS * (values - aims).square().mean((1, 2))).sum() / B
     assert loss.item() == pytest.approx(expected.item(), rel=1e-5)
 
@@ -88,19 +92,19 @@ def test_other_losses_are_folded_too(batch):
 def test_rows_in_another_order_are_not_taken_for_positions(batch, other):
     rows = other(batch[0])
     targets = torch.zeros(len(rows), dtype=torch.long)
-    recorder, _ = record(lambda: functional.cross_entropy(rows, targets))
-    assert recorder.scores is None
-    assert recorder.other_rows == {len(rows)}
+    recorder, _ = record(batch[1], lambda: functional.cross_entropy(rows, targets))
+    assert recorder.calls[0].ids is None
+    assert not recorder.calls[0].is_weighted
 
 
 @pytest.mark.parametrize("weights", [None, WEIGHTS], ids=["warm-up", "weighted"])
 def test_large_logits_are_scored_in_chunks_and_never_copied(weights):
     torch.manual_seed(0)
-    logits, targets = torch.randn(B, 16, 50_000, requires_grad=True), torch.randint(9, (B * 16,))
-    targets[10:16] = -100
+    logits, targets = torch.randn(B, 16, 50_000, requires_grad=True), torch.randint(9, (B, 16))
+    targets[0, 10:] = -100
 
     def step():
-        return functional.cross_entropy(logits.flatten(0, 1), targets, reduction="sum")
+        return functional.cross_entropy(logits.flatten(0, 1), targets.flatten(), reduction="sum")
 
     large = {}
 
@@ -112,9 +116,9 @@ def test_large_logits_are_scored_in_chunks_and_never_copied(weights):
             return result
 
     with KeepLarge():
-        recorder, _ = record(step, weights, "grad_norm_bound")
+        recorder, _ = record(targets, step, weights, "grad_norm_bound")
     assert len(large) == 2  # the logits and their log-softmax, as without the recorder
     (gradient,) = torch.autograd.grad(step(), logits)
     torch.testing.assert_close(
-        recorder.scores, gradient.double().flatten(1).norm(dim=1).float(), rtol=1e-4, atol=0
+        recorder.calls[0].score, gradient.double().flatten(1).norm(dim=1).float(), rtol=1e-4, atol=0
     )

@@ -15,15 +15,16 @@ CLASSES, WEIGHTS = torch.arange(7) % 3, torch.linspace(0.3, 2.0, 7)
 
 def recorded(weights, logits=LOGITS, target=CLASSES, **settings):
     """Loss, gradient and scores."""
-    leaf, recorder = logits.clone().requires_grad_(), LossRecorder(7, "grad_norm_bound", weights)
+    leaf = logits.clone().requires_grad_()
+    recorder = LossRecorder(7, "grad_norm_bound", weights, [target])
     with LossInterceptor(recorder):
         loss = cross_entropy(leaf, target, **settings)
     loss.backward()
-    return loss, leaf.grad, recorder.scores
+    return loss, leaf.grad, recorder.calls[0].score
 
 
 def test_the_default_call_takes_the_short_way_and_agrees_with_autograd(monkeypatch):
-    monkeypatch.delattr(loss_recorder, "sample_scores")
+    monkeypatch.delattr(loss_recorder, "RowLoss")
     leaf = LOGITS.clone().requires_grad_()
     losses = cross_entropy(leaf, CLASSES, reduction="none")
     losses.sum().backward()

@@ -152,5 +152,7 @@ def _methods_of_file(path):
     is_functional = path.is_relative_to(ROOT / "tests" / "functional")
     found = _named_in(text, _functional_imports()) if is_functional else set()
     for name in set(re.findall(r"from support\.(\w+) import", text)) - NAME_EVERY_METHOD:
-        text += (ROOT / "tests" / "support" / f"{name}.py").read_text(encoding="utf-8")
+        support = ROOT / "tests" / "support"
+        files = [*support.glob(f"{name}.py"), *support.glob(f"{name}/*.py")]
+        text += "".join(file.read_text(encoding="utf-8") for file in files)
     return found | _named_in(text, _symbols())

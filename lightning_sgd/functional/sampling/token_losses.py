@@ -47,7 +47,7 @@ class TokenLoss:
 
     def losses(self, with_graph: bool) -> SampleLosses:
         """Return the summed loss of each sequence, with the number of tokens that count as its mass."""
-        calls = [self.arguments] if with_graph else self._chunks()
+        calls = [self.arguments] if with_graph else _chunks(self.arguments)
         losses = torch.cat([self.function(**{**call, "reduction": "none"}) for call in calls])
         mass = RULES[self.function].mass
         assert mass is not None
@@ -56,17 +56,20 @@ class TokenLoss:
     def gradient_norms(self) -> Tensor:
         """Return the norm of the gradient of each sequence's summed loss with respect to its logits."""
         rule = RULES[self.function]
-        norms = torch.cat([sample_scores(self.function, rule, call) for call in self._chunks()])
+        norms = torch.cat(
+            [sample_scores(self.function, rule, call) for call in _chunks(self.arguments)]
+        )
         return self._sums(norms.square()).sqrt()
-
-    def _chunks(self) -> Iterator[Arguments]:
-        logits, target = self.arguments["input"].detach(), self.arguments["target"]
-        size = max(-(-len(logits) // _MAX_CHUNKS), _MIN_CHUNK_ELEMENTS // logits.shape[1])
-        for rows, classes in zip(logits.split(size), target.split(size), strict=True):
-            yield {**self.arguments, "input": rows, "target": classes}
 
     def _sums(self, values: Tensor) -> Tensor:
         if len(set(self.lengths)) == 1:
             return values.view(len(self.lengths), -1).sum(1)
         # Not `index_add`, which is nondeterministic on CUDA.
         return torch.stack([part.sum() for part in values.split(self.lengths)])
+
+
+def _chunks(arguments: Arguments) -> Iterator[Arguments]:
+    logits, target = arguments["input"].detach(), arguments["target"]
+    size = max(1, -(-len(logits) // _MAX_CHUNKS), _MIN_CHUNK_ELEMENTS // logits.shape[1:].numel())
+    for rows, classes in zip(logits.split(size), target.split(size), strict=True):
+        yield {**arguments, "input": rows, "target": classes}

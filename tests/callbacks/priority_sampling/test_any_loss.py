@@ -146,6 +146,15 @@ LOSSES = {
     "embedding": mean_of(lambda net, x, y: (net.table(y) * net.body(x)).sum(1).square()),
     "no layer": mean_of(lambda net, x, y: (net.head.bias - x[:, :C]).square().sum(1)),
     "pooled nodes": mean_of(pooled_nodes),
+    "three views without a target": (
+        lambda net, x, y: net(torch.cat([x, -x, 2 * x])).logits.square().mean(),
+        lambda net, x, y: net(torch.stack([x, -x, 2 * x], 1)).logits.square().mean((1, 2)),
+    ),
+    "a learned factor": (
+        lambda net, x, y: by_hand(net, x, y).mean() / net.temperature,
+        lambda net, x, y: by_hand(net, x, y) / net.temperature,
+    ),
+    "a dot product": (lambda net, x, y: by_hand(net, x, y) @ torch.ones(len(x)) / len(x), by_hand),
     "reentrant checkpoint": recomputed(True),
     "checkpoint": recomputed(False),
 }  # fmt: skip
@@ -298,7 +307,8 @@ def similarities(net, x, y):
 
 
 def of_nodes(net, x, y):
-    return net(torch.cat([x, -x, 2 * x])).logits.square().mean()
+    """Nothing shows which sample a row belongs to."""
+    return net(torch.tensor(torch.cat([x, -x[1:], 2 * x]).tolist())).logits.square().mean()
 
 
 @pytest.mark.parametrize(
@@ -306,10 +316,11 @@ def of_nodes(net, x, y):
     [
         (similarities, "not a sum over samples"),
         (lambda net, x, y: net(x).logits.var(0).sum(), "not a sum over samples"),
-        (lambda net, x, y: by_hand(net, x, y).mean() + of_nodes(net, x, y), "cannot weight a term"),
-        (lambda net, x, y: cross_entropy(net(x).logits, y) + of_nodes(net, x, y), "cannot weight a term"),
-        (lambda net, x, y: by_hand(net, x, y).mean() / net.temperature, "cannot weight a term"),
-        (lambda net, x, y: net(x.expand(B, -1, -1)).logits.square().mean(), "first dimension"),
+        (lambda net, x, y: by_hand(net, x, y).mean() + of_nodes(net, x, y), "no dimension for its samples"),
+        (lambda net, x, y: cross_entropy(net(x).logits, y) + of_nodes(net, x, y), "no dimension for its samples"),
+        (lambda net, x, y: by_hand(net, x, y).mean() ** net.temperature, "not a sum over samples"),
+        (lambda net, x, y: torch.dot(torch.stack([by_hand(net, x, y).mean()] * C), net.head.bias), "with a parameter"),
+        (lambda net, x, y: net(x.expand(B, -1, -1)).logits.square().mean(), "change the batch size"),
     ],
 )  # fmt: skip
 @pytest.mark.filterwarnings("ignore:PrioritySampling saw the label")  # of the similarities
@@ -322,7 +333,7 @@ def test_what_cannot_be_weighted_exactly_warns_once(tmp_path, loss, message):
 @pytest.mark.parametrize(
     ("loss", "score", "message"),
     [
-        (of_nodes, "grad_norm_bound", "each of the 8 samples, got none.* in a subclass"),
+        (of_nodes, "grad_norm_bound", "each of the 8 samples.*no dimension.*priority_mean"),
         (mean_of(by_hand)[0], "last_layer", "Use the default, score='grad_norm_bound'"),
     ],
 )
@@ -333,7 +344,7 @@ def test_a_loss_without_scores_is_rejected_before_the_first_step(tmp_path, loss,
 
 
 def test_a_manual_step_that_returns_nothing_is_not_taken_for_a_skipped_one(tmp_path):
-    with pytest.raises(RuntimeError, match="each of the 8 samples, got none"):
+    with pytest.raises(RuntimeError, match=r"each of the 8 samples.*no dimension"):
         fit(tmp_path, quiet(), Manual(of_nodes))
 
 

@@ -200,7 +200,7 @@ def opaque_and_fewer(items):
 
 @pytest.mark.filterwarnings("ignore:PrioritySampling cannot tell")
 def test_a_number_of_rows_that_nobody_knows_is_refused(tmp_path):
-    message = "`collate_fn` to make one row for each of the 8 samples .*got 7 rows.*Subset"
+    message = "`collate_fn` to make one row for each of the 8 samples .*got another number.*Subset"
     with pytest.raises(RuntimeError, match=message):
         fit(tmp_path, quiet(), data=loader(collate_fn=opaque_and_fewer), watch=False)
 

@@ -95,7 +95,8 @@ def test_rows_are_followed_through_collate_and_hook(tmp_path, name):
 def test_rows_that_cannot_be_followed_warn(tmp_path):
     class Reordering(Linear):
         def training_step(self, batch, batch_idx):
-            return super().training_step(permuted(*batch), batch_idx)
+            untraceable = [torch.tensor(each.tolist()) for each in permuted(*batch)]
+            return super().training_step(untraceable, batch_idx)
 
     with pytest.warns(UserWarning, match="cannot tell whether the batch-transfer hooks"):
         fit(tmp_path, quiet(), hooked(lambda *batch: [torch.tensor(x.tolist()) for x in batch]))

@@ -62,7 +62,6 @@ class Changing(Linear):
 
 @pytest.mark.parametrize("score", ["grad_norm_bound", "loss"])
 def test_a_step_that_takes_another_way_is_found_again(tmp_path, score):
-    # Only the part of the module that the losses came from in the first step is listened to.
     callback = quiet(score=score, beta=1.0, uniform_mix=0.5, half_life=None)
     module, draws, _ = fit(tmp_path, callback, Changing(lr=0.0))
     data = Clusters()
@@ -91,20 +90,6 @@ def test_nothing_leaks_into_the_module_or_its_logs(tmp_path, reduce):
 def test_the_tensor_subclass_in_older_checkpoints_loads_as_a_tensor():
     name = b"clightning_sgd.sampling.loss_recorder\nTrackedTensor\n."
     assert pickle.loads(name) is torch.Tensor
-
-
-def test_later_steps_intercept_only_what_follows_the_model(tmp_path):
-    modes = []
-
-    class Counts(Linear):
-        def training_step(self, batch, batch_idx):
-            before = torch._C._len_torch_function_stack()
-            loss = super().training_step(batch, batch_idx)
-            modes.append((before, torch._C._len_torch_function_stack()))
-            return loss
-
-    fit(tmp_path, quiet(), Counts(), limit_train_batches=1)
-    assert modes == [(1, 1), (0, 1), (0, 1)]
 
 
 class LogsMore(Linear):

@@ -87,7 +87,7 @@ def classify(d, name, logits, target, outputs, positions=None, ignored=None):
     valid = None if ignored is None else f"({target} != {ignored})"
     ignore = "" if ignored in (None, -100) else f"ignore_index={ignored}"
     count = f"{valid}.sum()" if valid else f"{target}.numel()"
-    details = {"outputs": outputs, "positions": count if positions else None}
+    details = {"outputs": outputs, "positions": count if positions or valid else None}
     kind = d.pick(
         "loss", cross_entropy=11, smoothed=2, class_weights=2, nll=2, focal=2, gathered=1.2
     )
@@ -120,7 +120,7 @@ def classify(d, name, logits, target, outputs, positions=None, ignored=None):
 
 def regress(d, name, prediction, target, outputs, positions=None, valid=None):
     count = f"{valid}.sum()" if valid else f"{target}.numel()"
-    details = {"outputs": outputs, "positions": count if positions else None}
+    details = {"outputs": outputs, "positions": count if positions or valid else None}
     kind = d.pick("loss", mse=8, l1=2, smooth_l1=1.5, huber=1, squared=2, absolute=1, quantile=1)
     error = f"({prediction} - {target})"
     by_hand = {

@@ -1,0 +1,179 @@
+"""Backpropagate from the terms of some samples, to see where their gradients go.
+
+The nodes of the graph are called directly. Autograd's engine would also run the hooks of the user, of other monitors
+and of DDP, and the real backward pass must find everything as it was.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from typing import Any, TypeAlias, TypeVar
+
+import torch
+from torch import Tensor
+from torch.autograd.function import BackwardCFunction
+from torch.autograd.graph import GradientEdge, Node
+
+from lightning_sgd._tensors.devices import upload
+from lightning_sgd.sampling._loss_formula import Term
+from lightning_sgd.sampling.loss_graph import LossGraph, metadata_of
+
+Credited: TypeAlias = Mapping[Term, Tensor]
+"""The owners of the elements of each term."""
+
+# Batch normalization mixes samples by design, and fused recurrent kernels write to their workspace.
+_OPAQUE = re.compile(r"BatchNorm|Rnn|Lstm|Gru")
+_MOVES = re.compile(r"View|Reshape|ToCopy|Slice|Clone|Transpose|Permute")
+_MAX_EXACT = 2**12
+_Summary = TypeVar("_Summary")
+
+
+class GradientProbe:
+    """Probes of one graph, before its backward pass.
+
+    Args:
+        graph: Of the loss.
+        lookups: Embeddings of indices that do not come from the batch, such as positions; all samples share them.
+    """
+
+    def __init__(self, graph: LossGraph, lookups: AbstractSet[Node] = frozenset()) -> None:
+        self._graph, self._shared = graph, set(lookups)
+        for node, inputs in graph.data.items():
+            if inputs and all(edge.node in self._shared for edge in inputs.values()):
+                self._shared.add(node)
+
+    def separates(self, credited: Credited, num_layers: float) -> bool:
+        """Return whether no activation within ``num_layers`` of the loss gets gradients from both halves of a batch."""
+        edges = [edge for term in credited for edge, _ in term.edges]
+        if not num_layers and len(edges) == 1 and self._is_output(edges[0].node):
+            return True
+        for half in self._halves():
+            ones = dict(self._flow(credited, half, num_layers, _supports))
+            for edge, others in self._flow(credited, ~half, num_layers, _supports):
+                pairs = zip(ones[edge], others, strict=True)
+                if edge.node not in self._shared and all(bool((a & b).any()) for a, b in pairs):
+                    return False
+        return True
+
+    def keeps_rows(self, credited: Credited, edges: Sequence[GradientEdge]) -> bool:
+        """Return whether the gradients of each sample stay in its row of some outputs."""
+
+        def rows(grad: Tensor) -> Tensor | None:
+            num = self._graph.num_samples
+            return None if grad.numel() % num else _any_nonzero(grad.reshape(num, -1), [1])
+
+        return not any(
+            edge in edges and (found is None or bool((found.cpu() & ~subset).any()))
+            for half in self._halves()
+            for subset in (half, ~half)
+            for edge, found in self._flow(credited, subset, 0, rows)
+        )
+
+    def owners(self, credited: Credited, edges: Sequence[GradientEdge]) -> list[Tensor | None]:
+        """Return the owners of the elements of outputs, one bit per pass."""
+        rows = torch.arange(self._graph.num_samples, device="cpu")
+        found: dict[GradientEdge, Tensor] = {}
+        for bit in range((len(rows) - 1).bit_length()):
+            for edge, support in self._flow(credited, (rows >> bit) % 2 == 1, 0, _nonzero):
+                if edge in edges:
+                    found[edge] = (support.int() << bit) + found.get(edge, 0)
+        return [found.get(edge) for edge in edges]
+
+    def _halves(self) -> list[Tensor]:
+        rows = torch.arange(self._graph.num_samples, device="cpu")
+        return [rows % 2 == 0, rows < len(rows) // 2]
+
+    def _is_output(self, node: Node) -> bool:
+        while _MOVES.search(node.name()) and self._graph.data.get(node):
+            node = self._graph.data[node][0].node
+        return node in self._graph.layers
+
+    def _flow(
+        self,
+        credited: Credited,
+        subset: Tensor,
+        num_layers: float,
+        summarize: Callable[[Tensor], _Summary],
+    ) -> Iterator[tuple[GradientEdge, _Summary]]:
+        """Summarize the gradient of each activation from the terms of some samples.
+
+        Gradients are freed as soon as autograd would free them, so this needs no more memory than a backward pass.
+        """
+        pending: dict[Node, dict[int, Tensor]] = {}
+        budgets: dict[Node, float] = {}
+
+        def send(edge: GradientEdge, grad: Tensor, budget: float) -> None:
+            like, outputs = metadata_of(edge), pending.setdefault(edge.node, {})
+            grad, before = grad.sum_to_size(like.shape).to(like.dtype), outputs.get(edge.output_nr)
+            outputs[edge.output_nr] = grad if before is None else before + grad
+            budgets[edge.node] = max(budget, budgets.get(edge.node, 0))
+
+        def visit(node: Node) -> list[tuple[GradientEdge, _Summary]]:
+            outputs, inputs = pending.pop(node), self._graph.data[node]
+            found = [(GradientEdge(node, k), summarize(grad)) for k, grad in outputs.items()]
+            budget = budgets[node] - (node in self._graph.layers)
+            if inputs and budget >= 0 and not _is_opaque(node):
+                for position, grad in _backward(node, outputs).items():
+                    if position in inputs:
+                        send(inputs[position], grad, budget)
+            return found
+
+        for term, ids in credited.items():
+            for edge, class_dim in term.edges:
+                owners = ids if class_dim is None else ids.unsqueeze(class_dim)
+                send(edge, _cotangent(edge, owners, subset, term), num_layers)
+        for node in reversed(self._graph.data):
+            if node in pending:
+                yield from visit(node)
+
+
+def _nonzero(grad: Tensor) -> Tensor:
+    return (grad > 0) | (grad < 0)  # NaN, as from 0 × ∞, is no evidence
+
+
+def _any_nonzero(grad: Tensor, dims: list[int]) -> Tensor:
+    return (
+        (grad.amax(dims) > 0) | (grad.amin(dims) < 0) if grad.numel() else _nonzero(grad).any(dims)
+    )
+
+
+def _supports(grad: Tensor) -> list[Tensor]:
+    """Return masks of where a gradient is nonzero. Two gradients are disjoint if any pair of their masks is."""
+    if grad.ndim < 2 or grad.numel() <= _MAX_EXACT:
+        return [_nonzero(grad)]
+    last = grad.ndim - 1
+    return [_any_nonzero(grad, [last]), _any_nonzero(grad, list(range(last)))]
+
+
+def _cotangent(edge: GradientEdge, ids: Tensor, subset: Tensor, term: Term) -> Tensor:
+    like, device = metadata_of(edge), term.value.device
+    mask = upload(subset, device)[upload(ids, device)].to(like.dtype)
+    # Equal values would cancel in a softmax.
+    ramp = (
+        torch.linspace(1, 2, like.shape[-1], dtype=like.dtype, device=device) if like.shape else 1
+    )
+    grad = mask * ramp
+    return grad.expand(torch.broadcast_shapes(grad.shape, tuple(like.shape)))
+
+
+def _is_opaque(node: Any) -> bool:
+    """Return whether calling a node could communicate, or recompute a checkpointed segment."""
+    if isinstance(node, BackwardCFunction) or _OPAQUE.search(node.name()):
+        return True
+    saved = (getattr(node, name) for name in dir(node) if name.startswith("_raw_saved"))
+    tensors = (part for each in saved for part in (each if isinstance(each, tuple) else [each]))
+    return any(getattr(each, "unpack_hook", None) is not None for each in tensors)
+
+
+def _backward(node: Any, outputs: Mapping[int, Tensor]) -> dict[int, Tensor]:
+    """Return the dense gradients of a node's inputs by position, from those of its outputs."""
+    device = next(iter(outputs.values())).device
+    with torch.no_grad(), torch.autocast(device.type, enabled=False):
+        found = node(*(outputs.get(k) for k in range(len(node._input_metadata))))
+    return {
+        position: grad
+        for position, grad in enumerate(found if isinstance(found, tuple) else [found])
+        if grad is not None and grad.layout == torch.strided and not grad.is_nested
+    }

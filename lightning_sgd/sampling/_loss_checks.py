@@ -1,0 +1,298 @@
+"""Check a captured loss against the step that computed it.
+
+Two identities must hold. The captured terms make up the returned loss, and the rest does not depend on the samples.
+Each element belongs to the sample that it is credited to: the terms of one half of the samples send no gradient to the
+activations of the other half.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass, field
+from enum import Enum
+
+import torch
+from torch import Tensor
+from torch.autograd.graph import Node
+
+from lightning_sgd.sampling._gradient_probe import GradientProbe
+from lightning_sgd.sampling._loss_formula import (
+    DIVISIONS,
+    Formula,
+    Layout,
+    Operation,
+    Size,
+    Term,
+    evaluate,
+)
+from lightning_sgd.sampling.loss_graph import LossGraph
+
+CHECK_EVERY = 256
+_NUM_LAYERS = 2
+"""Behind a layer, features are mixed and samples are not, which tells their dimensions apart."""
+
+
+class Problem(Enum):
+    """Why a term of the loss has no value for each sample."""
+
+    HIDDEN = (
+        "is reduced where its samples cannot be seen, as in compiled code, a custom autograd function or the norm of "
+        "a batch. If it is compiled, compile only the model; the others are unsupported"
+    )
+    COUPLED = (
+        "is not a sum over samples, as with a contrastive loss, MixUp or statistics of the batch. That is "
+        "unsupported"
+    )
+    UNASSIGNED = (
+        "has no target from the batch, and no dimension for its samples. That is unsupported"
+    )
+    AMBIGUOUS = (
+        "has no target from the batch, and its shape fits the samples in several ways. If another size equals the "
+        "batch size, change the batch size; otherwise that is unsupported"
+    )
+    MISMATCH = "differs from the sum of its captured elements. That is unsupported"
+    UNWEIGHTED = "has no row for each sample, or is combined with a parameter after its reduction. That is unsupported"
+    UNSCORED = "has no score of the chosen kind. Use score='loss'"
+    DIVISOR = (
+        "is divided by a Python number that follows neither the batch size nor a count in a tensor. If it is a "
+        "constant batch size, set `drop_last=True`; otherwise that is unsupported"
+    )
+
+
+@dataclass
+class Verdict:
+    """What holds for the losses of one structure. Parts are named by their position in the formula.
+
+    Attributes:
+        layouts: For terms without traced owners, the number of the layout that was verified.
+        constants: Terms that do not depend on the samples.
+        left_out: Parts that do, but have no value for each sample.
+        problem: Why not.
+        fraction: Of the loss that is left out.
+        is_linear: Whether the loss is a weighted sum of its terms.
+        has_rows: Whether each output of the model has one row per sample; ``None`` until that is needed.
+        couples: Whether a loss that was not captured couples samples; ``None`` until that is needed.
+    """
+
+    layouts: dict[int, int] = field(default_factory=dict)
+    constants: set[int] = field(default_factory=set)
+    left_out: set[int] = field(default_factory=set)
+    problem: Problem | None = None
+    fraction: float = 0.0
+    is_linear: bool = True
+    has_rows: bool | None = None
+    couples: bool | None = None
+
+    def leave_out(self, positions: Sequence[int], problem: Problem) -> None:
+        """Exclude parts from the scores."""
+        self.left_out.update(positions)
+        self.problem = self.problem or (problem if positions else None)
+
+
+class LossChecks:
+    """The verdicts of a run. A loss is checked in the first two steps, at intervals, and when its structure changes.
+
+    Attributes:
+        can_probe: False for a sharded model, whose saved weights are freed after the forward pass.
+    """
+
+    def __init__(self) -> None:
+        self.can_probe = True
+        self._period, self._verdicts = -1, dict[Hashable, Verdict]()
+        self._divisors: dict[int, list[int | None]] = {}
+
+    def begin_step(self, step: int) -> None:
+        """Let the verdicts expire when a check is due. Layers that start at zero hide gradients in the first step."""
+        if (period := step and 1 + step // CHECK_EVERY) != self._period:
+            self._period, self._verdicts = period, {}
+
+    def verdict(
+        self,
+        loss: Tensor,
+        parts: Sequence[Formula],
+        layouts: Mapping[Term, Sequence[Layout]],
+        num_samples: int,
+        lookups: AbstractSet[Node],
+    ) -> Verdict:
+        """Return the verdict on a loss. Only a check waits for the device."""
+        key = num_samples == 1, *(_structure(part, layouts) for part in parts)
+        if key not in self._verdicts:
+            graph = LossGraph(loss, num_samples)
+            probe = GradientProbe(graph, lookups) if self.can_probe and num_samples > 1 else None
+            with torch.no_grad():
+                self._verdicts[key] = _Check(loss, parts, layouts, graph, probe).run()
+        return self._verdicts[key]
+
+    def has_steady_divisors(self, parts: Sequence[Formula]) -> bool:
+        """Return whether each integer that divides a sum has always been a size, or always the same constant."""
+        divisions = [x for x in parts if isinstance(x, Operation) and x.name in DIVISIONS]
+        pairs = [x.arguments[:2] for x in divisions if x.operands[0].summed()]
+        numbers = [
+            None if isinstance(divisor, Size) else int(divisor)
+            for _, divisor in pairs
+            if isinstance(divisor, Size) or (isinstance(divisor, (int, float)) and divisor % 1 == 0)
+        ]
+        return self._divisors.setdefault(len(numbers), numbers) == numbers
+
+
+def _structure(part: Formula, layouts: Mapping[Term, Sequence[Layout]]) -> Hashable:
+    if not isinstance(part, Term):
+        return type(part), getattr(part, "name", ""), part.has_graph
+    choices = tuple((each.dim, each.source) for each in layouts.get(part, ()))
+    return len(part.shape), part.traced is None, part.has_graph, choices
+
+
+class _Check:
+    def __init__(
+        self,
+        loss: Tensor,
+        parts: Sequence[Formula],
+        layouts: Mapping[Term, Sequence[Layout]],
+        graph: LossGraph,
+        probe: GradientProbe | None,
+    ) -> None:
+        self.loss, self.parts, self.layouts = loss.detach(), parts, layouts
+        self.graph, self.probe = graph, probe
+        self.terms = {part: k for k, part in enumerate(parts) if isinstance(part, Term)}
+        self.verdict = Verdict()
+        self.credited: dict[Term, Tensor] = {}
+
+    def run(self) -> Verdict:
+        verdict, data = self.verdict, self.graph.data
+        hidden = [
+            k for k, part in enumerate(self.parts) if type(part) is Formula and part.node in data
+        ]
+        verdict.leave_out(hidden, Problem.HIDDEN)
+        statistics = [
+            k for k, part in enumerate(self.parts) if type(part) is Formula and part.is_data
+        ]
+        verdict.leave_out(statistics, Problem.COUPLED)
+        self._check_traced()
+        untraced = [term for term in self.terms if term.traced is None and term.has_graph]
+        for term in untraced:
+            if term.node in data:
+                self._choose_layout(term)
+            elif term.is_known:  # the forward pass has taken a penalty's rows for samples
+                self._leave_out([term], Problem.AMBIGUOUS)
+            else:
+                verdict.constants.add(self.terms[term])
+        self._lay_out_counts()
+        self._check_values()
+        return verdict
+
+    def _leave_out(self, terms: Sequence[Term], problem: Problem) -> None:
+        self.verdict.leave_out([self.terms[term] for term in terms], problem)
+        self.credited = {term: ids for term, ids in self.credited.items() if term not in terms}
+
+    def _separates(self, credited: Mapping[Term, Tensor], num_layers: float) -> bool:
+        probed = {term: ids for term, ids in credited.items() if not term.is_stated}
+        return self.probe is None or self.probe.separates(probed, num_layers)
+
+    def _check_traced(self) -> None:
+        for term in self.terms:
+            if term.traced is not None and term.ids is not None:
+                if bool((term.traced < 0).any()):
+                    self._leave_out([term], Problem.COUPLED)
+                elif term.has_graph:
+                    self.credited[term] = term.ids
+        if not self._separates(self.credited, 0):
+            each = [
+                term for term, ids in self.credited.items() if not self._separates({term: ids}, 0)
+            ]
+            self._leave_out(each or list(self.credited), Problem.COUPLED)
+
+    def _choose_layout(self, term: Term) -> None:
+        """Keep the one layout under which the term and those before it separate the samples."""
+        layouts, distinct = self.layouts[term], dict[int, Tensor]()
+        for k, layout in enumerate(layouts):
+            ids = term.ids_for(layout)
+            if not any(_equal(ids, other) for other in distinct.values()):
+                distinct[k] = ids
+        # Other terms may share activations with this one anywhere in the model.
+        depth = math.inf if self.credited else _NUM_LAYERS
+        valid: list[int] = []
+        for is_last_resort in (
+            False,
+            True,
+        ):  # a dimension that is merely a multiple of the batch size
+            group = [
+                k for k in distinct if (layouts[k].source in ("blocks", "cycles")) == is_last_resort
+            ]
+            valid = valid or [
+                k for k in group if self._separates({**self.credited, term: distinct[k]}, depth)
+            ]
+        if len(valid) != 1:
+            has_rows = term.shape[:1] == (self.graph.num_samples,)
+            problem = Problem.COUPLED if has_rows else Problem.UNASSIGNED
+            self._leave_out([term], Problem.AMBIGUOUS if valid else problem)
+        elif term.ids is not None and not _equal(term.ids, distinct[valid[0]]):
+            self._leave_out([term], Problem.AMBIGUOUS)  # the forward pass has assumed other rows
+        else:
+            self.verdict.layouts[self.terms[term]] = valid[0]
+            self.credited[term] = distinct[valid[0]]
+
+    def _lay_out_counts(self) -> None:
+        """Give a count that the model made, as of confident predictions, the layout of the loss that it masks."""
+        layouts = self.verdict.layouts
+        for term, position in self.terms.items():
+            if term.traced is None and not term.has_graph:
+                masked = [ids for other, ids in self.credited.items() if other.shape == term.shape]
+                choices = enumerate(map(term.ids_for, self.layouts[term]))
+                same = [k for k, ids in choices if any(_equal(ids, each) for each in masked)]
+                if same:
+                    layouts[position] = same[0]
+                else:
+                    self._leave_out([term], Problem.COUPLED)
+
+    def _check_values(self) -> None:
+        verdict, parts = self.verdict, self.parts
+        if not self.loss.isfinite().all():
+            return
+        self._leave_out([term for term in self.credited if not _adds_up(term)], Problem.MISMATCH)
+        # In the batch; without what is left out; and at four points that a linear function maps to a parallelogram.
+        leaves: dict[Formula, Tensor] = {}
+        for k, term in enumerate(self.credited):
+            other = 0.3 + 1 / (k + 2)
+            leaves[term] = torch.stack([x * _float(term) for x in (1, 1, 2, 1 + other, 2 + other)])
+        for part in (parts[k] for k in verdict.left_out):
+            leaves[part] = torch.stack([x * _float(part) for x in (1, 0, 1, 1, 1)])
+        values = evaluate(parts, leaves) if self.credited else None
+        if values is None:
+            verdict.fraction = 1.0
+            verdict.problem = verdict.problem or Problem.HIDDEN
+            return
+        whole, kept, *corners = values.tolist()
+        scale = max(abs(each) for each in (whole, *corners))
+        if abs(whole - float(self.loss)) > _tolerance(parts) * scale:
+            self._leave_out(list(self.credited), Problem.MISMATCH)
+            kept = math.nan
+        rest = abs(whole - kept) / ((abs(whole - kept) + abs(kept)) or 1.0)
+        verdict.fraction = rest if math.isfinite(rest) else 1.0
+        verdict.is_linear = abs(whole - corners[0] - corners[1] + corners[2]) <= 1e-5 * scale
+
+
+def _float(part: Formula) -> Tensor:
+    return part.value.to(torch.promote_types(part.value.dtype, torch.float32))
+
+
+def _equal(one: Tensor, other: Tensor) -> bool:
+    return one.shape == other.shape and torch.equal(one.cpu(), other.cpu())
+
+
+def _tolerance(parts: Sequence[Formula]) -> float:
+    dtypes = {each.value.dtype for each in parts if each.value.is_floating_point()}
+    return max([1e-3] + [8 * torch.finfo(dtype).eps for dtype in dtypes])
+
+
+def _adds_up(term: Term) -> bool:
+    """Return whether the samples' sums and masses give the value that the step computed."""
+    if term.sums is None or term.is_weighted:
+        return True
+    total, scale = term.sums.sum(0), term.sums.abs().sum(0)
+    if not term.is_sum:
+        mass = len(term.sums) if term.masses is None else term.masses.sum(0)
+        total, scale = total / mass, scale / mass
+    # Elements of half precision are rounded before they are summed here, and may not be by a fused loss.
+    return not bool(((total - term.value.reshape(total.shape)).abs() > 0.03 * scale + 1e-6).any())

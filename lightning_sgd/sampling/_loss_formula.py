@@ -1,0 +1,303 @@
+"""A loss as a formula of terms, each a sum or mean over the elements of samples.
+
+Evaluating the formula on one sample's part of every term gives the loss that the sample would have alone, with all
+factors and denominators.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.autograd.graph import GradientEdge, Node
+from torch.utils import _pytree as pytree
+
+from lightning_sgd._tensors.devices import upload
+from lightning_sgd.functional.sampling._segments import ratio, segment_sum
+from lightning_sgd.sampling._owners import is_elementwise
+
+DIVISIONS = frozenset({"div", "divide", "true_divide", "truediv", "itruediv"})
+ADDITIONS = frozenset({"add", "iadd", "radd", "sub", "isub", "rsub", "stack", "cat", "setitem"})
+
+
+class Layout(NamedTuple):
+    """The owners of a tensor's slices along one dimension, and where that hypothesis comes from."""
+
+    dim: int
+    ids: Tensor
+    source: int | str
+
+
+@dataclass(eq=False)
+class Formula:
+    """A value that does not belong to one sample. As such, a constant.
+
+    Attributes:
+        value: For the batch, detached.
+        node: Its ``grad_fn``.
+        has_graph: Whether gradients flow through it.
+        is_data: Whether it comes from the batch by operations without gradients, as a histogram does.
+    """
+
+    value: Tensor
+    node: Node | None = None
+    has_graph: bool = False
+    is_data: bool = False
+    order: int = field(default_factory=itertools.count().__next__)
+
+    def summed(self) -> Term | None:
+        """Return a term whose sum over the samples this is proportional to."""
+        return None
+
+    def parts(self) -> list[Formula]:
+        """Return this formula and all that it is computed from, in the order of the step."""
+        found, stack = {self}, [self]
+        while stack:
+            if isinstance(part := stack.pop(), Operation):
+                stack += [each for each in part.operands if each not in found]
+                found.update(part.operands)
+        return sorted(found, key=lambda part: (part is self, part.order))
+
+
+@dataclass(eq=False)
+class Term(Formula):
+    """A sum or mean over elements. It keeps no tensor of their size, except their owners.
+
+    Attributes:
+        shape: Of the elements.
+        is_sum: Whether it has no denominator.
+        traced: Their owners as they were traced, if they were.
+        ids: The owners that they are credited to.
+        sums: Of each sample's elements; not measured for some scores.
+        masses: What each sample adds to the denominator of a mean; ``None`` for ones.
+        marginals: Until ``ids`` are known, sums and masses along each dimension that may be that of the samples.
+        edges: Where the elements are in the graph, each with the dimension of classes that it has besides.
+        reducer: The node whose first input is the elements.
+        is_known: Whether it is a call that the forward pass weights and scores.
+        is_weighted: Whether it has its weights.
+        has_weighted_mass: Whether the forward pass has weighted its denominator too.
+        can_be_weighted: Not if it is a loss function inside a checkpointed segment.
+        has_positions: Whether it is a cross-entropy over tokens or pixels.
+        is_ragged: Whether its samples have different numbers of elements.
+        is_stated: Whether the user has said that there is one element per sample.
+        score: In closed form, or with a graph for ``grad_norm``.
+        classified: The label and the predicted class of each sample.
+    """
+
+    shape: torch.Size = torch.Size()  # noqa: RUF009  # immutable
+    is_sum: bool = False
+    traced: Tensor | None = None
+    ids: Tensor | None = None
+    sums: Tensor | None = None
+    masses: Tensor | None = None
+    marginals: dict[int, tuple[Tensor, Tensor]] = field(default_factory=dict)
+    edges: list[tuple[GradientEdge, int | None]] = field(default_factory=list)
+    reducer: Node | None = None
+    is_known: bool = False
+    is_weighted: bool = False
+    has_weighted_mass: bool = False
+    can_be_weighted: bool = True
+    has_positions: bool = False
+    is_ragged: bool = False
+    is_stated: bool = False
+    score: Tensor | None = None
+    classified: tuple[Tensor, Tensor | None] | None = None
+
+    def summed(self) -> Term | None:
+        """Return this term, if it is a sum."""
+        return self if self.is_sum else None
+
+    def measure(
+        self, elements: Tensor, mass: Tensor | float, num_samples: int, kept: Sequence[int] = ()
+    ) -> None:
+        """Sum the elements and their masses by sample, apart from the dimensions ``kept``."""
+        elements, ids = elements.detach(), self.ids
+        if ids is None:
+            sizes = enumerate(self.shape)
+            dims = [dim for dim, size in sizes if dim == 0 or size % num_samples == 0]
+            self.marginals = {dim: _marginal(elements, mass, [dim]) for dim in dims}
+            return
+        varying = [dim for dim, size in enumerate(ids.shape) if size != 1]
+        shape = (-1, *(self.shape[dim] for dim in kept))
+        self.sums, self.masses = (
+            segment_sum(each.permute(*_order(varying, kept)).reshape(shape), ids, num_samples)
+            for each in _marginal(elements, mass, [*varying, *kept])
+        )
+
+    def lay_out(self, layout: Layout, num_samples: int) -> None:
+        """Credit the elements to samples, once their layout is known."""
+        if not self.marginals:
+            return
+        self.ids = self.ids_for(layout)
+        self.sums, self.masses = (
+            segment_sum(each, layout.ids, num_samples) for each in self.marginals[layout.dim]
+        )
+
+    def ids_for(self, layout: Layout) -> Tensor:
+        """Return the owners of the elements under a layout."""
+        return layout.ids.view([-1 if dim == layout.dim else 1 for dim in range(len(self.shape))])
+
+    def alone(self) -> Tensor:
+        """Return the value for each sample alone."""
+        assert self.sums is not None
+        masses = None if self.is_sum else self.masses
+        values = self.sums if masses is None else ratio(self.sums, masses)
+        return values.reshape(len(values), *self.value.shape)
+
+    def weighted(self, weights: Tensor) -> Tensor:
+        """Return the value for the batch with weighted samples, over the unweighted denominator."""
+        assert self.sums is not None
+        total = torch.tensordot(upload(weights, self.sums.device).to(self.sums), self.sums, 1)
+        masses = None if self.is_sum else self.masses
+        value: Tensor = total if masses is None else total / masses.sum(0)
+        return value.reshape(self.value.shape)
+
+
+@dataclass(eq=False)
+class Size(Formula):
+    """A Python number that counts elements of the term ``counted``, or else the samples."""
+
+    counted: Term | None = None
+
+    def alone(self, num_samples: int) -> Tensor:
+        """Return the value for each sample alone."""
+        masses = None if self.counted is None else self.counted.masses
+        if masses is None or self.counted is None or self.counted.ids is None:
+            return (self.value / num_samples).expand(num_samples)
+        ids = self.counted.ids
+        counts = segment_sum(masses.new_ones(ids.numel()), ids, num_samples)
+        return counts * (self.value / ids.numel())
+
+
+@dataclass(eq=False)
+class Operation(Formula):
+    """A call whose ``arguments``, flattened as ``spec`` says, include formulas."""
+
+    name: str = ""
+    function: Callable[..., Any] = torch.clone
+    arguments: list[Any] = field(default_factory=list)
+    spec: Any = None
+    of_sum: Term | None = None
+
+    def summed(self) -> Term | None:
+        """Return a term that is a sum, unless a count has divided it."""
+        return self.of_sum
+
+    @property
+    def operands(self) -> list[Formula]:
+        """The arguments that are formulas."""
+        return [each for each in self.arguments if isinstance(each, Formula)]
+
+    def apply(self, values: Sequence[Tensor]) -> Tensor:
+        """Call the function on several values of each operand, stacked along a new first dimension."""
+
+        def call(*operands: Tensor) -> Tensor:
+            given = (each.clone() for each in operands)  # the function may work in place
+            flat = [next(given) if isinstance(each, Formula) else each for each in self.arguments]
+            args, kwargs = pytree.tree_unflatten(flat, self.spec)
+            result: Tensor | None = self.function(*args, **kwargs)
+            return args[0] if result is None else result  # `setitem`
+
+        are_scalars = is_elementwise(self.name) and all(each.ndim == 1 for each in values)
+        result = call(*values) if are_scalars else torch.vmap(call)(*values)
+        if self.name in DIVISIONS and len(values) == 2 and values[0].shape == values[1].shape:
+            # A sample whose targets are all ignored has the loss 0.
+            return result.where((values[0] != 0) | (values[1] != 0), 0.0)
+        return result
+
+
+def evaluate(
+    parts: Sequence[Formula],
+    leaves: Mapping[Formula, Tensor],
+    zeros: AbstractSet[Formula] = frozenset(),
+) -> Tensor | None:
+    """Evaluate a formula, the last of ``parts``, for several values of some leaves; ``None`` if it has none of them.
+
+    Args:
+        parts: As :meth:`Formula.parts` returns them.
+        leaves: Their values, stacked along a new first dimension.
+        zeros: Parts that count as 0 where they are added, unless they depend on ``leaves``.
+    """
+    values = dict(leaves)
+    like = next(iter(values.values()), None)
+    for part in parts:
+        if part in values or not isinstance(part, Operation) or like is None:
+            continue
+        if any(each in values for each in part.operands):
+            operands = []
+            for each in part.operands:
+                value = values.get(each)
+                if value is None:
+                    is_zero = each in zeros and part.name in ADDITIONS
+                    value = torch.zeros_like(each.value) if is_zero else each.value
+                    value = value.expand(len(like), *value.shape)
+                is_low = value.is_floating_point() and value.dtype != like.dtype
+                operands.append(upload(value.to(like.dtype) if is_low else value, like.device))
+            values[part] = part.apply(operands)
+    result = values.get(parts[-1])
+    return None if result is None else result.flatten(1).squeeze(1) if result.ndim > 1 else result
+
+
+def losses_alone(
+    parts: Sequence[Formula],
+    terms: Sequence[Term],
+    left_out: AbstractSet[Formula],
+    num_samples: int,
+    sums_positions: bool,
+) -> Tensor | None:
+    """Return each sample's loss as a batch of one would have it, from ``terms``.
+
+    Penalties and the parts ``left_out`` count as 0, and so do products with the latter.
+
+    With ``sums_positions``, a single term is not divided by a number of positions that depends on the sample.
+    """
+    leaves: dict[Formula, Tensor] = {term: term.alone() for term in terms}
+    leaves |= {part: part.alone(num_samples) for part in parts if isinstance(part, Size)}
+    trained = [term for term in terms if term.has_graph]
+    if sums_positions and len(trained) == 1:
+        (term,) = trained
+        has_positions = term.has_positions or term.is_ragged
+        for part, value in leaves.items():
+            if part is term and has_positions and term.sums is not None:
+                leaves[part] = term.sums.reshape(value.shape)
+            elif part is not term and _counts_positions(part, has_positions, num_samples):
+                leaves[part] = torch.ones_like(value)
+    dropped = set(left_out)
+    for part in parts if dropped else ():
+        if isinstance(part, Operation) and not dropped.isdisjoint(part.operands):
+            is_partial = part.name in ADDITIONS and not dropped.issuperset(part.operands)
+            dropped |= set() if is_partial else {part}
+    zeros = dropped | {part for part in parts if part.has_graph}
+    kept = [part for part in parts if part not in dropped]
+    return None if parts[-1] in dropped else evaluate(kept, leaves, zeros)
+
+
+def _counts_positions(part: Formula, has_positions: bool, num_samples: int) -> bool:
+    if isinstance(part, Term):
+        return part.is_ragged or part.shape.numel() > num_samples
+    return has_positions
+
+
+def _order(varying: Sequence[int], kept: Sequence[int]) -> list[int]:
+    remaining = sorted([*varying, *kept])
+    return [remaining.index(dim) for dim in (*varying, *kept)] or [0]
+
+
+def _marginal(elements: Tensor, mass: Tensor | float, dims: Sequence[int]) -> tuple[Tensor, Tensor]:
+    """Sum elements and masses over all other dimensions, into new tensors of at least float32."""
+    others = [dim for dim in range(elements.ndim) if dim not in dims]
+    dtype = torch.float64 if elements.dtype == torch.float64 else torch.float32
+
+    def total(values: Tensor) -> Tensor:
+        summed = values.sum(others, dtype=dtype) if others else values.to(dtype, copy=True)
+        return torch.atleast_1d(summed)  # type: ignore[no-any-return]  # of torch
+
+    sums = total(elements)
+    if isinstance(mass, Tensor):
+        return sums, total(mass.detach().expand(elements.shape))
+    return sums, torch.full_like(sums, mass * elements.numel() / max(1, sums.numel()))

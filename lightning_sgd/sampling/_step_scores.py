@@ -1,0 +1,264 @@
+"""Score and weight the samples of a step, once its loss is known and checked."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+import torch
+from torch import Tensor
+from torch.autograd.graph import GradientEdge
+
+from lightning_sgd.functional.sampling._segments import ratio
+from lightning_sgd.functional.sampling.sample_scores import parameter_gradient_score
+from lightning_sgd.sampling._gradient_probe import GradientProbe
+from lightning_sgd.sampling._loss_checks import LossChecks, Problem, Verdict
+from lightning_sgd.sampling._loss_formula import (
+    ADDITIONS,
+    DIVISIONS,
+    Formula,
+    Operation,
+    Term,
+    evaluate,
+    losses_alone,
+)
+from lightning_sgd.sampling.loss_graph import LossGraph
+from lightning_sgd.sampling.loss_recorder import LOSS_SCORES, LossRecorder, NeedsGraph
+from lightning_sgd.sampling.output_gradients import OutputGradients
+
+
+class StepScores:
+    """What is known about the samples of one step. It keeps no graph.
+
+    Attributes:
+        scores: Of shape (b,), as far as they are known before the backward pass.
+        gradients: Measures the rest.
+        problem: Why the scores or weights are not exact.
+        error: Of the capture itself, in a run that it only observes.
+        fraction: Of the loss that the scores leave out.
+        has_loss: Whether the step has differentiated or returned a loss.
+        token_losses: The loss per token of each sample, if the step trains on a cross-entropy over tokens.
+        classified: Labels and predictions, if it has one class per sample.
+        num_terms: That depend on the samples.
+        reached: Numbers of the loss calls that the loss is computed from.
+        reads_graph: Whether the model's outputs were needed.
+        was_missed: Whether a call that had only been logged is trained on, and so has no score in closed form.
+    """
+
+    def __init__(self, recorder: LossRecorder) -> None:
+        may_overflow = recorder.scaler is not None
+        self.gradients = OutputGradients(recorder.num_samples, recorder.weights, may_overflow)
+        self.scores: Tensor | None = None
+        self.token_losses: Tensor | None = None
+        self.classified: tuple[Tensor, Tensor | None] | None = None
+        self.problem: Problem | None = None
+        self.error: Exception | None = None
+        self.fraction, self.num_terms, self.reached = 0.0, 0, set[int]()
+        self.has_loss = self.reads_graph = self.was_missed = False
+
+    @property
+    def is_scored(self) -> bool:
+        """Whether the samples have scores, or get them in the backward pass."""
+        return self.scores is not None or self.gradients.has_scores
+
+    def report(self, problem: Problem | None) -> None:
+        """Keep the first problem."""
+        self.problem = self.problem or problem
+
+
+class CheckedLoss:
+    """A loss that is about to be differentiated, with its verified terms.
+
+    Args:
+        loss: A scalar; in a trial it may have no graph.
+        recorder: Of its forward pass.
+        checks: Of the run.
+        found: Receives the results. In manual optimization, those of several losses add up.
+    """
+
+    def __init__(
+        self, loss: Tensor, recorder: LossRecorder, checks: LossChecks, found: StepScores
+    ) -> None:
+        self.loss, self.recorder, self.checks, self.found = loss, recorder, checks, found
+        trace, self.num_samples = recorder.trace, recorder.num_samples
+        self.parts = parts = trace.formula(loss).parts()
+        terms = [part for part in parts if isinstance(part, Term)]
+        if loss.grad_fn is None:
+            # Only the graph shows what a loss consists of.
+            if len(terms) != 1 or parts != terms or not terms[0].is_known:
+                raise NeedsGraph
+            self.verdict, self.terms, self.trained = Verdict(), terms, terms
+        else:
+            layouts = trace.layouts(terms)
+            self.verdict = verdict = checks.verdict(
+                loss, parts, layouts, self.num_samples, trace.lookups
+            )
+            excluded = {parts[k] for k in verdict.constants | verdict.left_out}
+            self.terms = [term for term in terms if term not in excluded]
+            self.trained = [term for term in self.terms if term.has_graph]
+            for k, choice in verdict.layouts.items():
+                if isinstance(term := parts[k], Term):
+                    term.lay_out(layouts[term][choice], self.num_samples)
+        if trace.error is not None and self.verdict.problem is Problem.HIDDEN:
+            raise trace.error
+        found.has_loss, found.num_terms = True, found.num_terms + len(self.trained)
+        found.reached |= {k for k, term in enumerate(recorder.calls) if term in terms}
+        classified = (term.classified for term in self.trained if term.classified)
+        found.classified = found.classified or next(classified, recorder.classified)
+        tokens = next((term for term in self.trained if term.has_positions), None)
+        if found.token_losses is None and tokens is not None and tokens.masses is not None:
+            found.token_losses = ratio(tokens.sums, tokens.masses)  # type: ignore[arg-type]  # measured with the masses
+
+    def score_by_loss(self) -> None:
+        """Give each sample the loss that it would have alone."""
+        found, verdict = self.found, self.verdict
+        found.report(verdict.problem)
+        found.fraction = max(found.fraction, verdict.fraction)
+        if self.num_samples > 1 and not self.checks.has_steady_divisors(self.parts):
+            found.problem, found.fraction = Problem.DIVISOR, 1.0
+        if self.trained:
+            left_out = {self.parts[k] for k in verdict.left_out}
+            sums_positions = self.recorder.score != "loss_per_token"
+            self._add(
+                losses_alone(self.parts, self.terms, left_out, self.num_samples, sums_positions)
+            )
+
+    def score_and_weight(self, params: Sequence[Tensor], is_trial: bool) -> None:
+        """Prepare the backward pass of priority sampling."""
+        found, score = self.found, self.recorder.score
+        found.gradients.detach()
+        if score in LOSS_SCORES:
+            self.score_by_loss()
+        if (
+            self.verdict.left_out
+            or not self.trained
+            or not all(x.can_be_weighted for x in self.trained)
+        ):
+            self._by_rows(params, is_trial)
+            return
+        if not self.verdict.is_linear:
+            found.report(Problem.COUPLED)
+        self._weight_terms()
+        known = [term for term in self.trained if term.score is not None]
+        if score == "grad_norm_bound" and (len(self.trained) > 1 or not known):
+            self._score_outputs(is_trial)
+        elif score not in LOSS_SCORES:
+            found.report(Problem.UNSCORED if len(known) < len(self.trained) else None)
+            self._score_calls(known, self._factors(known), params)
+
+    def _add(self, scores: Tensor | None) -> None:
+        found, score = self.found, self.recorder.score
+        if scores is not None:
+            scores = scores.detach().float()
+            combine = torch.add if callable(score) or score in LOSS_SCORES else torch.hypot
+            found.scores = scores if found.scores is None else combine(found.scores, scores)
+
+    def _factors(self, terms: Sequence[Term]) -> list[Tensor] | None:
+        """Return the derivative of a linear loss with respect to each of several terms."""
+        if len(terms) < 2 or callable(self.recorder.score) or any(x.value.ndim for x in terms):
+            return None
+        units = torch.eye(len(terms) + 1, device=terms[0].value.device)
+        values = evaluate(self.parts, dict(zip(terms, units, strict=False)))
+        return None if values is None else list(values[:-1] - values[-1])
+
+    def _score_calls(
+        self, terms: Sequence[Term], factors: Sequence[Tensor] | None, params: Sequence[Tensor]
+    ) -> None:
+        """Combine the scores that loss calls have measured; gradient norms as if they were orthogonal."""
+        scores = [term.score for term in terms if term.score is not None]
+        scores = (
+            scores if factors is None else [a * x for a, x in zip(factors, scores, strict=True)]
+        )
+        if self.recorder.score == "grad_norm" and scores:
+            norms = partial(parameter_gradient_score, params=list(params))
+            scores = [self.recorder.scaled(norms, sum(scores[1:], scores[0]))]
+        for each in scores:
+            self._add(each)
+
+    def _score_outputs(self, is_trial: bool) -> None:
+        """Measure the real gradients at the outputs of the model."""
+        graph, verdict = LossGraph(self.loss, self.num_samples), self.verdict
+        self.found.reads_graph, edges = True, graph.outputs
+        credited = {term: term.ids for term in self.trained if term.ids is not None}
+        can_probe = self.checks.can_probe and self.num_samples > 1
+        has_rows = all(map(graph.has_rows, edges))
+        if can_probe and has_rows and verdict.has_rows is None:
+            verdict.has_rows = GradientProbe(graph).keeps_rows(credited, edges)
+        owners: list[Tensor | None] = [None] * len(edges)
+        if can_probe and not (has_rows and verdict.has_rows):
+            owners = GradientProbe(graph).owners(credited, edges)
+        pairs = zip(edges, owners, strict=True)
+        outputs = [(edge, ids) for edge, ids in pairs if ids is not None or graph.has_rows(edge)]
+        self.found.report(Problem.UNSCORED if len(outputs) < len(edges) else None)
+        self.found.gradients.score(graph, outputs, is_trial)
+
+    def _weight_terms(self) -> None:
+        """Hook the terms that the forward pass has not weighted, and the parameters that scale them."""
+        weights, gradients = self.recorder.weights, self.found.gradients
+        # Weighting the denominator of one term would shift its balance with the others.
+        has_others = len(self.trained) > 1
+        terms = [x for x in self.trained if not x.is_known or (has_others and x.has_weighted_mass)]
+        weighted: dict[Formula, Tensor] = {}
+        if weights is not None:
+            for term in terms:
+                weighted[term] = (value := term.weighted(weights))[None]
+                if term.is_known and term.node is not None:
+                    gradients.scale_output(GradientEdge(term.node, 0), ratio(value, term.value))
+                elif not term.is_weighted:
+                    gradients.weight_term(term)
+                term.is_weighted, term.has_weighted_mass = True, False
+        dependent = set[Formula](terms)
+        for part in self.parts if terms else ():
+            if isinstance(part, Operation) and not dependent.isdisjoint(part.operands):
+                dependent.add(part)
+                learned = [x for x in part.operands if x.has_graph and x not in dependent]
+                if learned and part.name not in ADDITIONS:
+                    self._weight_factor(part, learned[0], weighted)
+
+    def _weight_factor(
+        self, product: Operation, factor: Formula, weighted: dict[Formula, Tensor]
+    ) -> None:
+        """Give a learned factor the gradient that it has beside the weighted term."""
+        operands = product.operands
+        is_product = product.name in ("mul", *DIVISIONS) and len(operands) == 2
+        if (
+            not is_product
+            or product.node is None
+            or operands[0].value.shape != operands[1].value.shape
+        ):
+            self.found.report(Problem.UNWEIGHTED)
+        elif weighted:
+            position = operands.index(factor)
+            other = operands[1 - position]
+            value = evaluate(other.parts(), weighted)
+            assert value is not None
+            self.found.gradients.scale_input(
+                product.node, position, ratio(value.view_as(other.value), other.value)
+            )
+
+    def _by_rows(self, params: Sequence[Tensor], is_trial: bool) -> None:
+        """Weight a loss whose terms are not all known by the rows of the model's outputs."""
+        found, verdict, score = self.found, self.verdict, self.recorder.score
+        calls = {term.node: term for term in self.recorder.calls if term.is_known and term.node}
+        graph = LossGraph(self.loss, self.num_samples, calls.keys())
+        known = [term for node, term in calls.items() if node in graph.reached]
+        found.reached |= {k for k, term in enumerate(self.recorder.calls) if term in known}
+        found.reads_graph = True
+        if verdict.couples is None:
+            verdict.couples = (
+                bool(graph.border) and self.checks.can_probe and graph.couples_samples()
+            )
+        found.report(Problem.COUPLED if verdict.couples else None)
+        # A loss that is hidden is weighted exactly if it separates the rows.
+        found.report(None if verdict.problem is Problem.HIDDEN else verdict.problem)
+        found.report(None if graph.is_complete else verdict.problem or Problem.UNWEIGHTED)
+        found.report(Problem.AMBIGUOUS if graph.has_ambiguous_rows() else None)
+        if score == "grad_norm_bound":
+            outputs = [(edge, None) for edge in graph.outputs if graph.has_rows(edge)]
+            found.gradients.score(graph, outputs, is_trial)
+        if score not in LOSS_SCORES:
+            self._score_calls(known, None, params)
+        elif found.scores is None:
+            for term in known:
+                self._add(term.alone())
+        found.gradients.weight_rows(graph)

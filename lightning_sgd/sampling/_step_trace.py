@@ -1,0 +1,335 @@
+"""Turn the torch calls of a training step into the formula of its loss."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import cache
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+from torch.autograd.graph import GradientEdge, Node
+from torch.nn import Parameter
+from torch.utils import _pytree as pytree
+
+from lightning_sgd._tensors.devices import upload
+from lightning_sgd.sampling._loss_formula import (
+    ADDITIONS,
+    DIVISIONS,
+    Formula,
+    Layout,
+    Operation,
+    Size,
+    Term,
+)
+from lightning_sgd.sampling._owners import (
+    SEVERAL,
+    Layouts,
+    OwnerTracer,
+    TensorTable,
+    constant,
+    dims_of,
+    is_elementwise,
+    sole_owner,
+)
+from lightning_sgd.sampling.loss_graph import is_of_parameters
+
+_SUMS = frozenset({"sum", "mean", "count_nonzero"})
+_PAIRWISE = frozenset({"matmul", "mm", "einsum", "cdist"})
+_WATCHED = _SUMS | _PAIRWISE | {"embedding"}
+_SCALAR_SUMS = ADDITIONS - {"stack", "cat", "setitem"}
+"""Of scalars of different samples, they make a formula; stacking such scalars makes elements instead."""
+_CONVERSIONS = frozenset({"item", "int", "float"})
+_MAX_ELEMENTS = 4096
+"""Of a value of the batch, such as a loss per task or class. Larger ones are activations."""
+_Result = TypeVar("_Result")
+
+
+class StepTrace:
+    """The owners of a step's tensors, and the formulas of its values that span the batch.
+
+    Attributes:
+        lookups: Embeddings of indices that do not come from the batch.
+        error: Why a call could not be noted. Its result is unknown then, which matters only if the loss depends on it.
+    """
+
+    def __init__(self, batch: Any, num_samples: int, layouts: Layouts) -> None:
+        self.num_samples = num_samples
+        self.owners = OwnerTracer(batch, num_samples, layouts)
+        self.formulas: TensorTable[Formula] = TensorTable()
+        self.lookups: set[Node] = set()
+        self.error: Exception | None = None
+        self._data: TensorTable[bool] = TensorTable()  # from the batch, though no graph shows it
+        self._counts: dict[int, Formula] = {}  # that the step has read as Python numbers
+
+    def call(
+        self, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Any:
+        """Call a torch function as it is, and note what it computes."""
+        # This runs for every call of the model, which mostly has no traced operand.
+        name = _name(function)
+        operands = (*args, *kwargs.values()) if kwargs else args
+        for each in operands[:2]:
+            if type(each) is list or type(each) is tuple:
+                operands = (*operands, *each)
+        parents, formulas = self.owners.table.among(operands), self.formulas.among(operands)
+        if not (parents or formulas or name in _WATCHED):
+            return self._note_data(name, operands, function(*args, **kwargs))
+        if name.startswith("new") or torch._C._are_functorch_transforms_active():
+            return function(*args, **kwargs)
+        operation = None
+        if (formulas or name in _SCALAR_SUMS) and all(not each.shape for each in parents):
+            operation = self._guarded(self._begin, name, function, args, kwargs, operands)
+        result = self._note_data(name, operands, function(*args, **kwargs))
+        if operation is not None:
+            self._guarded(self._end, operation, args[0] if name == "setitem" else result)
+        elif not formulas:
+            self._guarded(self._note, name, function, args, kwargs, operands, result)
+        elif parents and is_plain(result) and is_elementwise(name):
+            # A statistic of the batch enters the elements of samples.
+            self.owners.assign(result, constant(SEVERAL))
+            self.formulas.set(result, None)
+        return result
+
+    def formula(self, tensor: Tensor) -> Formula:
+        """Return the formula of a tensor; a constant if nothing is known about it."""
+        known = self.formulas.get(tensor)
+        # Inside a custom autograd function, a value has no graph yet.
+        if known is not None and (known.has_graph or not tensor.requires_grad):
+            return known
+        value, node = tensor.detach().clone(), tensor.grad_fn
+        owner = None if tensor.ndim else sole_owner(self.owners.ids(tensor))
+        if owner is None:
+            return Formula(value, node, tensor.requires_grad, is_data=self._is_data(tensor))
+        term = Term(value, node, tensor.requires_grad)  # of one sample, as in a loop over them
+        self.credit(term, constant(owner))
+        term.is_sum, term.edges = True, edges_of([tensor])
+        term.measure(value, 1.0, self.num_samples)
+        self.formulas.set(tensor, term)
+        return term
+
+    def credit(self, term: Term, traced: Tensor | None) -> None:
+        """Set the owners of a term. Elements without one go by their position, and the check reports them."""
+        term.traced = term.ids = traced
+        if traced is not None and not (traced.is_cpu and traced.numel() and traced.min() >= 0):
+            size = term.shape[0] if term.shape else 1
+            blocks = torch.arange(size, device=traced.device) * self.num_samples // max(1, size)
+            term.ids = traced.where(traced >= 0, blocks.view((size,) + (1,) * (traced.ndim - 1)))
+            term.ids = term.ids if traced.ndim else term.ids[0]
+
+    def add_term(
+        self,
+        result: Tensor,
+        elements: Tensor,
+        traced: Tensor | None,
+        mass: Tensor | float | None,
+        kept: Sequence[int] = (),
+    ) -> Term:
+        """Note that ``result`` is the sum of ``elements``, divided by that of their ``mass`` if they have one."""
+        term = Term(result.detach().clone(), result.grad_fn, result.requires_grad)
+        term.shape, term.is_sum = elements.shape, mass is None
+        self.credit(term, traced)
+        term.measure(elements, 1.0 if mass is None else mass, self.num_samples, kept)
+        self.formulas.set(result, term)
+        return term
+
+    def owners_of_loss(
+        self, operands: Sequence[Any], shape: torch.Size, dim: int | None
+    ) -> Tensor | None:
+        """Return the owners of an unreduced loss, whose function reduces ``dim`` of its operands, if it has one."""
+        if self.formulas.among(operands):  # such as a `pos_weight` that is counted in the batch
+            return constant(SEVERAL)[(None,) * len(shape)]
+        return self.owners.of_loss(operands, shape, dim)
+
+    def is_of_one_sample(self, ids: Tensor | None) -> bool:
+        """Return whether a tensor belongs to one of several samples, so that its sum is no term yet."""
+        owner = sole_owner(ids)
+        return self.num_samples > 1 and owner is not None and owner >= 0
+
+    def layouts(self, terms: Sequence[Term]) -> dict[Term, list[Layout]]:
+        """List how the elements of each term without traced owners may be laid out."""
+        untraced = [term for term in terms if term.traced is None]
+        if not untraced:
+            return {}
+        traced = [term.traced for term in terms] + [each.ids() for each in self.owners.inputs]
+        columns = {
+            k: ids.flatten()
+            for k, ids in enumerate([*traced, *self.owners.ragged])
+            if ids is not None and ids.numel() == max(ids.shape, default=0) > 1
+        }
+        return {term: list(self._layouts(term, columns)) for term in untraced}
+
+    def _layouts(self, term: Term, columns: Mapping[int, Tensor]) -> Iterator[Layout]:
+        num, rows = self.num_samples, self.owners.rows
+        for dim, size in enumerate(term.shape[: 1 if num == 1 else None]):
+            if dim and size % num:
+                continue
+            for source, ids in columns.items():
+                if len(ids) == size:
+                    yield Layout(dim, ids.clamp(min=0), source)
+            if size == num:
+                yield Layout(dim, rows, "rows")
+            elif size % num == 0:
+                yield Layout(dim, rows.repeat_interleave(size // num), "blocks")
+                yield Layout(dim, rows.repeat(size // num), "cycles")
+
+    def _is_data(self, tensor: Tensor) -> bool:
+        """Return whether a tensor comes from the batch. Large ones are not followed, and are taken for activations."""
+        if tensor.numel() > _MAX_ELEMENTS:
+            return not isinstance(tensor, Parameter)
+        return bool(self._data.get(tensor) or self.owners.table.get(tensor))
+
+    def _note_data(self, name: str, operands: Sequence[Any], result: Any) -> Any:
+        """Mark small results without a gradient that depend on the values of activations, and return the result."""
+        for each in result if isinstance(result, tuple) else (result,):
+            if type(each) is not Tensor or each.requires_grad or each.numel() > _MAX_ELEMENTS:
+                continue
+            read = operands[:1] if name == "to" or name.endswith("_as") else operands
+            read = () if name.startswith("new") or name.endswith("_like") else read
+            if any(isinstance(x, Tensor) and (x.grad_fn or self._is_data(x)) for x in read):
+                self._data.set(each, True)
+        return result
+
+    def _guarded(self, function: Callable[..., _Result], *args: Any) -> _Result | None:
+        try:
+            return function(*args)
+        except Exception as error:  # such as a tensor subclass that lacks an operation
+            self.error = error.with_traceback(None)
+            return None
+
+    def _note(
+        self,
+        name: str,
+        function: Callable[..., Any],
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        operands: Sequence[Any],
+        result: Any,
+    ) -> None:
+        if name in _SUMS and args and self._sum(name, args, kwargs, result):
+            return
+        if name in _PAIRWISE and self._compares_with_keys(operands, result):
+            self.owners.assign(result, constant(SEVERAL))
+        elif parents := self.owners.table.among(operands):
+            self.owners.note(name, function, args, kwargs, parents, result)
+        elif name == "embedding" and result.grad_fn is not None:
+            self.lookups.add(result.grad_fn)
+
+    def _compares_with_keys(self, operands: Sequence[Any], result: Tensor) -> bool:
+        """Return whether a product pairs the samples with keys that have no gradient, which no probe can follow."""
+        is_square = is_plain(result) and result.shape == (self.num_samples,) * 2
+        keys = [x for x in operands if isinstance(x, Tensor) and not x.requires_grad]
+        is_data = any(not isinstance(x if x._base is None else x._base, Parameter) for x in keys)
+        return is_square and self.num_samples > 1 and result.requires_grad and is_data
+
+    def _sum(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], result: Any) -> bool:
+        """Note a reduction as a term if it spans the batch."""
+        elements = args[0]
+        if not is_plain(elements) or not elements.ndim or result.numel() > _MAX_ELEMENTS:
+            return False
+        ids, dims = self.owners.ids(elements), dims_of(name, args, kwargs)
+        kept = [dim for dim, size in enumerate(elements.shape) if dim not in dims and size != 1]
+        if kept:
+            is_term = ids is not None and ids.numel() > 1 and all(ids.shape[k] == 1 for k in kept)
+        elif ids is None:
+            is_count = name != "mean" and self._is_data(elements)
+            is_term = not is_of_parameters(elements) if elements.requires_grad else is_count
+        else:
+            is_term = not self.is_of_one_sample(ids)
+        if is_term:
+            values = elements != 0 if name == "count_nonzero" else elements
+            term = self.add_term(result, values, ids, 1.0 if name == "mean" else None, kept)
+            term.edges, term.reducer = edges_of([elements]), result.grad_fn
+            term.is_ragged = self.owners.is_ragged([elements])
+        return is_term
+
+    def _begin(
+        self,
+        name: str,
+        function: Callable[..., Any],
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        operands: Sequence[Any],
+    ) -> Operation | None:
+        """Read the operands of a call that extends a formula, before it may change them in place."""
+        tensors = [each for each in operands if isinstance(each, Tensor)]
+        if not all(is_plain(each) and each.numel() <= _MAX_ELEMENTS for each in tensors):
+            return None
+        owners = {sole_owner(self.owners.ids(each)) for each in tensors} - {None}
+        if len(owners) < 2 and not self.formulas.among(tensors):
+            return None  # the sum still belongs to one sample
+        flat, spec = pytree.tree_flatten((tuple(args), dict(kwargs)))
+        arguments = [self.formula(each) if self._is_value(each) else each for each in flat]
+        base = tensors[0]._base if function.__name__.endswith("_") else None
+        if base is not None and base.numel() <= _MAX_ELEMENTS and not base.requires_grad:
+            # `terms[k] += term` gives the buffer a graph through a view, before it assigns the sum.
+            self.formulas.set(base, Formula(base.clone(), has_graph=True))
+        return Operation(tensors[0], name=name, function=function, arguments=arguments, spec=spec)
+
+    def _end(self, operation: Operation, result: Any) -> None:
+        name, arguments, operands = operation.name, operation.arguments, operation.operands
+        if name in _CONVERSIONS and isinstance(result, (int, float)) and result % 1 == 0:
+            self._counts[int(result)] = operands[0]
+        if not is_plain(result) or result.numel() > _MAX_ELEMENTS:
+            return
+        summed = next(filter(None, (each.summed() for each in operands)), None)
+        if name in DIVISIONS and summed is not None and len(arguments) > 1:
+            arguments[1] = self._divisor(arguments[1], summed)
+            summed = None if isinstance(arguments[1], Formula) else summed
+        value, has_graph = result.detach().clone(), any(each.has_graph for each in operands)
+        formula: Formula
+        if name in ("detach", "data") and has_graph:  # as for a log, which must not keep the graph
+            formula = Formula(value, is_data=True)
+        else:
+            formula = replace(
+                operation, value=value, node=result.grad_fn, has_graph=has_graph, of_sum=summed
+            )
+        self.formulas.set(result, formula)
+        self.owners.assign(result, None)
+
+    def _is_value(self, operand: Any) -> bool:
+        if not isinstance(operand, Tensor):
+            return False
+        return (
+            operand.is_floating_point()
+            or bool(self.formulas.get(operand))
+            or self._is_data(operand)
+        )
+
+    def _divisor(self, number: Any, term: Term) -> Any:
+        """Recognize a Python number that divides a sum as a count, which would differ for a sample alone."""
+        if not isinstance(number, (int, float)) or abs(number - round(number, 0)) > 1e-3:
+            return number
+        num, count, total = self.num_samples, round(number), term.shape.numel()
+        if count in self._counts and not self._counts[count].has_graph:
+            return self._counts[count]
+        if count < 1 or not (
+            count in (num, total, *term.shape[:1]) or count % num == total % count == 0
+        ):
+            return number
+        value = upload(torch.tensor(float(count), device="cpu"), term.value.device)
+        return Size(value, counted=None if count == num and count != total else term)
+
+
+def edges_of(
+    tensors: Sequence[Any], dim: int | None = None
+) -> list[tuple[GradientEdge, int | None]]:
+    """Return where tensors are in the graph, for :attr:`Term.edges`."""
+    trained = [each for each in tensors if getattr(each, "grad_fn", None) is not None]
+    return [(GradientEdge(each.grad_fn, each.output_nr), dim) for each in trained]
+
+
+def is_plain(value: Any) -> bool:
+    """Return whether a value is a real, dense tensor that is not sharded."""
+    is_tensor = isinstance(value, Tensor) and not hasattr(value, "device_mesh")
+    return (
+        is_tensor and value.layout == torch.strided and not (value.is_nested or value.is_complex())
+    )
+
+
+@cache
+def _name(function: Any) -> str:
+    """Return the name of a function or property, without the underscores of operators and in-place forms."""
+    name = getattr(function, "__name__", "")
+    return (getattr(function.__self__, "__name__", "") if name == "__get__" else name).strip("_")

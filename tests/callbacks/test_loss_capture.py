@@ -1,0 +1,381 @@
+"""The capture of per-sample losses, on steps that the generated programs do not contain.
+
+The oracle is the same step on a batch of one sample.
+"""
+
+from __future__ import annotations
+
+import warnings
+
+import pytest
+import torch
+from lightning.pytorch import Callback, LightningModule
+from support.training import trainer
+from torch import nn
+from torch.multiprocessing.reductions import StorageWeakRef
+from torch.nn import functional
+from torch.nn.utils.rnn import pack_padded_sequence, pad_sequence
+from torch.utils.checkpoint import checkpoint
+from torch.utils.data import DataLoader, TensorDataset
+
+from lightning_sgd import HardSampleMonitor, NoEffectWarning, PrioritySampling, priority_mean
+from lightning_sgd.sampling import _loss_checks
+
+# Batch size, length, width and classes are equal, to mislead.
+N, B = 10, 4
+
+
+def samples():
+    generator = torch.Generator().manual_seed(0)
+    x, y = torch.randn(N, B, B, generator=generator), torch.randint(B, (N, B), generator=generator)
+    return TensorDataset(x, y, torch.arange(B) <= torch.arange(N)[:, None] * 3 % B)
+
+
+class Model(LightningModule):
+    def __init__(self, loss, lr=0.0):
+        super().__init__()
+        torch.manual_seed(0)
+        self.net = nn.Sequential(nn.Linear(B, B), nn.Tanh(), nn.Linear(B, B))
+        self.norm, self.loss, self.lr = nn.BatchNorm1d(B), loss, lr
+
+    def training_step(self, batch, batch_idx):
+        return self.loss(self, *batch)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=self.lr)
+
+
+def fit(folder, model, *callbacks, loader=None, **settings):
+    loader = DataLoader(samples(), B) if loader is None else loader
+    trainer(folder, callbacks=list(callbacks), **{"max_epochs": 2, **settings}).fit(model, loader)
+    return model
+
+
+def scores(folder, model, **settings):
+    fit(folder, model, monitor := HardSampleMonitor(save_figure=False), **settings)
+    return monitor.scores
+
+
+@torch.no_grad()
+def alone(loss, collate=None):
+    model = Model(loss)
+    batches = DataLoader(samples(), 1, collate_fn=collate)
+    return torch.stack([model.training_step(batch, 0).reshape(()) for batch in batches])
+
+
+def tokens(m, x, y):
+    return functional.cross_entropy(m.net(x).mT, y, reduction="none")
+
+
+def plain(m, x, y, mask):
+    return functional.cross_entropy(m.net(x[:, 0]), y[:, 0])
+
+
+def packed(m, x, y, mask):
+    lengths = mask.sum(1)
+    x, y = (pack_padded_sequence(each, lengths, True, False).data for each in (x, y))
+    return functional.cross_entropy(m.net(x), y)
+
+
+def by_length(m, x, y, mask):
+    lengths, order = mask.sum(1).sort(descending=True)
+    kept = torch.arange(B) < lengths[:, None]
+    logits = m.net(x[order])
+    return (
+        functional.cross_entropy(logits.mT, y[order], reduction="none") * kept
+    ).sum() / lengths.sum() + logits.square().mean()
+
+
+def in_a_buffer(m, x, y, mask):
+    terms = torch.zeros(2)
+    terms[0] += tokens(m, x, y).mean()
+    terms[1] = functional.l1_loss(m.net(x), x)
+    return (terms * torch.tensor([0.5, 3.0])).sum()
+
+
+def ctc(m, x, y, mask):
+    lengths = mask[:, :2].sum(1)
+    return functional.ctc_loss(
+        m.net(x).log_softmax(2).transpose(0, 1),
+        y[:, :2].clamp(min=1),
+        torch.full([len(x)], B),
+        lengths,
+    )
+
+
+def confident(m, x, y, mask):
+    errors = (m.net(x[:, 0]) - x[:, 1]).square()
+    is_kept = m.net(x[:, 2]) > -0.3
+    return (errors * is_kept).sum() / is_kept.sum().clamp(min=1)
+
+
+def loop(m, x, y, mask):
+    return [functional.cross_entropy(m.net(a)[c], b[c]) for a, b, c in zip(x, y, mask, strict=True)]
+
+
+SEPARABLE = {
+    "ignored": lambda m, x, y, mask: functional.cross_entropy(m.net(x).mT, y.masked_fill(~mask, -100)),
+    "selected": lambda m, x, y, mask: functional.cross_entropy(m.net(x)[mask], y[mask]),
+    "masked": lambda m, x, y, mask: (tokens(m, x, y) * mask).sum() / mask.sum(),
+    "masked by a number": lambda m, x, y, mask: (tokens(m, x, y) * mask).sum() / max(mask.sum().item(), 1),
+    "selected by a length": lambda m, x, y, mask: tokens(m, x, y)[mask].sum() / len(y[mask]),
+    "packed": packed,
+    "stacked loop": lambda *args: torch.stack(loop(*args)).mean(),
+    "summed loop": lambda *args: sum(loop(*args)) / len(args[1]),
+    "time first": lambda m, x, y, mask: functional.cross_entropy(m.net(x.transpose(0, 1)).flatten(0, 1), y.T.flatten()),
+    "sorted, with a term without a target": by_length,
+    "per task": lambda m, x, y, mask: ((m.net(x[:, 0]) - y).square().mean(0) * torch.arange(B)).sum(),
+    "terms in a buffer": in_a_buffer,
+    "connectionist temporal classification": ctc,
+    "weighted L1": lambda m, x, y, mask: functional.l1_loss(m.net(x), x, weight=x.detach().abs()),
+    "a norm without a target": lambda m, x, y, mask: m.net(x[:, 0]).norm(dim=1).mean(),
+    "normalized parameters": lambda m, x, y, mask: plain(m, x * m.norm.weight / m.norm.weight.sum(), y, mask),
+    "confident predictions": confident,
+    "constants of another type": lambda m, x, y, mask: plain(m, x, y, mask) * x.new_tensor(2.0) / torch.ones(()).to(x),
+    "checkpointed": lambda m, x, y, mask: checkpoint(plain, m, x, y, mask, use_reentrant=False),
+    "stated": lambda m, x, y, mask: priority_mean(tokens(m, x.flip(0), y.flip(0)).sum(1)),
+}  # fmt: skip
+NONLINEAR = {
+    "root of the mean": lambda m, x, y, mask: functional.mse_loss(m.net(x), x).sqrt(),
+    "Dice": lambda m, x, y, mask: 1 - (m.net(x).exp() * mask[..., None]).sum() / (mask.sum() + tokens(m, x, y).sum()),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("name", [*SEPARABLE, *NONLINEAR])
+def test_a_score_is_the_loss_of_the_sample_alone(tmp_path, name):
+    loss = (SEPARABLE | NONLINEAR)[name]
+    torch.testing.assert_close(scores(tmp_path, Model(loss)), alone(loss))
+    monitored = fit(tmp_path, Model(loss, 0.3), HardSampleMonitor(save_figure=False))
+    expected = fit(tmp_path, Model(loss, 0.3)).state_dict()
+    torch.testing.assert_close(monitored.state_dict(), expected, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("name", SEPARABLE)
+def test_priority_sampling_weights_and_scores_the_same_samples(tmp_path, name):
+    loss, steps = SEPARABLE[name], []
+
+    class Gradients(Callback):
+        def on_train_batch_start(self, trainer, module, batch, batch_idx):
+            self.batch = batch
+            batch[0].requires_grad_()
+
+        def on_after_backward(self, trainer, module):
+            weights = callback.run._weights
+            if weights is not None:
+                steps.append((self.batch, weights))
+
+    callback = PrioritySampling("loss_per_token", alpha=4.0, half_life=None, save_figure=False)
+    fit(tmp_path, Model(loss), callback, Gradients())
+    torch.testing.assert_close(callback.run.sampler.table.scores, alone(loss))
+    assert max(weights.max() / weights.min() for _, weights in steps) > 1.05
+    for (x, *others), weights in steps:
+        (unweighted,) = torch.autograd.grad(loss(Model(loss), x, *others), x)
+        expected = weights[:, None, None] * unweighted
+        # A denominator that depends on the data may be weighted too.
+        torch.testing.assert_close(x.grad / x.grad.norm(), expected / expected.norm())
+
+
+COLLATES = {
+    "time first": (
+        lambda items: [pad_sequence([item[k] for item in items]) for k in (0, 1)],
+        lambda m, x, y: functional.cross_entropy(m.net(x).flatten(0, 1), y.flatten()),
+    ),
+    "concatenated": (
+        lambda items: [torch.cat([item[k][item[2]] for item in items]) for k in (0, 1)],
+        lambda m, x, y: functional.cross_entropy(m.net(x), y) + m.net(x).square().mean(),
+    ),
+    "lists": (
+        lambda items: [[item[k][item[2]] for item in items] for k in (0, 1)],
+        lambda m, x, y: functional.cross_entropy(m.net(torch.cat(x)), torch.cat(y)),
+    ),
+}
+
+
+@pytest.mark.parametrize(("collate", "loss"), COLLATES.values(), ids=COLLATES)
+def test_the_layout_of_a_batch_comes_from_its_collate_function(tmp_path, collate, loss):
+    found = scores(tmp_path, Model(loss), loader=DataLoader(samples(), B, collate_fn=collate))
+    torch.testing.assert_close(found, alone(loss, collate))
+
+
+class Fused(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, z):
+        ctx.save_for_backward(z)
+        return z.square().sum()
+
+    @staticmethod
+    def backward(ctx, grad):
+        return 2 * grad * ctx.saved_tensors[0]
+
+
+def mixup(m, x, y, mask):
+    z = m.net(x[:, 0] + x[:, 0].roll(1, 0))
+    return functional.cross_entropy(z, y[:, 0]) + functional.cross_entropy(z, y[:, 0].roll(1, 0))
+
+
+def centered(m, x, y, mask):
+    z = m.net(x[:, 0])
+    return functional.cross_entropy(z - z.mean(0), y[:, 0])
+
+
+def load_balance(m, x, y, mask):
+    routes = m.net(x).softmax(2) * mask[..., None]
+    return (routes.argmax(2).flatten().bincount(minlength=B) * routes.mean((0, 1))).sum()
+
+
+def balanced(m, x, y, mask):
+    return functional.binary_cross_entropy_with_logits(
+        m.net(x[:, 0]), mask.float(), pos_weight=1 / mask.float().mean()
+    )
+
+
+DECLINED = {
+    "a histogram of the batch": (load_balance, "not a sum over samples"),
+    "classes balanced in the batch": (balanced, "not a sum over samples"),
+    "MixUp": (mixup, "not a sum over samples"),
+    "centered outputs": (centered, "not a sum over samples"),
+    "standardized targets": (lambda m, x, y, mask: functional.mse_loss(m.net(x), x / x.std()), "not a sum"),
+    "frozen keys": (lambda m, x, y, mask: (m.net(x[:, 0]) @ x[:, 1].T).logsumexp(1).mean(), "not a sum over samples"),
+    "mean activation": (lambda m, x, y, mask: m.net(x[:, 0]).mean(0).square().sum(), "not a sum over samples"),
+    "hardest of the batch": (lambda m, x, y, mask: tokens(m, x, y).flatten().topk(B).values.mean(), "not a sum"),
+    "custom function": (lambda m, x, y, mask: Fused.apply(m.net(x)), "cannot be seen"),
+    "symmetric without a target": (lambda m, x, y, mask: m.net(x).square().mean(), "change the batch size"),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize(("loss", "reason"), DECLINED.values(), ids=DECLINED)
+def test_a_loss_without_a_value_per_sample_is_declined_with_its_reason(tmp_path, loss, reason):
+    with pytest.warns(NoEffectWarning, match=reason):
+        found = scores(tmp_path, Model(loss), loader=DataLoader(samples(), B, drop_last=True))
+    assert found.isnan().all()
+
+
+def test_a_small_term_that_is_left_out_is_reported_with_its_size(tmp_path):
+    def loss(m, x, y, mask):
+        return plain(m, x, y, mask) + 0.01 * Fused.apply(m.net(x))
+
+    model, (x, *others) = Model(loss), samples()[:B]
+    fraction = 1 - plain(model, x, *others) / loss(model, x, *others)
+    with pytest.warns(UserWarning, match=f"leave out {fraction:.1%} of the loss"):
+        torch.testing.assert_close(scores(tmp_path, model), alone(plain))
+
+
+def test_a_count_that_cannot_be_traced_is_reported(tmp_path):
+    def loss(m, x, y, mask):
+        return (tokens(m, x, y) * mask).sum() / sum(mask.flatten().tolist())
+
+    with pytest.warns(NoEffectWarning, match="divided by a Python number"):
+        scores(tmp_path, Model(loss))
+
+
+def test_a_loss_is_checked_again_at_intervals(tmp_path, monkeypatch):
+    def loss(m, x, y, mask):
+        z = m.net(x[:, 0])
+        return functional.cross_entropy(z - z.mean(0) if m.global_step >= 3 else z, y[:, 0])
+
+    monkeypatch.setattr(_loss_checks, "CHECK_EVERY", 5)
+    scores(tmp_path, Model(loss), max_steps=5)
+    with pytest.warns(NoEffectWarning, match="not a sum over samples"):
+        scores(tmp_path, Model(loss), max_steps=6)
+
+
+@pytest.mark.parametrize("target", ["_owners.OwnerTracer.of_loss", "_loss_checks._Check.run"])
+def test_an_error_of_the_capture_is_reported_and_training_continues(tmp_path, monkeypatch, target):
+    monkeypatch.setattr(f"lightning_sgd.sampling.{target}", lambda *_: 1 / 0)
+    with pytest.warns(NoEffectWarning, match="internal error, ZeroDivisionError"):
+        found = scores(tmp_path, model := Model(plain, 0.3))
+    assert found.isnan().all()
+    torch.testing.assert_close(model.state_dict(), fit(tmp_path, Model(plain, 0.3)).state_dict())
+    with pytest.raises(IndexError, match="out of bounds"):
+        scores(tmp_path, Model(lambda m, x, y, mask: plain(m, x, y + B, mask)))
+
+
+def test_a_check_runs_no_hook_and_recomputes_no_checkpoint(tmp_path):
+    def loss(m, x, y, mask):
+        z = checkpoint(lambda h: m.norm(m.net(h)).tanh(), x[:, 0], use_reentrant=False)
+        z.register_hook(calls.append)
+        return (z - y).square().mean() + z.abs().sum(1).mean()
+
+    calls = []
+    model = fit(tmp_path, Model(loss, 0.3), HardSampleMonitor(save_figure=False))
+    assert len(calls) == model.trainer.global_step
+    expected = fit(tmp_path, Model(loss, 0.3)).state_dict()
+    torch.testing.assert_close(model.state_dict(), expected, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("kind", [HardSampleMonitor, PrioritySampling])
+def test_no_activation_outlives_its_use(tmp_path, kind):
+    def loss(m, x, y, mask):
+        def block(h):
+            for _ in range(3):
+                h = m.net(h) * mask[..., None]
+                m.log("size", h.abs().mean())
+                storages.append(StorageWeakRef(h.untyped_storage()))
+            return h + x
+
+        storages = [StorageWeakRef((logged := m.net(x)).untyped_storage())]
+        m.log("square", logged.square().mean())
+        del logged
+        result = functional.cross_entropy(checkpoint(block, x, use_reentrant=False).mT, y)
+        alive.append(sum(not each.expired() for each in storages))
+        return result
+
+    alive = []
+    fit(tmp_path, Model(loss), kind(save_figure=False))
+    assert set(alive) == {0}
+
+
+def test_losses_are_copied_from_memory_that_is_reused(tmp_path):
+    class Replay(torch.autograd.Function):
+        memory = torch.zeros(B)
+
+        @staticmethod
+        def forward(ctx, losses):
+            return Replay.memory[: len(losses)].copy_(losses).detach()
+
+        @staticmethod
+        def backward(ctx, grad):
+            return grad
+
+    def loss(m, x, y, mask):
+        return priority_mean(Replay.apply(tokens(m, x, y).sum(1)))
+
+    torch.testing.assert_close(scores(tmp_path, Model(loss)), alone(SEPARABLE["stated"]))
+
+
+def compiled(function, graphs, fullgraph=True):
+    torch.compiler.reset()
+    backend = torch._dynamo.lookup_backend("aot_eager")
+    return torch.compile(
+        function, backend=lambda *args: graphs.append(args) or backend(*args), fullgraph=fullgraph
+    )
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of torch's compiler
+@pytest.mark.parametrize("kind", [HardSampleMonitor, PrioritySampling])
+def test_a_compiled_model_stays_one_graph(tmp_path, kind):
+    def normalized(x):
+        return model.net(x * x.square().mean(-1, keepdim=True).rsqrt() - x.sum() * 0)
+
+    graphs = []
+    forward = compiled(normalized, graphs)
+    model = Model(lambda m, x, y, mask: functional.cross_entropy(forward(x)[mask], y[mask]))
+    fit(tmp_path, model, kind(save_figure=False), loader=DataLoader(samples(), 5))
+    assert len(graphs) == 1
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of torch's compiler
+def test_a_compiled_loss_names_the_limit(tmp_path):
+    graphs, loader = [], DataLoader(samples(), 5)
+    with pytest.warns(NoEffectWarning, match="compile only the model"):
+        scores(tmp_path, Model(compiled(plain, graphs)), loader=loader)
+    assert len(graphs) == 1
+    with pytest.raises(Exception, match="Compute the loss outside of the compiled model"):
+        fit(tmp_path, Model(compiled(plain, [])), PrioritySampling(), loader=loader)
+    callback = PrioritySampling("loss", half_life=None, save_figure=False)
+    with warnings.catch_warnings():
+        warnings.filterwarnings(
+            "ignore", "The .grad attribute"
+        )  # of torch's compiler, at a graph break
+        fit(tmp_path, Model(compiled(plain, [], fullgraph=False)), callback, loader=loader)
+    torch.testing.assert_close(callback.run.sampler.table.scores, alone(plain))
