@@ -61,7 +61,7 @@ class StepTrace:
         self.lookups: set[Node] = set()
         self.error: Exception | None = None
         self._data: TensorTable[bool] = TensorTable()  # from the batch, though no graph shows it
-        self._counts: dict[int, Formula] = {}  # that the step has read as Python numbers
+        self._counts: dict[float, Formula] = {}  # that the step has read as Python numbers
 
     def call(
         self, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
@@ -269,8 +269,8 @@ class StepTrace:
 
     def _end(self, operation: Operation, result: Any) -> None:
         name, arguments, operands = operation.name, operation.arguments, operation.operands
-        if name in _CONVERSIONS and isinstance(result, (int, float)) and result % 1 == 0:
-            self._counts[int(result)] = operands[0]
+        if name in _CONVERSIONS and isinstance(result, (int, float)) and not operands[0].has_graph:
+            self._counts[result] = operands[0]
         if not is_plain(result) or result.numel() > _MAX_ELEMENTS:
             return
         summed = next(filter(None, (each.summed() for each in operands)), None)
@@ -299,11 +299,13 @@ class StepTrace:
 
     def _divisor(self, number: Any, term: Term) -> Any:
         """Recognize a Python number that divides a sum as a count, which would differ for a sample alone."""
-        if not isinstance(number, (int, float)) or abs(number - round(number, 0)) > 1e-3:
+        if not isinstance(number, (int, float)):
             return number
+        # Either may have an epsilon.
+        read = (formula for value, formula in self._counts.items() if abs(number - value) < 1e-3)
+        if (formula := next(read, None)) is not None or not abs(number - round(number, 0)) < 1e-3:
+            return formula or number
         num, count, total = self.num_samples, round(number), term.shape.numel()
-        if count in self._counts and not self._counts[count].has_graph:
-            return self._counts[count]
         if count < 1 or not (
             count in (num, total, *term.shape[:1]) or count % num == total % count == 0
         ):

@@ -118,6 +118,7 @@ SEPARABLE = {
     "selected": lambda m, x, y, mask: functional.cross_entropy(m.net(x)[mask], y[mask]),
     "masked": lambda m, x, y, mask: (tokens(m, x, y) * mask).sum() / mask.sum(),
     "masked by a number": lambda m, x, y, mask: (tokens(m, x, y) * mask).sum() / max(mask.sum().item(), 1),
+    "weighted by a number": lambda m, x, y, mask: (tokens(m, x, y) * y.exp()).sum() / float(y.exp().sum()),
     "selected by a length": lambda m, x, y, mask: tokens(m, x, y)[mask].sum() / len(y[mask]),
     "packed": packed,
     "stacked loop": lambda *args: torch.stack(loop(*args)).mean(),
