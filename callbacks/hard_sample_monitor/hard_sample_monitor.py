@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import asdict
 from typing import Any, ClassVar
 
@@ -164,10 +163,11 @@ class HardSampleMonitor(Monitor):
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
         """Remove the patches. A checkpoint must not wait for ranks that may be gone."""
-        if trainer.world_size == 1:
-            with suppress(RuntimeError):  # of a device that has failed
+        try:
+            if trainer.world_size == 1:
                 self._exchange(trainer)
-        self._release()
+        finally:  # the device may have failed
+            self._release()
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Remove the patches."""

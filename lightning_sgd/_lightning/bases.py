@@ -6,8 +6,10 @@ its base as a second base.
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Callable
+from functools import wraps
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from lightning.fabric.accelerators.accelerator import Accelerator as FabricAccelerator
@@ -62,9 +64,30 @@ def _needs_trainer(plugin: object) -> str:
     )
 
 
+def _guard_exception_hook(cls: type) -> None:
+    """Log an error in the ``on_exception`` of one of our classes. Raised, it would replace the error of the run."""
+    hook = vars(cls).get("on_exception")
+    if hook is None or not cls.__module__.startswith("lightning_sgd."):
+        return
+
+    @wraps(hook)
+    def guarded(self: object, *args: Any, **kwargs: Any) -> None:
+        try:
+            hook(self, *args, **kwargs)
+        except Exception as error:  # not a warning, which a filter may turn into an error
+            message = "%s could not clean up after the error of the run: %r"
+            logging.getLogger("lightning.pytorch").warning(message, type(self).__name__, error)
+
+    cls.on_exception = guarded  # type: ignore[attr-defined]  # found above
+
+
 @in_both_packages
 class TrainerCallback(Callback):
     """A callback for the Trainer of either package."""
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        _guard_exception_hook(cls)
 
     def on_after_setup(self, **_: object) -> None:
         """Warn that Fabric, the only caller of this hook, calls no other; raise if the user's loop does."""
@@ -104,6 +127,10 @@ class TrainerDDPStrategy(DDPStrategy):
     """``DDPStrategy`` for the Trainer of either package, which the accelerator identifies."""
 
     _precision = None  # Fabric reads it before it sets the accelerator
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        _guard_exception_hook(cls)
 
     if not TYPE_CHECKING:
         # The members that create or test for objects of their own package.
