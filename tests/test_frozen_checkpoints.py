@@ -7,6 +7,8 @@ tested in the conformance suites.
 from __future__ import annotations
 
 import shutil
+from collections import OrderedDict
+from functools import partial
 
 import pytest
 import torch
@@ -84,3 +86,51 @@ def test_a_checkpoint_of_an_earlier_version_resumes(plugin, folder, tmp_path):
     assert_nearly_equal(as_earlier(ours, expected), expected)
     with pytest.raises(AssertionError):  # the comparison can fail
         assert_nearly_equal(content(middle)["state_dict"], expected["state_dict"])
+
+
+def nest_network(part, module):
+    """With ``_orig_mod``, the parameters get the names that ``torch.compile`` gives, without the cost of compiling."""
+    module.net, module.part = torch.nn.Sequential(OrderedDict({part: module.net})), part
+    module.__class__ = type(type(module).__name__, (Renaming, type(module)), {})
+
+
+def resume_renamed(plugin, part, folder, tmp_path):
+    middle = folder / plugin.name / "middle.ckpt"
+    train(plugin, SETTINGS, tmp_path, middle, change=partial(nest_network, part))
+
+
+class Renaming:
+    def on_load_checkpoint(self, checkpoint):
+        weights = checkpoint["state_dict"].items()
+        checkpoint["state_dict"] = {k.replace("net.", f"net.{self.part}."): x for k, x in weights}
+
+
+@pytest.mark.ranks
+@pytest.mark.drill
+@pytest.mark.parametrize("plugin", PLUGINS, ids=lambda plugin: plugin.name)
+@pytest.mark.parametrize("part", ["_orig_mod", "inner"])
+def test_a_checkpoint_resumes_with_renamed_weights(plugin, part, folder, tmp_path):
+    if (part, plugin.name) == ("inner", "RankMonitor"):  # its metric keys contain the names
+        with pytest.warns(UserWarning, match="starts a new history"):
+            resume_renamed(plugin, part, folder, tmp_path)
+        return
+    resume_renamed(plugin, part, folder, tmp_path)
+    ours, expected = (content(place / "end.ckpt") for place in (tmp_path, folder / plugin.name))
+    assert_nearly_equal(*(list(each["state_dict"].values()) for each in (ours, expected)))
+    for key, state in expected.get("callbacks", {}).items():
+        for name in state.keys() & {"parts", "times", "values", "last_values"}:
+            assert_nearly_equal(as_earlier(ours["callbacks"][key][name], state[name]), state[name])
+
+
+def test_weight_rescaling_names_a_layer_that_it_cannot_follow(folder, tmp_path):
+    def rename_copies(module):
+        nest_network("inner", module)
+        module.on_load_checkpoint = lambda checkpoint: checkpoint.update(
+            state_dict=module.state_dict()
+        )
+
+    (plugin,) = (each for each in PLUGINS if each.name == "WeightRescaling")
+    with pytest.warns(UserWarning, match="WeightRescaling discards its state, .* no layer `net.0`"):
+        train(
+            plugin, SETTINGS, tmp_path, folder / plugin.name / "middle.ckpt", change=rename_copies
+        )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
@@ -12,7 +13,12 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lightning_sgd._inputs.arguments import check_arguments
-from lightning_sgd._inputs.validation import expect, expect_switch, warn_outside_intended_use
+from lightning_sgd._inputs.validation import (
+    NoEffectWarning,
+    expect,
+    expect_switch,
+    warn_outside_intended_use,
+)
 from lightning_sgd._tensors.distributed import reduce_sum
 from lightning_sgd._tensors.shards import free_gathered_weights, is_sharded, refuse_flattened_model
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
@@ -301,7 +307,11 @@ class RankMonitor(Monitor):
         known = {matrix.name: matrix for matrix in self._selected}
         if missing := [name for name in self._names if name not in known]:
             # Older checkpoints track the factors of adapters separately.
-            factors = find_weight_matrices(pl_module, include=missing, min_side=1)
+            with warnings.catch_warnings():
+                warnings.simplefilter(
+                    "ignore", NoEffectWarning
+                )  # said below; these are not the user's patterns
+                factors = find_weight_matrices(pl_module, include=missing, min_side=1)
             known |= {matrix.name: matrix for matrix in factors}
         if not known.keys() >= set(self._names):
             warn_outside_intended_use(

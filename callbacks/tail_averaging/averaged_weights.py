@@ -18,12 +18,7 @@ from lightning_sgd.functional.optim.averaging import AverageKind, IterateAverage
 
 
 class AveragedWeights:
-    """The average of some tensors of a module.
-
-    Args:
-        kind: Kind of the average.
-        decay: Of the exponential average.
-    """
+    """The average of some tensors of a module."""
 
     def __init__(self, kind: AverageKind, decay: float) -> None:
         self.kind, self.decay = kind, decay
@@ -54,6 +49,10 @@ class AveragedWeights:
         """Whether this rank holds only a shard of the average."""
         parts = self.state_dict()["parts"]
         return any(is_sharded(value) for part in parts for value in part["values"])
+
+    def _is_finite(self) -> bool:
+        """Tell whether the average has no NaN, and no infinity that the weights did not begin with."""
+        return self._average is None or all(part._is_finite() for part in self._average.parts)
 
     def __contains__(self, tensor: Tensor) -> bool:
         """Return whether the tensor is selected."""
@@ -93,6 +92,8 @@ class AveragedWeights:
         self._tensors = [named[names[0]] for names in self._names]
         self._selected = set(self._tensors)
         if state["parts"]:
+            if self.kind != "ema":  # in a run of unknown length, `anytime` stands in for `tail`
+                self.kind = "anytime" if len(state["parts"]) == 2 else "tail"
             self._average = IterateAverage(self._tensors, self.kind, self.decay)
             self._average.load_state_dict(state)
 

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd.callbacks.tail_averaging._renaming import renamed, renamer
 from lightning_sgd.callbacks.tail_averaging.averaged_weights import read_average
 
 PREFIX = "TailAveraging{"
@@ -64,6 +65,7 @@ def average_of(
     expected = f"one from after step {state['start']}, where the average begins"
     expect(is_begun, "checkpoint", expected, got, remedy)
     found = dict(checkpoint["state_dict"])
+    state = renamed(state, renamer(found, {}))
     values = {**read_average(state), **state["statistics"]}
     if values and found.keys().isdisjoint(values):
         remedy = "Do not rename the entries of `state_dict` when saving."

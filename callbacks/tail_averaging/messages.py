@@ -21,7 +21,7 @@ def describe_average(
     return f"{what}, updated {every}; {used}"
 
 
-def describe_result(weights: AveragedWeights, first_step: int, last_step: int) -> str:
+def describe_result(weights: AveragedWeights, first_step: int, last_step: int, holders: str) -> str:
     """Say what is in the average and how to get it, or why it is useless."""
     if not weights.num_updates:
         return (
@@ -29,13 +29,15 @@ def describe_result(weights: AveragedWeights, first_step: int, last_step: int) -
             "`start` or `every_n_steps` to a smaller number."
         )
     what = f"average of {count_iterates(weights.num_updates)}"
-    if not all(value.isfinite().all() for value in weights.values().values()):
+    if not weights._is_finite():
         return f"{what}, which is not finite: training diverged. Lower the learning rate or check the data."
     if weights.kind == "ema" and (weight := weights.decay ** (weights.num_updates - 1)) > 0.5:
         what += f", {weight:.0%} of it the first one (lower `decay` for a run this short)"
+    if holders:
+        return f"{what}, kept in {holders}. `average_of(path)` reads it from any full checkpoint."
     return (
-        f"{what}; the module holds the last weights. Save inside `in_place(module)`, or use `average_of(path)` on a "
-        "full checkpoint."
+        f"{what}; the module holds the last weights. Set `keep_average=True` to leave the average in it, or use "
+        "`average_of(path)` on a full checkpoint."
     )
 
 

@@ -13,22 +13,17 @@ AVERAGES = {"WeightAveraging", "StochasticWeightAveraging"}
 
 
 def refuse_other_averages(trainer: Trainer, own: Callback, use_for: Sequence[str]) -> None:
-    """Raise if another callback would put weights of its own in place of ours.
-
-    Args:
-        trainer: With all callbacks.
-        own: The callback that asks.
-        use_for: When it puts its average in place.
-
-    Raises:
-        ValueError: Says which callback.
-    """
+    """Raise a ``ValueError`` if another callback would put weights of its own in place of ours."""
     for other in trainer.callbacks:  # type: ignore[attr-defined]  # set by a connector
         if isinstance(other, type(own)) and other is not own:
             both = [entry for entry in use_for if entry in getattr(other, "use_for", ())]
             remedy = "Leave `use_for` empty for all but one: `average_of` reads the others."
             got = Words(f"{both} twice")
             expect(not both, "use_for", "different for each average", got, remedy)
+            is_alone = not getattr(other, "keep_average", False) or not (
+                use_for or getattr(own, "keep_average", False)
+            )
+            expect(is_alone, "keep_average", "on the only average in use", Words("two"), remedy)
         if any(kind.__name__ in AVERAGES for kind in type(other).__mro__):
             got = Words(f"both {type(other).__name__} and {type(own).__name__}")
             remedy = "Remove one of them."

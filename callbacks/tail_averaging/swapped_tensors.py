@@ -26,12 +26,7 @@ class SwappedTensors:
 
     @torch.no_grad()
     def swap_in(self, module: nn.Module, values: Mapping[str, Tensor]) -> None:
-        """Replace the contents of tensors.
-
-        Args:
-            module: Owns the tensors.
-            values: By the names of some of them.
-        """
+        """Replace the contents of the module's tensors of these names."""
         self._module, tensors = module, named_tensors(module)
         self.rebind(tensors)
         for name, value in values.items():

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any, Literal, TypeAlias
 
+import torch
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities import rank_zero_info
@@ -19,19 +21,25 @@ from lightning_sgd._inputs.validation import (
     expect,
     expect_one_of,
     expect_whole,
+    warn_at_user_line,
     warn_no_effect,
     warn_outside_intended_use,
 )
-from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
+from lightning_sgd._lightning.bases import TrainerCallback, TrainerDDPStrategy, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._lightning.loops import before_end_hooks
+from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._run.log import announce
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import HasReplicas, SharesWeights
 from lightning_sgd._run.tail_start import expect_tail_start, is_before_tail, num_steps_before_tail
-from lightning_sgd._tensors.shards import refuse_flattened_model
+from lightning_sgd._tensors.shards import copy_into, refuse_flattened_model
 from lightning_sgd.callbacks._monitoring.worker_results import WorkerResults
+from lightning_sgd.callbacks._training._renamed_keys import RenamedKeys
+from lightning_sgd.callbacks.tail_averaging._own_average import OwnAverage
+from lightning_sgd.callbacks.tail_averaging._renaming import renamed, renamer
 from lightning_sgd.callbacks.tail_averaging.averaged_weights import (
     AveragedWeights,
     average_over_ranks,
@@ -52,6 +60,7 @@ from lightning_sgd.callbacks.tail_averaging.requirements import refuse_other_ave
 from lightning_sgd.callbacks.tail_averaging.swapped_tensors import SwappedTensors
 from lightning_sgd.callbacks.tail_averaging.weights_only import (
     WeightsOnlyCheckpoints,
+    _write_average,
     as_saved,
     check_saves_after_fit,
     gathered,
@@ -74,9 +83,9 @@ class TailAveraging(TrainerCallback):
 
     which removes the noise of training at a constant learning rate. Training is unaffected: the average is swapped in
     only for evaluation, and is swapped out even after an error or signal. After training, the module holds the last
-    weights. If you then load other weights, those are evaluated.
+    weights, or the average with ``keep_average``. If you then load other weights, those are evaluated.
 
-    A full checkpoint's ``state_dict`` holds the unaveraged weights, for resuming; read the average with
+    By default, a full checkpoint's ``state_dict`` holds the unaveraged weights; read the average with
     :func:`average_of`. A weights-only checkpoint saved during ``fit`` holds the weights that validation uses. Until
     averaging starts, the current weights are evaluated. Layers that were frozen in their optimizer's last
     step are not averaged.
@@ -90,7 +99,7 @@ class TailAveraging(TrainerCallback):
 
     Args:
         start: Start of averaging [s], as a step or a fraction of all steps (of all batches under manual
-            optimization).
+            optimization). In a run of unknown length, ``anytime`` stands in for a ``tail`` from 0.25 to 0.5.
         every_n_steps: Optimizer steps between updates of the average.
         kind: ``tail`` is the uniform mean from ``start`` on. ``anytime`` averages the last half to three quarters
             of the steps so far, and does not need the length of the run. ``ema`` is the exponential moving average,
@@ -101,10 +110,13 @@ class TailAveraging(TrainerCallback):
             those of training; ``keep`` takes those of the last step.
         num_batches: Batches for ``recalibrate``, on all ranks together; at most one epoch.
         use_for: Stages that use the averaged weights: ``validate`` (also during ``fit``), ``test``, ``predict``.
+        keep_average: Leave the average in the module when training ends, and write it to the ``state_dict`` of full
+            checkpoints; under this package's strategies, only of those after ``fit``. The callback keeps the last
+            weights, from which a later ``fit`` or a resume continues.
 
     Raises:
         ValueError: If an argument is out of range, FSDP1 flattens the parameters, another callback would evaluate an
-            average of its own, or ``start`` is a fraction of an unknown number of steps.
+            average of its own, or ``start`` is any other fraction of an unknown number of steps.
 
     Example:
         >>> from lightning.pytorch import Trainer
@@ -124,6 +136,7 @@ class TailAveraging(TrainerCallback):
         batch_norm: BatchNormPolicy = "recalibrate",
         num_batches: int = NUM_BATCHES,
         use_for: Sequence[Entry] = ("validate", "test", "predict"),
+        keep_average: bool = False,
     ) -> None:
         expect_tail_start(start, "start")
         expect_whole(every_n_steps, 1, "every_n_steps", "1 includes the weights after every step.")
@@ -145,12 +158,13 @@ class TailAveraging(TrainerCallback):
         self.start, self.every_n_steps = start, every_n_steps
         self.kind: AverageKind = kind
         self.decay, self.batch_norm, self.num_batches = decay, batch_norm, num_batches
-        self.use_for = entries
+        self.use_for, self.keep_average = entries, keep_average
         self._weights = AveragedWeights(kind, decay)
         self._statistics = AverageStatistics()
         self._swapped, self._patches = SwappedTensors(), Patches()
         self._worker_results = WorkerResults()
         self._weights_only = WeightsOnlyCheckpoints()
+        self._own_average, self._renamed_keys = OwnAverage(), RenamedKeys()
         self._is_resumed = False
         self._is_held = False  # inside `in_place`
         self._was_trainable: dict[int, bool] = {}  # by `id`, at the last step of its optimizer
@@ -164,6 +178,7 @@ class TailAveraging(TrainerCallback):
         self._has_diverged = False  # whether ranks have averages of their own
         # Samples of the module's weights when it was last trained or restored; never in a checkpoint.
         self._last_weights: dict[str, Tensor] = {}
+        self._last_iterate: dict[str, Tensor] = {}  # while the module keeps the average
 
     @property
     def state_key(self) -> str:
@@ -226,10 +241,17 @@ class TailAveraging(TrainerCallback):
         expect_supported(trainer, self)
         refuse_other_averages(trainer, self, self.use_for)
         self._restore(self._worker_results.take())
-        if stage != TrainerFn.FITTING:
+        if stage != TrainerFn.FITTING or self.keep_average:
             # New workers may start before the main process has taken the results.
             self._restore(self._worker_results.peek())
         self._is_resumed = False
+        if stage == TrainerFn.FITTING and self._last_iterate:
+            self._take_average_back(pl_module)  # before a strategy or a checkpoint sets any weights
+        self._renamed_keys.attach(trainer)
+
+    def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        """Remove the patches."""
+        self._renamed_keys.detach()
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Reject flattened parameters."""
@@ -246,8 +268,11 @@ class TailAveraging(TrainerCallback):
             )
         self._last_weights = {}
         is_old = self._is_resumed or goes_on
-        first = 0
-        if self.kind != "anytime":
+        # The window of `anytime` begins between a quarter and half of the steps so far.
+        is_open = self.kind == "tail" and 0.25 <= self.start <= 0.5
+        is_open = is_open and not math.isfinite(num_training_steps(trainer))
+        first, self._weights.kind = 0, "anytime" if is_open else self.kind
+        if self._weights.kind != "anytime":
             first = num_steps_before_tail(trainer, self.start, "start")
             if self._counts_batches(pl_module):
                 first = self._first_step if is_old else 0
@@ -262,12 +287,15 @@ class TailAveraging(TrainerCallback):
         self._was_trainable = {}
         if "validate" in self.use_for:
             self._weights_only.attach(trainer, partial(self._values_to_save, trainer, pl_module))
+        if self.use_for or self.keep_average:
+            self._own_average.attach(trainer)
         announce(trainer, "TailAveraging", "start", self._introduction(pl_module))
 
     def on_before_optimizer_step(
         self, trainer: Trainer, pl_module: LightningModule, optimizer: Optimizer
     ) -> None:
         """Note what this optimizer trains: a GAN freezes each network only while the other one steps."""
+        self._own_average.before_step(pl_module)
         for group in optimizer.param_groups:
             self._was_trainable.update((id(p), p.requires_grad) for p in group["params"])
 
@@ -300,14 +328,28 @@ class TailAveraging(TrainerCallback):
                 self._weights.share(trainer)
                 self._has_diverged = False
             self._recalibrate(trainer, pl_module)
+            self._own_average.check(pl_module, is_validation=False)
         first = self._first_step + self.every_n_steps
-        result = describe_result(self._weights, first, trainer.global_step)
+        holders = "the module" if self.keep_average else ""
+        holders += " and its checkpoints" if self._saves_average(trainer) else ""
+        result = describe_result(self._weights, first, trainer.global_step, holders)
         announce(trainer, "TailAveraging", "end", result)
+        if self.keep_average and self._weights.num_updates:
+            # For the remaining hooks, which may export the module. The strategy then completes the last iterate.
+            restore = self._place(trainer, pl_module)
+            self._patches.wrap(trainer.strategy, "on_train_end", lambda end: (restore(), end()))
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Leave the average to the process that started this one, where Lightning forked."""
+        """Leave the average in the module, if asked, and to the process that started this one."""
         self._weights_only.detach()
-        # Only now: a strategy may change the weights after `on_train_end`.
+        self._own_average.detach()
+        # Only now: a strategy may change the weights after `on_train_end`. If there was no step left to train, the
+        # average may be that of other weights.
+        is_kept = self.keep_average and self._weights.is_of(pl_module)
+        if is_kept and not self._has_other_weights(pl_module):
+            swapped = SwappedTensors()
+            swapped.swap_in(pl_module, {**self._weights.values(), **self._statistics.values})
+            self._last_iterate = dict(swapped.own)
         self._note_weights(pl_module)
         # Also without an average, which supersedes that of an earlier run.
         if self._worker_results.is_in_worker:
@@ -346,19 +388,19 @@ class TailAveraging(TrainerCallback):
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
         """Restore the weights, before other callbacks save them."""
-        self._weights_only.detach()
+        for watcher in (self._weights_only, self._own_average, self._renamed_keys):
+            watcher.detach()
         self._end_evaluation()
         is_local = not self._weights.is_sharded  # other ranks may not come
         if trainer.state.fn == TrainerFn.FITTING and not self._last_weights and is_local:
-            with suppress(RuntimeError):  # a failed device must not hide the exception
-                self._note_weights(pl_module)
+            self._note_weights(pl_module)
 
     # Checkpoints.
 
     def on_save_checkpoint(
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
     ) -> None:
-        """Save the weights as they are trained, also in the middle of a validation, beside a complete average."""
+        """Save both the weights as they are trained, also in the middle of a validation, and a complete average."""
         is_export = self._is_held and trainer.state.finished  # inside `in_place`, after `fit`
         if self._swapped.own and not is_export:
             weights = checkpoint["state_dict"]
@@ -366,6 +408,12 @@ class TailAveraging(TrainerCallback):
             weights.update({name: tensor for name, tensor in own.items() if name in weights})
         self._recalibrate(trainer, pl_module)
         state, has_shards = self.state_dict(), self._weights.is_sharded
+        is_training = trainer.state.fn == TrainerFn.FITTING and not self._last_iterate
+        if is_training and self._saves_average(trainer):
+            values = self._values_to_save(trainer, pl_module)
+            state["last_iterate"] = _write_average(checkpoint, values, trainer)
+        elif self._last_iterate and self._has_other_weights(pl_module):
+            del state["last_iterate"]  # a resume continues from what the user has loaded
         if has_shards and not isinstance(trainer.strategy, HasReplicas):
             # ModelParallelStrategy saves the callbacks of rank 0 only.
             state = gathered(state, trainer.is_global_zero)
@@ -379,13 +427,25 @@ class TailAveraging(TrainerCallback):
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
     ) -> None:
         """Take the mean of the averages of all ranks; to evaluate it, also if it was made with other settings."""
-        states = averages_in(checkpoint)
+        rename = renamer(named_tensors(pl_module), self._renamed_keys.of(checkpoint))
+        states = {key: renamed(each, rename) for key, each in averages_in(checkpoint).items()}
         only = next(iter(states.values())) if len(states) == 1 else None
         if trainer.state.fn == TrainerFn.FITTING:
             only = None
-        if (state := states.get(self.state_key, only)) is not None:
-            # Where Lightning looks for the state of this callback after this hook.
-            checkpoint["callbacks"][self.state_key] = state
+            for each in states.values():  # also of a callback with other settings
+                _load(pl_module, each.pop("last_iterate", {}))
+        if (state := states.get(self.state_key, only)) is None:
+            return
+        named = named_tensors(pl_module)
+        if missing := [name for tied in state["names"] for name in tied if name not in named]:
+            checkpoint["callbacks"].pop(self.state_key, None)
+            warn_at_user_line(
+                f"TailAveraging discards the checkpoint's average, because the module has no `{missing[0]}`. To keep "
+                "it, move the entries of `state_dict` to their new keys in the module's `on_load_checkpoint`."
+            )
+            return
+        # Where Lightning looks for the state of this callback after this hook.
+        checkpoint["callbacks"][self.state_key] = state
 
     def state_dict(self) -> dict[str, Any]:
         """Return the average, the statistics that belong to it, and the counts."""
@@ -396,6 +456,7 @@ class TailAveraging(TrainerCallback):
             "start": self._first_step,
             "last_update": self._last_update,
             "has_diverged": self._has_diverged,
+            **({"last_iterate": self._last_iterate} if self._last_iterate else {}),
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -408,12 +469,30 @@ class TailAveraging(TrainerCallback):
         self._last_step = 0  # a training without a checkpoint does not go on from here
         self._has_diverged = state_dict["has_diverged"]
         self._last_weights = state_dict.get("last_weights", {})
+        self._last_iterate = state_dict.get("last_iterate", {})
 
     # Mechanism.
 
     def _restore(self, state: dict[str, Any] | None) -> None:
         if state is not None:
             self.load_state_dict(state)
+
+    def _saves_average(self, trainer: Trainer) -> bool:
+        """Tell whether full checkpoints of a run hold the average; our strategies restore each rank's weights."""
+        return self.keep_average and not is_instance(trainer.strategy, TrainerDDPStrategy)
+
+    def _take_average_back(self, pl_module: LightningModule) -> None:
+        """Put the last iterate in the module if it still holds the average; by value, since it may be a copy."""
+        named = named_tensors(pl_module)
+        rename = renamer(named, {})
+        last, samples = (
+            {rename(name): x for name, x in each.items()}
+            for each in (self._last_iterate, self._last_weights)
+        )
+        self._last_iterate = {}
+        if last.keys() <= named.keys() and has_weights(named, samples):
+            _load(pl_module, last)
+            self._note_weights(pl_module)
 
     def _own_tensors(self, pl_module: LightningModule) -> dict[str, Tensor]:
         return {**named_tensors(pl_module), **self._swapped.own}
@@ -426,11 +505,12 @@ class TailAveraging(TrainerCallback):
             self._last_weights = sample_weights(self._own_tensors(pl_module), names)
 
     def _has_other_weights(self, pl_module: LightningModule) -> bool:
-        return not has_weights(self._own_tensors(pl_module), self._last_weights)
+        own, samples = self._own_tensors(pl_module), self._last_weights
+        return not (samples.keys() <= own.keys() and has_weights(own, samples))
 
     def _counts_batches(self, pl_module: LightningModule) -> bool:
         """Tell whether the share is one of batches, each of which may make any number of steps."""
-        is_share = isinstance(self.start, float) and self.kind != "anytime"
+        is_share = isinstance(self.start, float) and self._weights.kind != "anytime"
         return is_share and not pl_module.automatic_optimization
 
     def _follow_freezing(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -452,6 +532,10 @@ class TailAveraging(TrainerCallback):
             self._reset()  # these weights are of a checkpoint without an average
         if not is_fit and not self._last_weights:
             self._note_weights(pl_module)  # just restored, together with the average
+        if entry not in self.use_for and self._last_iterate and not self._is_held:
+            if not self._has_other_weights(pl_module):
+                self._swapped.swap_in(pl_module, self._last_iterate)
+            return
         if entry not in self.use_for or not self._weights.num_updates:
             return
         if not self._weights.is_of(pl_module):
@@ -466,14 +550,20 @@ class TailAveraging(TrainerCallback):
                 "as they are. To evaluate the average, pass `ckpt_path`."
             )
             return
-        self._put_in_place(trainer, pl_module)
-        placed = sample_weights(named_tensors(pl_module), list(self._swapped.own)[:1])
-        before_end_hooks(trainer, self._patches, partial(self._restore_weights, pl_module, placed))
+        if is_fit:
+            self._own_average.check(pl_module, is_validation=True)
+        before_end_hooks(trainer, self._patches, self._place(trainer, pl_module))
         if not is_fit:
             rank_zero_info(
                 f"TailAveraging: the weights are the average of {count_iterates(self._weights.num_updates)}. Remove "
                 f"'{entry}' from `use_for` to use the last weights."
             )
+
+    def _place(self, trainer: Trainer, pl_module: LightningModule) -> Callable[[], None]:
+        """Put the average in place for the user's hooks, and return the function that ends this."""
+        self._put_in_place(trainer, pl_module)
+        placed = sample_weights(named_tensors(pl_module), list(self._swapped.own)[:1])
+        return partial(self._restore_weights, pl_module, placed)
 
     def _restore_weights(self, pl_module: LightningModule, placed: Mapping[str, Tensor]) -> None:
         if not has_weights(named_tensors(pl_module), placed):
@@ -527,6 +617,13 @@ class TailAveraging(TrainerCallback):
             since = f"in the last {1 - self.start:.0%} of the batches"
         what = describe_average(self._weights, self.every_n_steps, since, self.use_for)
         return f"{what}{self._statistics.describe(pl_module)}."
+
+
+@torch.no_grad()
+def _load(pl_module: LightningModule, values: Mapping[str, Tensor]) -> None:
+    named = named_tensors(pl_module)
+    for name in values.keys() & named.keys():
+        copy_into(named[name], values[name])
 
 
 def _check_saved_weights(trainer: Trainer, state: Mapping[str, Any]) -> None:

@@ -34,10 +34,7 @@ class WeightsOnlyCheckpoints:
         def dump(original: Callable[..., dict[str, Any]], weights_only: bool | None = None) -> Any:
             checkpoint = original(weights_only)
             if weights_only and (values := get_values()):
-                state = checkpoint.get("state_dict", {})
-                values = as_saved(values, state, trainer)
-                if state or trainer.is_global_zero:
-                    _replace(state, values)
+                _write_average(checkpoint, values, trainer)
             return checkpoint
 
         self.detach()
@@ -97,7 +94,15 @@ def warn_unless_average(state: Mapping[str, Any], values: Mapping[str, Tensor]) 
         )
 
 
-def _replace(state: dict[str, Any], values: Mapping[str, Tensor]) -> None:
+def _write_average(
+    checkpoint: dict[str, Any], values: Mapping[str, Tensor], trainer: Trainer
+) -> dict[str, Tensor]:
+    """Replace entries of ``state_dict``, and return what they held; a collective."""
+    state = checkpoint.get("state_dict", {})
+    values = as_saved(values, state, trainer)
+    if not (state or trainer.is_global_zero):
+        return {}
+    replaced = {name: state[name] for name in values if name in state}
     # Copies, because an asynchronous writer may outlast the next update. Tied weights are copied once.
     likes = {value: state[name] for name, value in values.items() if name in state}
     copies = {value: value.to(like, copy=True) for value, like in likes.items()}
@@ -105,5 +110,6 @@ def _replace(state: dict[str, Any], values: Mapping[str, Tensor]) -> None:
     if missing := [name for name, value in values.items() if value not in copies]:
         warn_at_user_line(
             f"The checkpoint's `state_dict` has no entry `{missing[0]}`, so its average is not saved. Keep the "
-            "module's keys, or set `save_weights_only=False`."
+            "module's keys, or read the average from a full checkpoint with `average_of`."
         )
+    return replaced

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
+from itertools import product
 from typing import Any, ClassVar
 
 import torch
@@ -25,8 +26,9 @@ from lightning_sgd._run.log import announce, is_log_due, log_metrics, logger_nam
 from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._tensors.devices import to_host
+from lightning_sgd.callbacks._training._renamed_keys import RenamedKeys
 from lightning_sgd.callbacks.weight_rescaling.find_layers import find_layers
-from lightning_sgd.callbacks.weight_rescaling.normalized_layers import NormalizedLayer
+from lightning_sgd.callbacks.weight_rescaling.normalized_layers import NormalizedLayer, clean
 from lightning_sgd.callbacks.weight_rescaling.requirements import (
     refuse_decay,
     refuse_training,
@@ -166,6 +168,7 @@ class WeightRescaling(TrainerCallback):
         )
         self.patterns, self.log_layers = layers, log_layers
         self._restored: dict[str, Any] | None = None
+        self._renamed_keys = RenamedKeys()
         self._reset()
 
     def _reset(self) -> None:
@@ -191,6 +194,11 @@ class WeightRescaling(TrainerCallback):
         """Discard what an earlier run restored: Lightning restores callbacks after this hook, in a test too."""
         expect_supported(trainer, self)
         self._restored = None
+        self._renamed_keys.attach(trainer)
+
+    def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        """Remove the patch."""
+        self._renamed_keys.detach()
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Reject unsupported configurations."""
@@ -256,8 +264,31 @@ class WeightRescaling(TrainerCallback):
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
-        """Detach from the optimizers."""
+        """Detach from the trainer and the optimizers."""
+        self._renamed_keys.detach()
         self._release()
+
+    def on_load_checkpoint(
+        self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
+    ) -> None:
+        """Follow the layers to their new names, if the module has renamed them."""
+        state = dict(checkpoint["callbacks"].get(self.state_key, {}))
+        pairs = self._renamed_keys.of(checkpoint).items()
+        moved = {clean(old.rpartition(".")[0]): clean(new.rpartition(".")[0]) for old, new in pairs}
+        known = {clean(name) for name, _ in pl_module.named_modules(remove_duplicate=False)}
+        for key in state.keys() & {"layers", "unchecked"}:
+            state[key] = [dict(layer) for layer in state[key]]
+            for layer, part in product(state[key], ("names", "norm_names")):
+                layer[part] = [moved.get(name, name) for name in layer[part]]
+                if missing := set(layer[part]) - known:
+                    del checkpoint["callbacks"][self.state_key]
+                    warn_at_user_line(
+                        f"WeightRescaling discards its state, because the module has no layer "
+                        f"`{min(missing)}` as in the checkpoint."
+                    )
+                    return
+        if state:
+            checkpoint["callbacks"][self.state_key] = state
 
     def state_dict(self) -> dict[str, Any]:
         """Return the layers, their norms, and the counts of steps."""

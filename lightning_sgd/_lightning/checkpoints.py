@@ -15,7 +15,8 @@ from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning.pytorch.trainer.connectors.checkpoint_connector import _CheckpointConnector
 from lightning.pytorch.trainer.states import TrainerFn
 
-from lightning_sgd._lightning.namespaces import copies, is_instance, matching
+from lightning_sgd._lightning.imports import when_imported
+from lightning_sgd._lightning.namespaces import STANDALONE, copies, is_instance, matching
 from lightning_sgd._lightning.patches import Patches, assign, require
 
 CheckpointPath: TypeAlias = _PATH
@@ -39,8 +40,12 @@ def watch_weights_only_checkpoints(
             hook(self.trainer, checkpoint)
         return checkpoint
 
-    for connector in copies(_CheckpointConnector):
-        patches.wrap(connector, "dump_checkpoint", dump)
+    def watch_standalone() -> None:
+        for connector in copies(_CheckpointConnector)[1:]:
+            patches.wrap(connector, "dump_checkpoint", dump)
+
+    patches.wrap(_CheckpointConnector, "dump_checkpoint", dump)
+    when_imported(STANDALONE, watch_standalone)
 
 
 def dump_checkpoint(trainer: Trainer) -> dict[str, Any]:

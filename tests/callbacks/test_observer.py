@@ -265,12 +265,17 @@ def test_tail_averaging_nests_inside_the_swap_of_an_ema(tmp_path, order):
         run = fit(tmp_path, *[ema, *more][::order], max_epochs=3)
         return [*map(torch.detach, run.lightning_module.parameters()), *ema.shadow]
 
-    assert_equal(final(TailAveraging(start=0)), final(), "the weights and their EMA")
+    with pytest.warns(UserWarning, match="a weight average of its own"):
+        averaged = final(TailAveraging(start=0))
+    assert_equal(averaged, final(), "the weights and their EMA")
 
 
 def test_a_swap_that_tail_averaging_would_undo_is_reported(tmp_path):
     class Inside(EMA):
         on_validation_epoch_start = on_validation_epoch_end = EMA.swap
 
-    with pytest.warns(UserWarning, match="A hook replaced the weights"):
+    with (
+        pytest.warns(UserWarning, match="a weight average of its own"),
+        pytest.warns(UserWarning, match="A hook replaced the weights"),
+    ):
         fit(tmp_path, Inside(), TailAveraging(start=0))

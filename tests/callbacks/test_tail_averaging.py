@@ -464,8 +464,8 @@ def test_other_averages_in_place_are_refused(tmp_path, callbacks, message):
 
 
 def test_a_share_of_unknown_length_is_refused(tmp_path):
-    with pytest.raises(ValueError, match=r"Expected `start` to be a step where .* got 0\.5"):
-        fit(tmp_path, TailAveraging(), max_epochs=-1)
+    with pytest.raises(ValueError, match=r"Expected `start` to be a step where .* got 0\.8"):
+        fit(tmp_path, TailAveraging(0.8), max_epochs=-1)
 
 
 @pytest.mark.parametrize(

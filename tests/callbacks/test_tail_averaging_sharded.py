@@ -39,8 +39,8 @@ class Seen(Callback):
         self.validated[trainer.global_step] = flat(pl_module)
 
 
-def train(folder, rank, num_ranks, strategy, resume=None, *, averages=True):
-    module, seen, average = Sharded(), Seen(), TailAveraging(start=START)
+def train(folder, rank, num_ranks, strategy, resume=None, *, averages=True, keep=False):
+    module, seen, average = Sharded(), Seen(), TailAveraging(start=START, keep_average=keep)
     saving = partial(ModelCheckpoint, folder, "{step}", save_top_k=-1, every_n_train_steps=STOP)
     run = trainer(
         folder,
@@ -53,7 +53,7 @@ def train(folder, rank, num_ranks, strategy, resume=None, *, averages=True):
         limit_val_batches=1,
     )
     run.fit(module, loader(rank, num_ranks), loader(0, 1), ckpt_path=resume)
-    found = {"steps": torch.stack(seen.steps), "validated": seen.validated}
+    found = {"steps": torch.stack(seen.steps), "validated": seen.validated, "left": flat(module)}
     if averages:
         with average.in_place(module):
             found["average"] = flat(module)
@@ -65,14 +65,15 @@ def train(folder, rank, num_ranks, strategy, resume=None, *, averages=True):
 
 @TAIL_AVERAGING
 @pytest.mark.parametrize("name", STRATEGIES)
-def test_the_sharded_average_is_the_mean_of_the_iterates_and_resumes(tmp_path, plugin, name):
+@pytest.mark.parametrize("keep", [False, True], ids=["last", "kept"])
+def test_the_sharded_average_is_the_mean_of_the_iterates_and_resumes(tmp_path, plugin, name, keep):
     num_ranks, strategy = STRATEGIES[name]
     checkpoint = tmp_path / "full" / f"step={STOP}.ckpt"
 
     def runs(rank):
         warnings.simplefilter("ignore")  # Lightning's, of the logging interval and the folder
-        full = train(tmp_path / "full", rank, num_ranks, strategy)
-        resumed = train(tmp_path / "resumed", rank, num_ranks, strategy, checkpoint)
+        full = train(tmp_path / "full", rank, num_ranks, strategy, keep=keep)
+        resumed = train(tmp_path / "resumed", rank, num_ranks, strategy, checkpoint, keep=keep)
         return full, resumed, train(tmp_path / "plain", rank, num_ranks, strategy, averages=False)
 
     found = on_ranks(tmp_path, num_ranks, runs)
@@ -82,6 +83,7 @@ def test_the_sharded_average_is_the_mean_of_the_iterates_and_resumes(tmp_path, p
         torch.testing.assert_close(full["average"], steps[START:].mean(dim=0), **EXACT)
         torch.testing.assert_close(full["validated"][10], steps[START:10].mean(dim=0), **EXACT)
         assert torch.equal(resumed["average"], full["average"])
+        assert torch.equal(full["left"], full["average"] if keep else plain["left"])
         assert full["num_bytes"] < 0.6 * full["average"].nbytes
     if checkpoint.is_file():
         saved = torch.cat([x.flatten() for x in average_of(checkpoint).values()])

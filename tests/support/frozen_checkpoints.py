@@ -82,7 +82,7 @@ class SaveLoaded(Save):
         trainer.should_stop = True
 
 
-def train(plugin, settings, folder, resume=None, saver=Save):
+def train(plugin, settings, folder, resume=None, saver=Save, change=None):
     """Train with the plug-in for fourteen steps, or for what is left of them, and write checkpoints to ``folder``.
 
     Args:
@@ -91,6 +91,7 @@ def train(plugin, settings, folder, resume=None, saver=Save):
         folder: Where the checkpoints go.
         resume: The checkpoint to go on from.
         saver: The class of the callback that writes checkpoints.
+        change: Is applied to the module before the run.
     """
 
     def build(name, **more):
@@ -108,6 +109,8 @@ def train(plugin, settings, folder, resume=None, saver=Save):
         callbacks = [build(plugin.name)()]
     if plugin.kind == "strategy" or plugin.name in NEEDS_STRATEGY:
         strategy, num_ranks = build(strategy_name, **FORK)(), 2
+    if change is not None:
+        change(module)
     seed_everything(0, verbose=False)
     with using_clock(stopped_clock):
         try:

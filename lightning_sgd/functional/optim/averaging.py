@@ -14,6 +14,7 @@ last complete window, which ends at a power of two, and that of the iterates sin
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import compress
 from typing import Any, Literal, TypeAlias
 
 import torch
@@ -34,7 +35,8 @@ with it every single model of a long training."""
 class RunningMean:
     """Running mean of models, in float32 or better.
 
-    Memory: one copy of the model, and one more from 65,536 models on.
+    Memory: one copy of the model, and one more from 65,536 models on. An entry that is infinite from the start, as in
+    a mask, stays so.
 
     Args:
         tensors: Parameters of the model; their present values are not included.
@@ -55,6 +57,7 @@ class RunningMean:
             for tensor in tensors
         ]
         self._block: RunningMean | None = None
+        self._has_infinity = _find_infinities(tensors)
 
     @property
     def values(self) -> list[Tensor]:
@@ -83,13 +86,14 @@ class RunningMean:
             return
         share = 1 / self.count if weight is None or self.count == 1 else weight
         # Not a sum, which grows and loses digits; weight one takes the first model over exactly.
-        _lerp_(self._values, tensors, share)
+        _lerp_(self._values, tensors, share, self._has_infinity)
 
     @torch.no_grad()
     def merge(self) -> None:
         """Include a block that is not complete."""
         if self._block is not None and self._block.count:
-            _lerp_(self._values, self._block._values, self._block.count / self.count)
+            share = self._block.count / self.count
+            _lerp_(self._values, self._block._values, share, self._has_infinity)
             self._block.reset()
 
     def reset(self) -> None:
@@ -104,6 +108,7 @@ class RunningMean:
         """Include further parameters, whose values now stand for those in all earlier models."""
         self.merge()
         self._values += [x.detach().to(accumulation_dtype(x.dtype), copy=True) for x in tensors]
+        self._has_infinity += _find_infinities(tensors)
         self._block = None
 
     def carry_over(self, before: Sequence[Tensor], after: Sequence[Tensor]) -> None:
@@ -111,8 +116,14 @@ class RunningMean:
         known = set(before)
         new = [tensor for tensor in after if tensor not in known]
         self.extend(new)
-        means = dict(zip([*before, *new], self._values, strict=True))
-        self._values = [means[tensor] for tensor in after]
+        places = {tensor: place for place, tensor in enumerate([*before, *new])}
+        self._values = [self._values[places[tensor]] for tensor in after]
+        self._has_infinity = [self._has_infinity[places[tensor]] for tensor in after]
+
+    def _is_finite(self) -> bool:
+        """Tell whether the mean is finite, apart from infinities in tensors that had some from the start."""
+        pairs = zip(self.values, self._has_infinity, strict=True)
+        return all((x.eq(x) if has_infinity else x.isfinite()).all() for x, has_infinity in pairs)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the mean and the number of models."""
@@ -199,15 +210,28 @@ def combine(parts: Sequence[tuple[int, Sequence[Tensor]]]) -> list[Tensor]:
     return mean
 
 
+def _find_infinities(tensors: Sequence[Tensor]) -> list[bool]:
+    """Tell which local shards have an infinite entry, with one synchronization."""
+    found = [local_part(tensor.detach()).isinf().any() for tensor in tensors]
+    return torch.stack([each.to(found[0].device) for each in found]).tolist() if found else []
+
+
 @torch.no_grad()
-def _lerp_(means: Sequence[Tensor], tensors: Sequence[Tensor], weight: float) -> None:
+def _lerp_(
+    means: Sequence[Tensor], tensors: Sequence[Tensor], weight: float, has_infinity: Sequence[bool]
+) -> None:
     """Interpolate in place; on local shards, since a foreach operation cannot mix ``DTensor`` with plain tensors."""
-    if means:  # foreach operations reject empty lists
-        for own, wide in converted(list(map(local_part, means)), list(map(local_part, tensors))):
-            torch._foreach_lerp_(own, wide, weight)
+    means, tensors = list(map(local_part, means)), list(map(local_part, tensors))
+    for mean, tensor in compress(zip(means, tensors, strict=True), has_infinity):
+        wide = tensor.to(mean.dtype)  # `lerp` subtracts, which turns equal infinities into NaN
+        mean.copy_(wide if weight == 1 else mean.where(mean == wide, mean.lerp(wide, weight)))
+    if any(is_finite := [not each for each in has_infinity]):  # foreach rejects empty lists
+        finite = (list(compress(each, is_finite)) for each in (means, tensors))
+        for own, wides in converted(*finite):
+            torch._foreach_lerp_(own, wides, weight)
 
 
 def _lerp(means: Sequence[Tensor], tensors: Sequence[Tensor], weight: float) -> list[Tensor]:
     result = [mean.clone() for mean in means]
-    _lerp_(result, tensors, weight)
+    _lerp_(result, tensors, weight, [True] * len(result))  # too rare to be worth a synchronization
     return result

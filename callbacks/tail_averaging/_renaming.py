@@ -1,0 +1,31 @@
+"""Find the tensors of a saved average in a module whose names have changed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
+
+from lightning_sgd.callbacks._monitoring.recorders.recorder import plain_name
+
+
+def renamer(names: Collection[str], moved: Mapping[str, str]) -> Callable[[str], str]:
+    """Return a function from a saved name to one of ``names``, with or without ``torch.compile``; else to itself."""
+    by_plain_name = {plain_name(name): name for name in names}
+
+    def rename(name: str) -> str:
+        name = moved.get(name, name)
+        return name if name in names else by_plain_name.get(plain_name(name), name)
+
+    return rename
+
+
+def renamed(state: Mapping[str, Any], rename: Callable[[str], str]) -> dict[str, Any]:
+    """Return a state of ``TailAveraging`` under other names; no tensor is copied."""
+    by_name = state.keys() & {"statistics", "last_iterate", "last_weights"}
+    norms = (rename(f"{name}.running_mean") for name in state.get("frozen_norms", ()))
+    return {
+        **state,
+        **{key: {rename(name): x for name, x in state[key].items()} for key in by_name},
+        "names": [list(map(rename, tied)) for tied in state["names"]],
+        "frozen_norms": [name.removesuffix(".running_mean") for name in norms],
+    }
