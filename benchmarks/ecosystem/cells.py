@@ -15,6 +15,7 @@ from typing import Any, Literal
 
 import torch
 from lightning.pytorch import LightningModule, Trainer, seed_everything
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import lightning_sgd
 from benchmarks.ecosystem.libraries import BATCH_SIZE, Additions, Library
@@ -53,12 +54,26 @@ class Probe(TrainerCallback):
         torch.save(result, f"rank{trainer.global_rank}.pt")
 
 
+class MeanOfIterates(TrainerCallback):
+    """The reference for ``keep_average``: record the parameters of every step, and load their mean after the last."""
+
+    def __init__(self) -> None:
+        self.iterates: list[torch.Tensor] = []
+
+    def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, *_: Any) -> None:
+        """Record, and load the mean before the last checkpoint is written."""
+        self.iterates.append(parameters_to_vector(pl_module.parameters()).detach())
+        if trainer.global_step == trainer.estimated_stepping_batches:
+            vector_to_parameters(torch.stack(self.iterates).mean(0), pl_module.parameters())
+
+
 @dataclass(frozen=True)
 class Run:
-    """The output of a run, and each rank's result; none if it failed."""
+    """The output of a run, and each rank's result; none if it failed. Where asked, the saved model's predictions."""
 
     output: str
     ranks: list[dict[str, Any]]
+    predictions: torch.Tensor | None
 
 
 def within(key: str, low: float, high: float) -> Callable[[dict[str, float]], bool]:
@@ -73,6 +88,8 @@ class Cell:
     added: Additions
     weights: Literal["equal", "close", "different"] = "different"
     checks: tuple[Callable[[dict[str, float]], bool], ...] = ()
+    ships_like: Additions | None = None
+    """A run whose saved model must predict the same, unlike that of a run without a plug-in."""
 
 
 def _callback(name: str, strategy: str = "auto", **settings: Any) -> Additions:
@@ -109,6 +126,10 @@ CELLS = {
         _callback("HardSampleMonitor"), "equal", (within("hard_samples/scored", 0.9, 1),)
     ),
     "TailAveraging": Cell(_callback("TailAveraging"), "equal", (within("num_averaged", 1, 80),)),
+    "TailAveraging.keep_average": Cell(
+        _callback("TailAveraging", start=0, batch_norm="keep", keep_average=True),
+        ships_like=Additions({f"{__name__}.MeanOfIterates": {}}),
+    ),
     "BatchSizeDoubling": Cell(
         _callback("BatchSizeDoubling", every_n_epochs=4),
         checks=(within("batch_size_doubling/batch_size", BATCH_SIZE, 8 * BATCH_SIZE),),
@@ -124,27 +145,30 @@ CELLS = {
 }
 
 
-def _train(library: Library, added: Additions, folder: Path) -> None:
+def _train(library: Library, added: Additions, folder: Path, ships: bool) -> None:
     os.chdir(folder)
     with Path("output.txt").open("w", encoding="utf-8") as log:
         os.dup2(log.fileno(), 1)
         os.dup2(log.fileno(), 2)
     del sys.argv[1:]  # LightningCLI would read them
     seed_everything(0)
-    library.train(replace(added, callbacks={**added.callbacks, f"{__name__}.Probe": {}}))
+    shipped = library.train(replace(added, callbacks={**added.callbacks, f"{__name__}.Probe": {}}))
+    if ships:
+        torch.save(torch.as_tensor(shipped()).detach(), "predictions.pt")
 
 
-def run(library: Library, added: Additions, folder: Path) -> Run:
+def run(library: Library, added: Additions, folder: Path, ships: bool = False) -> Run:
     """Train in a new folder."""
     folder.mkdir(parents=True)
     context: Any = multiprocessing.get_context(START_METHOD)
-    process = context.Process(target=_train, args=(library, added, folder))
+    process = context.Process(target=_train, args=(library, added, folder, ships))
     process.start()
     process.join(TIMEOUT)
     process.kill()
     files = sorted(folder.glob("rank*.pt")) if process.exitcode == 0 else []
     output = (folder / "output.txt").read_text(encoding="utf-8", errors="replace")
-    return Run(output, [torch.load(file, weights_only=True) for file in files])
+    predictions = torch.load(folder / "predictions.pt") if ships and files else None
+    return Run(output, [torch.load(file, weights_only=True) for file in files], predictions)
 
 
 @cache
@@ -160,7 +184,8 @@ def _equal(first: dict[str, torch.Tensor], second: dict[str, torch.Tensor]) -> b
 def judge(name: str, library: Library, folder: Path) -> str:
     """Return ``GOOD``, or ``rejected:`` or ``failed:`` with the reason."""
     cell = CELLS[name]
-    found = run(library, cell.added, folder / name)
+    found = run(library, cell.added, folder / name, ships=cell.ships_like is not None)
+    name = name.partition(".")[0]
     if not found.ranks:
         if rejection := REJECTION.search(found.output):
             return f"rejected: {rejection[1]}"
@@ -184,5 +209,15 @@ def judge(name: str, library: Library, folder: Path) -> str:
         "no finding": hasattr(lightning_sgd.optimizers, name) or f"{name}: " in found.output,
         "implausible finding": all(check(first["metrics"]) for check in cell.checks),
     }
+    if cell.ships_like is not None:
+        ours = found.predictions
+        expected = run(library, cell.ships_like, folder / "reference", ships=True).predictions
+        last = run(library, Additions(), folder / "last_weights", ships=True).predictions
+        conditions["the saved model is not the average"] = (
+            ours is not None
+            and expected is not None
+            and last is not None
+            and bool((ours - expected).norm() < 1e-3 * (last - expected).norm())
+        )
     problems = [problem for problem, holds in conditions.items() if not holds]
     return f"failed: {', '.join(problems)}" if problems else GOOD

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from pkgutil import resolve_name
-from typing import Any
+from typing import Any, TypeAlias
 
 import lightning.pytorch as L  # noqa: N812 - Lightning's own convention
 import numpy as np
@@ -17,6 +17,9 @@ import torch
 import lightning_sgd
 
 BATCH_SIZE, NUM_EPOCHS = 16, 8
+
+Shipped: TypeAlias = Callable[[], Any]
+"""Saves the trained model in its library's way, loads it without callbacks, and returns predictions."""
 
 
 @dataclass(frozen=True)
@@ -42,14 +45,14 @@ class Additions:
 class Library:
     """A library, the modules to import before forking, and the two lines that its user needs."""
 
-    train: Callable[[Additions], object]
+    train: Callable[[Additions], Shipped]
     modules: tuple[str, ...]
     model: str
     trainer_line: str
     optimizer_line: str
 
 
-def forecasting(added: Additions) -> None:
+def forecasting(added: Additions) -> Shipped:
     """Train a Temporal Fusion Transformer."""
     from pytorch_forecasting import TemporalFusionTransformer, TimeSeriesDataSet
     from pytorch_forecasting.data.examples import generate_ar_data
@@ -72,8 +75,15 @@ def forecasting(added: Additions) -> None:
     trainer = L.Trainer(max_epochs=NUM_EPOCHS, gradient_clip_val=0.1, **added.trainer_arguments())
     trainer.fit(model, train.to_dataloader(True, BATCH_SIZE), val.to_dataloader(False, BATCH_SIZE))
 
+    def shipped() -> Any:
+        file = trainer.checkpoint_callback.best_model_path  # type: ignore[union-attr]  # the default one
+        loaded = TemporalFusionTransformer.load_from_checkpoint(file, weights_only=False)
+        return loaded.predict(val, trainer_kwargs={"accelerator": "cpu"})
 
-def chemprop(added: Additions) -> None:
+    return shipped
+
+
+def chemprop(added: Additions) -> Shipped:
     """Train a message-passing network on molecules."""
     from chemprop import data, models, nn
 
@@ -94,8 +104,15 @@ def chemprop(added: Additions) -> None:
         data.build_dataloader(val, BATCH_SIZE, shuffle=False),
     )
 
+    def shipped() -> Any:
+        models.save_model("model.pt", model)
+        batch = next(iter(data.build_dataloader(val, BATCH_SIZE, shuffle=False)))
+        return models.MPNN.load_from_file("model.pt").eval()(batch.bmg)
 
-def torchgeo(added: Additions) -> None:
+    return shipped
+
+
+def torchgeo(added: Additions) -> Shipped:
     """Train a segmentation network through ``torchgeo fit``."""
     from torchgeo.main import main
 
@@ -112,8 +129,19 @@ def torchgeo(added: Additions) -> None:
     Path("config.json").write_text(json.dumps(config), encoding="utf-8")
     main(["fit", "--config", "config.json"])
 
+    def shipped() -> Any:
+        from torchgeo.trainers import SemanticSegmentationTask
 
-def geometric(added: Additions) -> None:
+        (file,) = Path().rglob("*.ckpt")
+        images = torch.rand(2, 3, 32, 32, generator=torch.Generator().manual_seed(0))
+        return SemanticSegmentationTask.load_from_checkpoint(file, weights_only=False).eval()(
+            images
+        )
+
+    return shipped
+
+
+def geometric(added: Additions) -> Shipped:
     """Train a graph isomorphism network; the library has networks and data modules, and its user writes the module."""
     from torch_geometric.data import Data
     from torch_geometric.data.lightning import LightningDataset
@@ -140,7 +168,14 @@ def geometric(added: Additions) -> None:
         for x in (torch.randn(3 + index % 5, 8) for index in range(192))
     ]
     data = LightningDataset(graphs[:160], graphs[160:], batch_size=BATCH_SIZE)
-    L.Trainer(max_epochs=NUM_EPOCHS, **added.trainer_arguments()).fit(Model(), data)
+    L.Trainer(max_epochs=NUM_EPOCHS, **added.trainer_arguments()).fit(model := Model(), data)
+
+    def shipped() -> Any:
+        torch.save(model.state_dict(), "model.pt")
+        (loaded := Model()).load_state_dict(torch.load("model.pt"))
+        return loaded.eval().network(graphs[0].x, graphs[0].edge_index)
+
+    return shipped
 
 
 def _waves(num_series: int, length: int) -> Any:
@@ -148,7 +183,7 @@ def _waves(num_series: int, length: int) -> Any:
     return (np.sin(np.arange(length) / 3 + np.arange(num_series)[:, None]) + noise).astype("f")
 
 
-def darts(added: Additions) -> None:
+def darts(added: Additions) -> Shipped:
     """Train N-BEATS."""
     from darts import TimeSeries
     from darts.models.forecasting.nbeats import NBEATSModel
@@ -170,8 +205,15 @@ def darts(added: Additions) -> None:
     if added.strategy == "auto":  # forked ranks cannot return predictions
         assert np.isfinite(model.predict(3).values()).all()
 
+    def shipped() -> Any:
+        model.save("model.pt", clean=True)
+        loaded = NBEATSModel.load("model.pt", pl_trainer_kwargs={"accelerator": "cpu"})
+        return loaded.predict(3, series[:174]).values()
 
-def neuralforecast(added: Additions) -> None:
+    return shipped
+
+
+def neuralforecast(added: Additions) -> Shipped:
     """Train N-HiTS; a sample of its data loader is a series, of which the step draws windows."""
     import pandas as pd
     from neuralforecast import NeuralForecast
@@ -194,6 +236,13 @@ def neuralforecast(added: Additions) -> None:
     forecaster.fit(table, val_size=3)
     if added.strategy == "auto":
         assert np.isfinite(forecaster.predict()["NHITS"]).all()
+
+    def shipped() -> Any:
+        forecaster.models[0].hparams.pop("callbacks", None)  # or the loaded model would use them
+        forecaster.save("saved")
+        return NeuralForecast.load("saved").predict()["NHITS"].to_numpy()
+
+    return shipped
 
 
 TRAINER = "`Trainer(callbacks=[...], strategy=...)`"
