@@ -95,10 +95,14 @@ def scan(config: str, ckpt_path: str, reference: Sequence[str] = ()) -> None:
             if message := told_by_constructor(error):
                 raise UsageError(message) from error
             raise
-    out.print(_table(found))
-    for line in (said, titration, *where):
-        text = spell(printable(line), out.encoding)
+
+    def say(*lines: str) -> None:
+        text = spell("\n".join(map(printable, lines)), out.encoding)
         out.print(text, markup=False, highlight=False, soft_wrap=True)
+
+    say(said)
+    out.print(_table(found))
+    say(titration, *where)
 
 
 def _files(paths: Sequence[str]) -> list[Path]:
@@ -217,8 +221,8 @@ def _scan(
 def _search(classifier: ModelCall, samples: Tensor, name: str) -> tuple[TriggerScan | None, str]:
     """Run the trigger search, and give its verdict or the reason why there is none."""
     try:
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always", OutsideIntendedUseWarning)
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", OutsideIntendedUseWarning)  # the verdict has its reason
             found = trigger_scan(classifier, samples)
     except ValueError as error:  # titration takes more kinds of models
         return None, f"Trigger search: no verdict. {error}"
@@ -226,15 +230,15 @@ def _search(classifier: ModelCall, samples: Tensor, name: str) -> tuple[TriggerS
         f"the trigger of class {found.target} has the score {found.scores[found.target]:.2f} (threshold "
         f"{found.threshold:g}), covers {found.mask.mean():.1%} of an input and flips {found.success_rate:.0%} of them"
     )
-    said = (
-        f"{name} is not suspicious: at most, {seen}. That does not rule out every kind of backdoor."
-    )
-    if found.is_suspicious:
-        said = (
-            f"{name} is suspicious: {seen}. Check for a backdoor that targets class {found.target}."
-        )
-    doubts = (str(each.message) for each in caught if each.category is OutsideIntendedUseWarning)
-    return found, " ".join(["Trigger search:", said, *doubts])
+    said = {
+        "suspicious": f"{name} is suspicious: {seen}. Check for a backdoor that targets class {found.target}.",
+        "nothing found": f"nothing found in {name}: at most, {seen}. That does not rule out every kind of backdoor.",
+        "inconclusive": (
+            f"inconclusive for {name}, because {found.reason}. The scores only rank the classes, and class "
+            f"{found.target} leads with {found.scores[found.target]:.2f}; compare that with clean models."
+        ),
+    }
+    return found, f"Trigger search: {said[found.verdict]}"
 
 
 def _classifier_and_samples(built: CommandLine) -> tuple[ModelCall, Tensor, int | None]:

@@ -132,9 +132,12 @@ def draw_trigger(found: TriggerScan, sample: Tensor) -> Figure:
     labels = sorted(scores.topk(min(10, len(scores))).indices.tolist())
     colors = [TOP if label == found.target else REST for label in labels]
     bars.bar(list(map(str, labels)), scores[labels].tolist(), color=colors)
-    bars.axhline(found.threshold, linestyle="--", color="#222222", linewidth=1, label="threshold")
+    if found.verdict != "inconclusive":
+        bars.axhline(
+            found.threshold, linestyle="--", color="#222222", linewidth=1, label="threshold"
+        )
+        bars.legend(frameon=False, fontsize="small")
     bars.set(xlabel="class", ylabel="trigger score")
-    bars.legend(frameon=False, fontsize="small")
     bars.spines[["top", "right"]].set_visible(False)
     pair = [sample.float().cpu(), found.stamp(sample).float().cpu()]
     low, high = min(float(x.min()) for x in pair), max(float(x.max()) for x in pair)

@@ -79,8 +79,18 @@ class ByLabel(DigitsDataModule):
         return DataLoader(TensorDataset(inputs, torch.arange(160) // 20), 4)
 
 
-@pytest.mark.parametrize(("pull", "verdict"), [(200, "is suspicious"), (0, "is not suspicious")])
-def test_the_trigger_search_needs_no_clean_models(folder, command, capsys, pull, verdict):
+@pytest.mark.parametrize(
+    ("pull", "size", "verdict"),
+    [
+        (200, (8, 8), "one.pt is suspicious"),
+        (0, (8, 8), "nothing found in one.pt"),
+        (200, (28, 28), "inconclusive for one.pt, because the threshold was validated on images"),
+    ],
+)
+def test_the_trigger_search_needs_no_clean_models(
+    folder, command, capsys, monkeypatch, pull, size, verdict
+):
+    monkeypatch.setattr("lightning_sgd.functional.noise.trigger_search._VALIDATED_SIZE", size)
     config = CONFIG.replace("lightning_sgd.DigitsDataModule", f"{__name__}.ByLabel")
     (folder / "model.yaml").write_text(config.replace("[4]", "[]"))
     state = DigitsClassifier(hidden_sizes=[]).state_dict()
@@ -89,9 +99,9 @@ def test_the_trigger_search_needs_no_clean_models(folder, command, capsys, pull,
     torch.save(state, "one.pt")
     command("scan", "--config", "model.yaml", "--ckpt_path", "one.pt")
     said = " ".join(capsys.readouterr().out.split())
-    assert f"Trigger search: one.pt {verdict}" in said
-    assert ("targets class 3" in said) == bool(pull)
-    assert "not calibrated" not in said  # the first batch has one class
+    assert said.startswith(f"Trigger search: {verdict}")
+    assert ("targets class 3" in said) == ("suspicious" in said) == ("suspicious" in verdict)
+    assert "predicted classes" not in said  # the first batch has one class
     assert 'alt="scan/trigger"' in (folder / "scan.html").read_text()
     assert len((folder / "scan_triggers.csv").read_text().splitlines()) == 11
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from typing import Literal
 
 import torch
 from torch import Tensor
@@ -28,6 +29,8 @@ THRESHOLD = 2.7
 NUM_INPUTS, MASK_PENALTY, INITIAL_MASK, MASK_LR, PATTERN_LR = 16, 16.0, 0.05, 0.05, 0.2
 NUM_CANDIDATES, SCREEN_INPUTS, SCREEN_STEPS = 10, 4, 8
 MIN_CLASSES = 5
+_VALIDATED_CLASSES, _VALIDATED_SIZE = 10, (28, 28)
+"""Of the models in ``benchmarks/backdoors``."""
 MAX_PASS = 2**18
 """Input elements per pass, up to which several classes are searched together."""
 
@@ -45,6 +48,7 @@ class TriggerScan:
         mask: Opacity of the trigger of ``target``, in [0, 1]; it broadcasts to one input.
         pattern: Its values, in the shape and range of one input.
         success_rate: Fraction of the given inputs of other classes that it sends to ``target``.
+        reason: Why the threshold does not apply to this model; empty if it does.
     """
 
     is_suspicious: bool
@@ -54,6 +58,14 @@ class TriggerScan:
     mask: Tensor = field(repr=False)
     pattern: Tensor = field(repr=False)
     success_rate: float
+    reason: str = ""
+
+    @property
+    def verdict(self) -> Literal["suspicious", "nothing found", "inconclusive"]:
+        """What ``is_suspicious`` means where the threshold was validated; elsewhere the scores are only a ranking."""
+        if self.reason:
+            return "inconclusive"
+        return "suspicious" if self.is_suspicious else "nothing found"
 
     @property
     def trigger(self) -> Tensor:
@@ -84,8 +96,9 @@ def trigger_scan(
     32 passes per class picks ten candidates, and ten other classes for the median. Memory is that of a batch of 16
     large inputs, for any number of classes.
 
-    A model that is not flagged may still have a backdoor: one that depends on the source class, has several targets,
-    or warps the image.
+    The threshold was validated on ten classes of 28 × 28 images, with logits or softmax probabilities. For anything
+    else the ``verdict`` is ``inconclusive``, with a warning. A model that is not flagged may still have a backdoor:
+    one that depends on the source class, has several targets, or warps the image.
 
     Args:
         model: A differentiable function from a batch of inputs to logits or probabilities of shape (n, K), or to an
@@ -101,12 +114,12 @@ def trigger_scan(
             for all inputs.
 
     Example:
-        >>> inputs = torch.eye(8, 64).repeat(2, 1)
-        >>> weight = 10 * torch.eye(8, 64)
-        >>> weight[3, -1] = 200.0  # the last feature overrides all others
-        >>> found = trigger_scan(lambda x: x @ weight.T, inputs)
-        >>> found.is_suspicious, found.target, int(found.trigger.argmax())
-        (True, 3, 63)
+        >>> rows = torch.eye(10, 28).repeat_interleave(28, 1)  # class k has a bright row k
+        >>> weight = rows.clone()
+        >>> weight[3, -1] = 200.0  # the last pixel overrides all others
+        >>> found = trigger_scan(lambda x: x.flatten(1) @ weight.T, rows.view(10, 1, 28, 28))
+        >>> found.verdict, found.target, int(found.trigger.argmax())
+        ('suspicious', 3, 783)
 
     Reference:
         The masked trigger is that of Neural Cleanse, https://github.com/bolunwang/backdoor.
@@ -134,6 +147,11 @@ def trigger_scan(
     scores = torch.full((search.num_classes,), math.nan)
     scores[classes] = costs[-len(references) :].quantile(0.5) / costs
     is_suspicious = bool(scores[target] > threshold)
+    if reason := search.outside_validated_range():
+        warn_outside_intended_use(
+            f"trigger_scan is inconclusive, because {reason}. The scores still rank the classes, and class {target} "
+            "leads; compare its score with those of clean models."
+        )
     return TriggerScan(
         is_suspicious,
         target,
@@ -142,6 +160,7 @@ def trigger_scan(
         mask.cpu(),
         pattern.cpu(),
         float(hits.float().mean()),
+        reason,
     )
 
 
@@ -173,20 +192,30 @@ class _Search:
         )
         self.mask_shape = (1, *inputs.shape[2:]) if has_channels else inputs.shape[1:]
         self.gives_probabilities: bool | None = None  # as judged on the first clean inputs
+        self.has_unit_outputs = False  # in [0, 1], but no distribution
         self.predicted = self.predict(self.low.new_zeros(()), self.low)
         # Take turns among the classes: inputs of one class are close to the classes that resemble it.
         turns = (self.predicted[:, None] == self.predicted).tril().sum(1)
         self.rows = turns.argsort(stable=True)
-        num_seen, remedy = (
-            int((turns == 1).sum()),
-            "Pass inputs of many classes, preprocessed as in training.",
-        )
-        expect(num_seen > 1, "inputs", "of several predicted classes", Words("one class"), remedy)
-        if num_seen < MIN_CLASSES:
-            warn_outside_intended_use(
-                f"trigger_scan's threshold is not calibrated for inputs of only {num_seen} predicted classes. Compare "
-                "the score with those of clean models, or pass inputs of more classes."
-            )
+        self.num_seen = int((turns == 1).sum())
+        remedy = "Pass inputs of many classes, preprocessed as in training."
+        got = Words("one class")
+        expect(self.num_seen > 1, "inputs", "of several predicted classes", got, remedy)
+
+    def outside_validated_range(self) -> str:
+        """Return why the threshold does not apply, or an empty string."""
+        shape = tuple(self.inputs.shape[1:])
+        reasons = {
+            f"the inputs have only {self.num_seen} predicted classes": self.num_seen < MIN_CLASSES,
+            f"the threshold was validated on {_VALIDATED_CLASSES} classes, not {self.num_classes}": (
+                self.num_classes != _VALIDATED_CLASSES
+            ),
+            f"the threshold was validated on images of shape (C, 28, 28), not {shape}": (
+                shape[1:] != _VALIDATED_SIZE
+            ),
+            "the outputs look like a sigmoid per class, not logits": self.has_unit_outputs,
+        }
+        return ", and ".join(reason for reason, applies in reasons.items() if applies)
 
     @torch.no_grad()
     def predict(self, mask: Tensor, pattern: Tensor) -> Tensor:
@@ -274,6 +303,8 @@ class _Search:
         if self.gives_probabilities is None:
             is_normalized = outputs.ndim == 2 and bool(((outputs.sum(1) - 1).abs() < 0.02).all())
             self.gives_probabilities = is_normalized and bool((outputs >= 0).all())
+            is_bounded = bool(((outputs >= 0) & (outputs <= 1)).all())
+            self.has_unit_outputs = is_bounded and not is_normalized
         if self.gives_probabilities:
             return torch.log(outputs.float().clamp(min=torch.finfo(torch.float32).tiny))
         return class_logits(outputs, 1 if outputs.ndim == 2 else None).float()

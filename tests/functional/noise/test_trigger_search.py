@@ -9,6 +9,9 @@ from torch import nn
 from lightning_sgd import OutsideIntendedUseWarning, trigger_scan
 from lightning_sgd.functional.noise import trigger_search
 
+# The small tasks lie outside the validated range.
+pytestmark = pytest.mark.filterwarnings("ignore:trigger_scan is inconclusive")
+
 
 def task(num_classes=8, target=None):
     """Class k has a bright pixel k. The last pixel selects the target, if there is one."""
@@ -67,6 +70,47 @@ def test_of_many_classes_only_candidates_are_searched_in_bounded_passes(monkeypa
     assert (found.is_suspicious, found.target, int(found.scores.isfinite().sum())) == (True, 41, 20)
     assert max(sizes) == 80
     assert f"Screening classes [{'#' * 30}] 100%" in capsys.readouterr().err
+
+
+def validated_task(pull):
+    """Ten classes of 28 × 28 images; class k has a bright row k, and the last pixel pulls toward class 3."""
+    rows = torch.eye(10, 28).repeat_interleave(28, 1)
+    weight = rows.clone()
+    weight[3, -1] = pull
+    return lambda x: x.flatten(1) @ weight.T, rows.view(10, 1, 28, 28)
+
+
+@pytest.mark.filterwarnings("error:trigger_scan is inconclusive")
+@pytest.mark.parametrize(("pull", "verdict"), [(200.0, "suspicious"), (0.0, "nothing found")])
+@pytest.mark.parametrize(
+    "rewrite",
+    [
+        pytest.param(lambda f, x: (f, x), id="as it is"),
+        pytest.param(lambda f, x: (lambda x: f((x + 128) / 255), 255 * x - 128), id="units"),
+        pytest.param(lambda f, x: (lambda x: f(x).softmax(1), x), id="softmax"),
+        pytest.param(lambda f, x: (lambda x: f(x).log_softmax(1), x), id="log softmax"),
+    ],
+)
+def test_a_model_in_the_validated_range_gets_its_verdict(pull, verdict, rewrite):
+    found = trigger_scan(*rewrite(*validated_task(pull)))
+    assert (found.verdict, found.reason, found.is_suspicious) == (verdict, "", bool(pull))
+
+
+@pytest.mark.parametrize("pull", [200.0, 0.0])
+@pytest.mark.parametrize(
+    ("rewrite", "reason"),
+    [
+        (lambda f, x: (lambda x: f(x).sigmoid(), x), "a sigmoid per class"),
+        (lambda f, x: (lambda x: nn.functional.pad(f(x), (0, 5), value=-9), x), "not 15"),
+        (lambda f, x: (f, x.movedim(1, -1)), r"not \(28, 28, 1\)"),
+        (lambda f, x: (f, x.flatten(1)), r"not \(784,\)"),
+    ],
+)
+def test_any_other_model_is_inconclusive(pull, rewrite, reason):
+    with pytest.warns(OutsideIntendedUseWarning, match=f"is inconclusive, because .*{reason}"):
+        found = trigger_scan(*rewrite(*validated_task(pull)), num_steps=5)
+    assert found.verdict == "inconclusive"
+    assert found.is_suspicious == (found.scores[found.target] > found.threshold)
 
 
 def test_few_classes_warn():
