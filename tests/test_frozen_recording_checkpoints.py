@@ -88,11 +88,10 @@ each_case = pytest.mark.parametrize(
 
 class Save(Callback):
     def __init__(self, folder):
-        self.folder = folder
+        self.folder, self.due = folder, {SAVED_AT: "middle.ckpt", STEPS: "end.ckpt"}
 
     def on_train_batch_end(self, trainer, *_):
-        name = {SAVED_AT: "middle.ckpt", STEPS: "end.ckpt"}.get(trainer.global_step)
-        if name and not (self.folder / name).exists():  # once, since later batches may accumulate
+        if name := self.due.pop(trainer.global_step, None):  # once: later batches may accumulate
             trainer.save_checkpoint(self.folder / name)
 
 

@@ -64,14 +64,12 @@ class Save(Callback):
     """
 
     def __init__(self, folder):
-        self.folder = folder
+        self.folder, self.due = folder, {INTERRUPTED_AT: "middle.ckpt", STEPS: "end.ckpt"}
 
     def on_train_batch_end(self, trainer, *_):
-        names = {INTERRUPTED_AT: "middle.ckpt", STEPS: "end.ckpt"}
-        file = self.folder / names.get(trainer.global_step, "")
         # Once, at the end of the step: later batches may accumulate, and Lightning does not save their gradients.
-        if trainer.global_step in names and not file.exists():
-            trainer.save_checkpoint(file)
+        if name := self.due.pop(trainer.global_step, None):
+            trainer.save_checkpoint(self.folder / name)
 
 
 class SaveLoaded(Save):
