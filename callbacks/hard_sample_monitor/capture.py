@@ -19,6 +19,7 @@ from lightning_sgd._lightning.modules import is_compiled
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd.callbacks.priority_sampling.loss_listener import LossListener
 from lightning_sgd.callbacks.priority_sampling.transfer import BatchTransfer, has_transfer_hooks
+from lightning_sgd.sampling._loss_checks import Problem
 from lightning_sgd.sampling._step_scores import StepScores
 from lightning_sgd.sampling.index_tracer import TracedBatch, _tracing
 from lightning_sgd.sampling.priority_loader import own_methods
@@ -172,6 +173,8 @@ class LossCapture:
             lambda x: original(x, *others), batch, len(rows), rows.layouts
         )
         self._found = found
+        if found.problem is Problem.COUNT:
+            self.visits.clear()  # it was taken for a constant
         if found.error is not None:
             found.scores, self.problem = (
                 None,

@@ -12,6 +12,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from enum import Enum
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -27,6 +28,7 @@ from lightning_sgd.sampling._loss_formula import (
     Term,
     evaluate,
 )
+from lightning_sgd.sampling._owners import NOBODY, by_position
 from lightning_sgd.sampling.loss_graph import LossGraph
 
 CHECK_EVERY = 256
@@ -56,8 +58,11 @@ class Problem(Enum):
     UNWEIGHTED = "has no row for each sample, or is combined with a parameter after its reduction. That is unsupported"
     UNSCORED = "has no score of the chosen kind. Use score='loss'"
     DIVISOR = (
-        "is divided by a Python number that follows neither the batch size nor a count in a tensor. If it is a "
-        "constant batch size, set `drop_last=True`; otherwise that is unsupported"
+        "is divided by a constant that looks like a size in some batches only. Set `drop_last=True`"
+    )
+    COUNT = (
+        "is divided by a Python number that changes with the batch. In your own code, keep that count in a tensor; "
+        "otherwise that is unsupported"
     )
 
 
@@ -91,6 +96,12 @@ class Verdict:
         self.problem = self.problem or (problem if positions else None)
 
 
+class _Divisor(NamedTuple):
+    number: float
+    is_size: bool
+    num_samples: int
+
+
 class LossChecks:
     """The verdicts of a run. A loss is checked in the first two steps, at intervals, and when its structure changes.
 
@@ -101,7 +112,7 @@ class LossChecks:
     def __init__(self) -> None:
         self.can_probe = True
         self._period, self._verdicts = -1, dict[Hashable, Verdict]()
-        self._divisors: dict[int, list[int | None]] = {}
+        self._divisors: dict[int, list[_Divisor]] = {}
 
     def begin_step(self, step: int) -> None:
         """Let the verdicts expire when a check is due. Layers that start at zero hide gradients in the first step."""
@@ -125,16 +136,25 @@ class LossChecks:
                 self._verdicts[key] = _Check(loss, parts, layouts, graph, probe).run()
         return self._verdicts[key]
 
-    def has_steady_divisors(self, parts: Sequence[Formula]) -> bool:
-        """Return whether each integer that divides a sum has always been a size, or always the same constant."""
+    def divisor_problem(self, parts: Sequence[Formula], num_samples: int) -> Problem | None:
+        """Check that each integer that divides a sum has always been a size, or always the same constant."""
         divisions = [x for x in parts if isinstance(x, Operation) and x.name in DIVISIONS]
-        pairs = [x.arguments[:2] for x in divisions if x.operands[0].summed()]
-        numbers = [
-            None if isinstance(divisor, Size) else int(divisor)
-            for _, divisor in pairs
-            if isinstance(divisor, Size) or (isinstance(divisor, (int, float)) and divisor % 1 == 0)
+        divisors = [x.arguments[1] for x in divisions if x.operands[0].summed()]
+        now = [
+            _Divisor(getattr(each, "number", each), isinstance(each, Size), num_samples)
+            for each in divisors
+            if isinstance(each, Size) or (isinstance(each, (int, float)) and each % 1 == 0)
         ]
-        return self._divisors.setdefault(len(numbers), numbers) == numbers
+        for k, (old, new) in enumerate(
+            zip(first := self._divisors.setdefault(len(now), now), now, strict=True)
+        ):
+            if old.number != new.number and not (old.is_size and new.is_size):
+                first[k] = _Divisor(math.nan, False, 0)  # for good
+                return Problem.COUNT
+            is_stale = old.number == old.num_samples == new.number != new.num_samples
+            if is_stale or old.is_size != new.is_size:
+                return Problem.DIVISOR
+        return None
 
 
 def _structure(part: Formula, layouts: Mapping[Term, Sequence[Layout]]) -> Hashable:
@@ -193,7 +213,7 @@ class _Check:
     def _check_traced(self) -> None:
         for term in self.terms:
             if term.traced is not None and term.ids is not None:
-                if bool((term.traced < 0).any()):
+                if bool((term.traced < 0).any()) and not self._has_blocks(term, term.traced):
                     self._leave_out([term], Problem.COUPLED)
                 elif term.has_graph:
                     self.credited[term] = term.ids
@@ -202,6 +222,11 @@ class _Check:
                 term for term, ids in self.credited.items() if not self._separates({term: ids}, 0)
             ]
             self._leave_out(each or list(self.credited), Problem.COUPLED)
+
+    def _has_blocks(self, term: Term, traced: Tensor) -> bool:
+        """Return whether elements without an owner are the padding of rows that the step has filled."""
+        blocks = by_position(traced, term.shape, self.graph.num_samples)
+        return bool(((traced == blocks) | (traced == NOBODY)).all())
 
     def _choose_layout(self, term: Term) -> None:
         """Keep the one layout under which the term and those before it separate the samples."""

@@ -7,7 +7,7 @@ factors and denominators.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -48,7 +48,7 @@ class Formula:
     node: Node | None = None
     has_graph: bool = False
     is_data: bool = False
-    order: int = field(default_factory=itertools.count().__next__)
+    order: float = field(default_factory=itertools.count().__next__)
 
     def summed(self) -> Term | None:
         """Return a term whose sum over the samples this is proportional to."""
@@ -162,6 +162,7 @@ class Term(Formula):
 class Size(Formula):
     """A Python number that counts elements of the term ``counted``, or else the samples."""
 
+    number: int = 0
     counted: Term | None = None
 
     def alone(self, num_samples: int) -> Tensor:
@@ -211,10 +212,29 @@ class Operation(Formula):
         return result
 
 
+def total_of(scalars: Sequence[Formula]) -> Formula:
+    """Return the formula of a sum that the step has taken of Python numbers."""
+    arguments, spec = pytree.tree_flatten((tuple(scalars), {}))
+    total = Operation(
+        _total(*(each.value for each in scalars)),
+        name="add",
+        function=_total,
+        arguments=arguments,
+        spec=spec,
+    )
+    total.order = max(each.order for each in scalars) + 0.5
+    return total
+
+
+def _total(*values: Tensor) -> Tensor:
+    return sum(values[1:], values[0])
+
+
 def evaluate(
     parts: Sequence[Formula],
     leaves: Mapping[Formula, Tensor],
     zeros: AbstractSet[Formula] = frozenset(),
+    factors: Mapping[Formula, Tensor] | None = None,
 ) -> Tensor | None:
     """Evaluate a formula, the last of ``parts``, for several values of some leaves; ``None`` if it has none of them.
 
@@ -222,6 +242,7 @@ def evaluate(
         parts: As :meth:`Formula.parts` returns them.
         leaves: Their values, stacked along a new first dimension.
         zeros: Parts that count as 0 where they are added, unless they depend on ``leaves``.
+        factors: Corrections of scalar parts, one for each value.
     """
     values = dict(leaves)
     like = next(iter(values.values()), None)
@@ -238,9 +259,10 @@ def evaluate(
                     value = value.expand(len(like), *value.shape)
                 is_low = value.is_floating_point() and value.dtype != like.dtype
                 operands.append(upload(value.to(like.dtype) if is_low else value, like.device))
-            values[part] = part.apply(operands)
-    result = values.get(parts[-1])
-    return None if result is None else result.flatten(1).squeeze(1) if result.ndim > 1 else result
+            result = part.apply(operands)
+            values[part] = result * factors[part] if factors and part in factors else result
+    loss = values.get(parts[-1])
+    return None if loss is None else loss.flatten(1).squeeze(1) if loss.ndim > 1 else loss
 
 
 def losses_alone(
@@ -274,7 +296,25 @@ def losses_alone(
             dropped |= set() if is_partial else {part}
     zeros = dropped | {part for part in parts if part.has_graph}
     kept = [part for part in parts if part not in dropped]
-    return None if parts[-1] in dropped else evaluate(kept, leaves, zeros)
+    return None if parts[-1] in dropped else evaluate(kept, leaves, zeros, dict(_own_means(kept)))
+
+
+def _own_means(parts: Sequence[Formula]) -> Iterator[tuple[Formula, Tensor]]:
+    """Restrict a mean of means, as over decoding steps, to those in which a sample has targets."""
+    for part in parts:
+        if (
+            not isinstance(part, Operation)
+            or part.name not in ("mean", *DIVISIONS)
+            or part.value.ndim
+        ):
+            continue
+        num = part.operands[0].value.numel() if part.name == "mean" else part.arguments[1]
+        terms = [each for each in part.parts() if isinstance(each, Term) and each.has_graph]
+        are_means = not any(term.is_sum or term.value.ndim for term in terms)
+        if are_means and len(terms) == num and len(terms) > 1:
+            num_empty = sum(term.masses == 0 for term in terms if term.masses is not None)
+            if isinstance(num_empty, Tensor):
+                yield part, len(terms) / (len(terms) - num_empty).clamp(min=1)
 
 
 def _counts_positions(part: Formula, has_positions: bool, num_samples: int) -> bool:

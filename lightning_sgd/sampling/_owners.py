@@ -284,6 +284,13 @@ def sole_owner(ids: Tensor | None) -> int | None:
     return int(ids) if ids is not None and ids.numel() == 1 and ids.is_cpu else None
 
 
+def by_position(traced: Tensor, shape: torch.Size, num_samples: int) -> Tensor:
+    """Return the owners that elements would have if the first dimension held the samples in equal blocks."""
+    size = shape[0] if shape else 1
+    blocks = torch.arange(size, device=traced.device) * num_samples // max(1, size)
+    return blocks.view(shape[:1] + (1,) * (len(shape) - 1))
+
+
 def constant(owner: int) -> Tensor:
     """Return the owners of a tensor whose elements have the same one."""
     return torch.tensor(owner, device="cpu")
@@ -347,7 +354,8 @@ def _reduced(ids: Tensor, dims: Sequence[int]) -> Tensor:
     varying = [dim for dim in dims if ids.ndim and ids.shape[dim] != 1]
     if not varying:
         return ids
-    lowest, highest = ids.amin(varying, keepdim=True), ids.amax(varying, keepdim=True)
+    highest = ids.amax(varying, keepdim=True)
+    lowest = ids.where(ids != NOBODY, highest).amin(varying, keepdim=True)
     return highest.where(lowest == highest, SEVERAL)
 
 

@@ -114,8 +114,10 @@ class CheckedLoss:
         found, verdict = self.found, self.verdict
         found.report(verdict.problem)
         found.fraction = max(found.fraction, verdict.fraction)
-        if self.num_samples > 1 and not self.checks.has_steady_divisors(self.parts):
-            found.problem, found.fraction = Problem.DIVISOR, 1.0
+        if self.num_samples > 1 and (
+            problem := self.checks.divisor_problem(self.parts, self.num_samples)
+        ):
+            found.problem, found.fraction = problem, 1.0
         if self.trained:
             left_out = {self.parts[k] for k in verdict.left_out}
             sums_positions = self.recorder.score != "loss_per_token"

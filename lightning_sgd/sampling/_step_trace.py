@@ -22,12 +22,14 @@ from lightning_sgd.sampling._loss_formula import (
     Operation,
     Size,
     Term,
+    total_of,
 )
 from lightning_sgd.sampling._owners import (
     SEVERAL,
     Layouts,
     OwnerTracer,
     TensorTable,
+    by_position,
     constant,
     dims_of,
     is_elementwise,
@@ -61,7 +63,7 @@ class StepTrace:
         self.lookups: set[Node] = set()
         self.error: Exception | None = None
         self._data: TensorTable[bool] = TensorTable()  # from the batch, though no graph shows it
-        self._counts: dict[float, Formula] = {}  # that the step has read as Python numbers
+        self._counts: list[tuple[float, Formula]] = []  # that the step has read as Python numbers
 
     def call(
         self, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
@@ -110,13 +112,10 @@ class StepTrace:
         return term
 
     def credit(self, term: Term, traced: Tensor | None) -> None:
-        """Set the owners of a term. Elements without one go by their position, and the check reports them."""
+        """Set the owners of a term. Elements without one go by their position, which the check examines."""
         term.traced = term.ids = traced
         if traced is not None and not (traced.is_cpu and traced.numel() and traced.min() >= 0):
-            size = term.shape[0] if term.shape else 1
-            blocks = torch.arange(size, device=traced.device) * self.num_samples // max(1, size)
-            term.ids = traced.where(traced >= 0, blocks.view((size,) + (1,) * (traced.ndim - 1)))
-            term.ids = term.ids if traced.ndim else term.ids[0]
+            term.ids = traced.where(traced >= 0, by_position(traced, term.shape, self.num_samples))
 
     def add_term(
         self,
@@ -270,7 +269,7 @@ class StepTrace:
     def _end(self, operation: Operation, result: Any) -> None:
         name, arguments, operands = operation.name, operation.arguments, operation.operands
         if name in _CONVERSIONS and isinstance(result, (int, float)) and not operands[0].has_graph:
-            self._counts[result] = operands[0]
+            self._counts.append((result, operands[0]))
         if not is_plain(result) or result.numel() > _MAX_ELEMENTS:
             return
         summed = next(filter(None, (each.summed() for each in operands)), None)
@@ -301,17 +300,21 @@ class StepTrace:
         """Recognize a Python number that divides a sum as a count, which would differ for a sample alone."""
         if not isinstance(number, (int, float)):
             return number
-        # Either may have an epsilon.
-        read = (formula for value, formula in self._counts.items() if abs(number - value) < 1e-3)
-        if (formula := next(read, None)) is not None or not abs(number - round(number, 0)) < 1e-3:
-            return formula or number
+        # It may have an epsilon, or be the total of a loop.
+        read = (formula for value, formula in self._counts if abs(number - value) < 1e-3)
+        if (formula := next(read, None)) is not None:
+            return formula
+        if len(self._counts) > 1 and abs(number - sum(value for value, _ in self._counts)) < 1e-3:
+            return total_of([formula for _, formula in self._counts])
+        if not abs(number - round(number, 0)) < 1e-3:
+            return number
         num, count, total = self.num_samples, round(number), term.shape.numel()
         if count < 1 or not (
             count in (num, total, *term.shape[:1]) or count % num == total % count == 0
         ):
             return number
         value = upload(torch.tensor(float(count), device="cpu"), term.value.device)
-        return Size(value, counted=None if count == num and count != total else term)
+        return Size(value, number=count, counted=None if count == num and count != total else term)
 
 
 def edges_of(

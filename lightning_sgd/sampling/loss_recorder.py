@@ -269,6 +269,7 @@ class LossRecorder:
             self.score == "grad_norm_bound"
             and term.has_positions
             and term.masses is not None
+            and elements.numel()
             and has_graph
         ):
             # As the backward pass would measure it, without finding the owners of all logits.

@@ -113,7 +113,39 @@ def loop(m, x, y, mask):
     return [functional.cross_entropy(m.net(a)[c], b[c]) for a, b, c in zip(x, y, mask, strict=True)]
 
 
+def decoded(m, x, y, mask):
+    steps = range(int(mask.sum(1).max()))
+    return [(m.net(x[:, t]), y[:, t].masked_fill(~mask[:, t], -100)) for t in steps]
+
+
+def by_step(*args):
+    return [functional.cross_entropy(z, y) for z, y in decoded(*args)]
+
+
+def by_token(*args):
+    total = sum(functional.cross_entropy(z, y, reduction="sum") for z, y in decoded(*args))
+    return total / sum((y >= 0).sum().item() for _, y in decoded(*args))
+
+
+def filled(m, x, y, mask):
+    targets = torch.zeros(len(y), B, dtype=torch.long)
+    for i, length in enumerate(mask[:, 1:].sum(1).tolist()):
+        targets[i, :length] = y[i, :length]
+    total = functional.cross_entropy(m.net(x).flatten(0, 1), targets.flatten(), reduction="sum")
+    return total / ((targets > 0).sum(1) + 1).sum()
+
+
+def with_empty_samples(m, x, y, mask):
+    rows = zip(m.net(x), y, mask[:, 1:], strict=True)
+    return sum(
+        functional.cross_entropy(z[1:][k], t[1:][k], reduction="sum") for z, t, k in rows
+    ) / len(x)
+
+
 SEPARABLE = {
+    "targets filled by row": filled,
+    "samples without targets": with_empty_samples,
+    "a count summed over steps": by_token,
     "ignored": lambda m, x, y, mask: functional.cross_entropy(m.net(x).mT, y.masked_fill(~mask, -100)),
     "selected": lambda m, x, y, mask: functional.cross_entropy(m.net(x)[mask], y[mask]),
     "masked": lambda m, x, y, mask: (tokens(m, x, y) * mask).sum() / mask.sum(),
@@ -136,15 +168,18 @@ SEPARABLE = {
     "checkpointed": lambda m, x, y, mask: checkpoint(plain, m, x, y, mask, use_reentrant=False),
     "stated": lambda m, x, y, mask: priority_mean(tokens(m, x.flip(0), y.flip(0)).sum(1)),
 }  # fmt: skip
-NONLINEAR = {
+# Their terms have denominators of their own, or are no sum over samples.
+OTHERS = {
+    "stacked steps": lambda *args: torch.stack(by_step(*args)).mean(),
+    "summed steps": lambda *args: sum(losses := by_step(*args)) / len(losses),
     "root of the mean": lambda m, x, y, mask: functional.mse_loss(m.net(x), x).sqrt(),
     "Dice": lambda m, x, y, mask: 1 - (m.net(x).exp() * mask[..., None]).sum() / (mask.sum() + tokens(m, x, y).sum()),
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("name", [*SEPARABLE, *NONLINEAR])
+@pytest.mark.parametrize("name", [*SEPARABLE, *OTHERS])
 def test_a_score_is_the_loss_of_the_sample_alone(tmp_path, name):
-    loss = (SEPARABLE | NONLINEAR)[name]
+    loss = (SEPARABLE | OTHERS)[name]
     torch.testing.assert_close(scores(tmp_path, Model(loss)), alone(loss))
     monitored = fit(tmp_path, Model(loss, 0.3), HardSampleMonitor(save_figure=False))
     expected = fit(tmp_path, Model(loss, 0.3)).state_dict()
@@ -168,6 +203,7 @@ def test_priority_sampling_weights_and_scores_the_same_samples(tmp_path, name):
     callback = PrioritySampling("loss_per_token", alpha=4.0, half_life=None, save_figure=False)
     fit(tmp_path, Model(loss), callback, Gradients())
     torch.testing.assert_close(callback.run.sampler.table.scores, alone(loss))
+    fit(tmp_path, Model(loss), PrioritySampling(save_figure=False))  # without a warning
     assert max(weights.max() / weights.min() for _, weights in steps) > 1.05
     for (x, *others), weights in steps:
         (unweighted,) = torch.autograd.grad(loss(Model(loss), x, *others), x)
@@ -265,8 +301,16 @@ def test_a_count_that_cannot_be_traced_is_reported(tmp_path):
     def loss(m, x, y, mask):
         return (tokens(m, x, y) * mask).sum() / sum(mask.flatten().tolist())
 
-    with pytest.warns(NoEffectWarning, match="divided by a Python number"):
-        scores(tmp_path, Model(loss))
+    with pytest.warns(NoEffectWarning, match="keep that count in a tensor"):
+        found = scores(tmp_path, Model(loss), loader=DataLoader(samples(), 3))
+    assert found[:-1].isnan().all()  # the last sample is alone in its batch
+
+
+def test_a_fixed_batch_size_is_reported_in_a_smaller_batch(tmp_path):
+    with pytest.warns(NoEffectWarning, match="drop_last=True"):
+        found = scores(tmp_path, Model(lambda m, x, y, mask: tokens(m, x, y).sum() / 4))
+    torch.testing.assert_close(found[:8], alone(SEPARABLE["stated"])[:8])
+    assert found[8:].isnan().all()
 
 
 def test_a_loss_is_checked_again_at_intervals(tmp_path, monkeypatch):
