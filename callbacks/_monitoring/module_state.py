@@ -145,10 +145,10 @@ def _reached(roots: Iterable[Any], seen: dict[int, Any]) -> Iterator[Any]:
             waiting += [nested.values()] if nested.layout == torch.jagged else nested.unbind()
         if isinstance(value, (Tensor, np.ndarray, *_GENERATORS)):
             continue
-        if isinstance(value, (list, tuple, set, deque)) and len(value) <= MAX_ENTRIES:
-            waiting += value
-        elif isinstance(value, dict) and len(value) <= MAX_ENTRIES:
-            waiting += value.values()
+        # By the methods of the built-in type, since those of a subclass may do anything.
+        kind: Any = next((x for x in (list, tuple, set, deque, dict) if issubclass(type(value), x)), None)
+        if kind is not None and kind.__len__(value) <= MAX_ENTRIES:
+            waiting += dict.values(value) if kind is dict else kind.__iter__(value)
         attributes = getattr(value, "__dict__", {})
         hooks = _HOOKS if isinstance(value, nn.Module) else ()
         waiting += [content for name, content in attributes.items() if name not in hooks]

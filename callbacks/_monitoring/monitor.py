@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 import time
 from abc import abstractmethod
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
-from functools import partial
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 import torch
-from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import Timer
 from lightning.pytorch.utilities import rank_zero_info
 from torch.nn.parameter import is_lazy
@@ -26,9 +26,9 @@ from lightning_sgd._run.log import announce, keep_metrics, log_metrics, logger_n
 from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import ENOUGH_LOOKS, preflight
 from lightning_sgd._run.random_states import random_states_kept
-from lightning_sgd._tensors.batches import EXPECTED_MODEL
-from lightning_sgd._tensors.distributed import reduce_max
+from lightning_sgd._tensors.distributed import _BEFORE_COLLECTIVE, reduce_max
 from lightning_sgd.callbacks._monitoring import messages
+from lightning_sgd.callbacks._monitoring._guard import Guard, is_deliberate
 from lightning_sgd.callbacks._monitoring.figures import Logged, draw_logged
 from lightning_sgd.callbacks._monitoring.look_schedule import NUM_PARTS, LookKind, LookSchedule
 from lightning_sgd.callbacks._monitoring.module_state import training_devices
@@ -39,8 +39,35 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 T = TypeVar("T")
+C = TypeVar("C", bound=type)
 
 
+def _guard_hooks(cls: C) -> C:
+    """Run the hooks that a class defines through the monitor's guard; those that clean up always run."""
+
+    def guarded(name: str, hook: Callable[..., None]) -> Callable[..., None]:
+        @wraps(hook)
+        def call(self: Monitor, trainer: Trainer, *args: Any, **kwargs: Any) -> None:
+            if self._guard.is_active:  # through `super()`
+                return hook(self, trainer, *args, **kwargs)
+            if name == "setup":
+                self._guard = Guard(type(self).__name__, trainer.global_rank, trainer.world_size)
+                self._has_cleaned_up = False
+            elif name == "on_train_start":  # all ranks take part, also one whose monitor has stopped
+                preflight(trainer, self)
+            self._guard.call(hook, self, trainer, *args, **kwargs)
+            return self._after_stop(trainer, name) if self._guard.cause else None
+
+        return call
+
+    for name, hook in list(vars(cls).items()):
+        is_hook = name == "setup" or (name.startswith("on_") and hasattr(Callback, name))
+        if is_hook and name not in ("on_exception", "on_fit_end"):
+            setattr(cls, name, guarded(name, hook))
+    return cls
+
+
+@_guard_hooks
 class Monitor(TrainerCallback):
     """Measure training at intervals, without changing it.
 
@@ -51,6 +78,9 @@ class Monitor(TrainerCallback):
     An expensive measurement can shrink in two ways: through :meth:`cheap_look`, or by setting ``self.schedule.sizes``
     and processing only ``self.size`` units in :meth:`look`. If training stops right after such a measurement,
     :meth:`look` is called again at the same step, and should replace its result.
+
+    After an internal error in a hook, the monitor warns and stops on all ranks, and ``on_exception`` removes its
+    patches. Code that runs outside of its hooks goes through ``self._guard.call``.
 
     Args:
         every_n_steps: Interval in optimizer steps; give this or ``every_n_epochs``.
@@ -71,6 +101,10 @@ class Monitor(TrainerCallback):
     """Whether the final measurement needs the model that training returns, such as the average of Local SGD."""
     takes_passes: bool = False
     """Whether it runs the module on extra batches, and so needs to observe the real steps."""
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        _guard_hooks(cls)
 
     def __init__(
         self,
@@ -112,6 +146,7 @@ class Monitor(TrainerCallback):
         self._is_waiting = False  # for the first step, whose hooks prepare batch and module
         self._logged: Logged = {}
         self._worker_results = WorkerResults()
+        self._guard, self._has_cleaned_up = Guard(), False
 
     # For subclasses.
 
@@ -145,8 +180,7 @@ class Monitor(TrainerCallback):
         try:
             yield
         except (ValueError, RuntimeError) as error:
-            is_rejection = isinstance(error, ValueError) or str(error).startswith(EXPECTED_MODEL)
-            if not is_rejection or any(each is not None for each in arguments):
+            if not is_deliberate(error) or any(each is not None for each in arguments):
                 raise
             self._unsupported = str(error).replace("Expected", "it expected", 1).removesuffix(".")
 
@@ -259,7 +293,6 @@ class Monitor(TrainerCallback):
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Make the first measurement, unless the run is resumed, and print the start message."""
-        preflight(trainer, self)
         self._run_length, self._decided_at = num_training_steps(trainer), trainer.global_step
         # After resuming, the next measurement may be far away, and EarlyStopping fails without a value.
         keep_metrics(trainer, self._last_values)
@@ -268,7 +301,7 @@ class Monitor(TrainerCallback):
         is_first = self.takes_passes and self._last_count is None
         self._is_waiting = is_first and any(map(observe(trainer).user_hooks, hooks))
         if self._is_waiting:
-            observe(trainer).requests.append(partial(self._start, trainer, pl_module))
+            observe(trainer).requests.append(partial(self._guard.call, self._start, trainer, pl_module))
         else:
             self._start(trainer, pl_module)
 
@@ -397,6 +430,15 @@ class Monitor(TrainerCallback):
 
     # Mechanism.
 
+    def _after_stop(self, trainer: Trainer, hook: str) -> None:
+        if not self._has_cleaned_up:
+            self._has_cleaned_up = True
+            with suppress(Exception):  # the state may be inconsistent, and the cause is reported
+                self.on_exception(trainer, trainer.lightning_module, RuntimeError(self._guard.cause))
+        if hook == "on_train_end":
+            sentence = f"stopped after an internal error: {self._guard.cause}."
+            announce(trainer, type(self).__name__, "end", sentence)
+
     def _start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Make the first measurement, unless there is one, and say what is measured, or warn that nothing is."""
         self._is_waiting = False
@@ -475,6 +517,8 @@ class Monitor(TrainerCallback):
         begin = time.perf_counter() - spent
         # The last batch's hooks still see each rank's own weights.
         merged = self._is_final and self.measures_weights
+        _BEFORE_COLLECTIVE.get()()  # the user's model and sharded tensors may communicate, too
+        self._guard.is_measuring = True
         with (
             random_states_kept(training_devices(trainer)),
             torch.no_grad(),
@@ -506,6 +550,7 @@ class Monitor(TrainerCallback):
         once = min(first_calls, seconds) if is_first else 0.0
         # The slowest rank counts: all schedules must stay equal, or one rank would measure without the others.
         cost, once = reduce_max(trainer, [seconds - once, once])
+        self._guard.is_measuring = False
         self.schedule.record(kind, count, cost, once, self.size)
 
     def _agreed_progress(self, trainer: Trainer) -> tuple[float, float]:

@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager, nullcontext
 from lightning.pytorch import Trainer
 
 from lightning_sgd._run.protocols import HasReplicas
+from lightning_sgd._tensors.distributed import _BEFORE_COLLECTIVE
 
 
 def ranks_agree(trainer: Trainer) -> bool:
@@ -27,7 +28,10 @@ def is_synchronous(trainer: Trainer) -> bool:
 def common_weights(trainer: Trainer) -> AbstractContextManager[None]:
     """Swap in the model that the strategy validates and saves; all ranks must call this together."""
     common = getattr(trainer.strategy, "common_model", None)
-    return nullcontext() if common is None else common.swapped_in()
+    if common is None:
+        return nullcontext()
+    _BEFORE_COLLECTIVE.get()()
+    return common.swapped_in()  # type: ignore[no-any-return]  # of any strategy
 
 
 def own_weights(trainer: Trainer) -> AbstractContextManager[None]:

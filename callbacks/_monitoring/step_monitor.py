@@ -133,7 +133,7 @@ class StepMonitor(GradientMonitor):
             self.recorder is not None
         ):  # after the hooks of the user, which may copy the module or freeze layers
             observe(trainer).requests.append(
-                lambda: self._record_with(lambda each: each.begin_batch(trainer, batch))
+                lambda: self._guard.call(self._record_with, lambda x: x.begin_batch(trainer, batch))
             )
 
     def on_before_backward(self, trainer: Trainer, pl_module: LightningModule, *args: Any) -> None:

@@ -6,6 +6,8 @@ All ranks must call them in the same order. Messages are numeric tensors or UTF-
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
+from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
 import torch
@@ -17,6 +19,8 @@ if TYPE_CHECKING:
 
 MAX_BYTES = 2**20
 """Largest message of text that is accepted from another rank: host names and descriptions take a few hundred bytes."""
+_BEFORE_COLLECTIVE: ContextVar[Callable[[], object]] = ContextVar("before_collective", default=bool)
+"""Called before each collective of all ranks; a monitor checks in it that no rank has stopped."""
 
 
 def gather(tensor: Tensor, num_ranks: int, group: dist.ProcessGroup | None = None) -> Tensor:
@@ -29,6 +33,8 @@ def gather(tensor: Tensor, num_ranks: int, group: dist.ProcessGroup | None = Non
     """
     if num_ranks == 1:
         return tensor[None]
+    if group is None:
+        _BEFORE_COLLECTIVE.get()()
     # Not by Lightning's `all_gather`, which calls what torch has deprecated.
     # `all_gather` fills buffers as they lie in memory, whatever their strides: both sides must be contiguous.
     parts = [
@@ -135,6 +141,7 @@ def reduce_max(trainer: Trainer, numbers: list[float]) -> list[float]:
     """
     if trainer.world_size == 1:
         return numbers
+    _BEFORE_COLLECTIVE.get()()
     tensor = _numbers(trainer, numbers)
     dist.all_reduce(tensor, op=dist.ReduceOp.MAX)
     return tensor.tolist()
@@ -149,6 +156,8 @@ def reduce_sum(tensor: Tensor, num_ranks: int, group: dist.ProcessGroup | None =
         group: The process group. Defaults to all ranks.
     """
     if num_ranks > 1:
+        if group is None:
+            _BEFORE_COLLECTIVE.get()()
         dist.all_reduce(tensor, group=group)
     return tensor
 

@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_sgd._lightning.loops import is_accumulating
-from lightning_sgd._tensors.distributed import gather
+from lightning_sgd._tensors.distributed import _BEFORE_COLLECTIVE, gather
 from lightning_sgd._tensors.shards import is_sharded, local_part, slice_of
 from lightning_sgd.callbacks._monitoring.recorders.recorder import (
     Recorder,
@@ -202,6 +202,7 @@ def _squared_norm(params: list[Any], flats: list[Tensor | None], device: torch.d
             square = torch.nn.utils.get_total_norm(tensors or [total * 0]).float().square()
         square = square.to(total)
         for group in key:
+            _BEFORE_COLLECTIVE.get()()
             dist.all_reduce(square, group=group)
         total += square
     return total
