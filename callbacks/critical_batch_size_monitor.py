@@ -5,32 +5,32 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import astuple
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias
 
 from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
+from torch.optim import SGD, Adam, AdamW
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._tensors.batches import has_plain_batches, loader_batch_size
 from lightning_sgd._tensors.distributed import reduce_max
+from lightning_sgd.callbacks._monitoring.extra_batches import can_draw, draws_from_all_rows
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
+from lightning_sgd.callbacks._monitoring.module_state import SMALL_BYTES
 from lightning_sgd.callbacks._monitoring.recorders.noise_recorder import NoiseRecorder
-from lightning_sgd.callbacks._monitoring.step_monitor import (
-    MAX_INTERVAL,
-    Source,
-    StepMonitor,
-)
+from lightning_sgd.callbacks._monitoring.step_monitor import Source, StepMonitor
 from lightning_sgd.data.effective_batch import samples_per_step
 from lightning_sgd.functional.noise.gradient_sample import GradientSample
 from lightning_sgd.functional.noise.noise_scale import (
     GradientNoise,
     NoiseScale,
+    _pooled_scale,
+    _with_replacement,
     gradient_noise,
     noise_scale,
-    power_of_two,
     steps_ratio,
     weighted_noise,
 )
@@ -41,17 +41,24 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 BLUE, ORANGE, GREY = "#0072B2", "#D55E00", "#555555"
-CLOSE = 3.0  # largest ratio between a noise scale and a batch size that are called close
 WINDOW_FACTOR = 3
-"""Measurements from training steps are more frequent and less precise, so more of them are pooled."""
-UNCERTAIN = ". That is too uncertain to recommend a batch size."
+"""Measurements with ``auto`` are more frequent and less precise, so more of them are pooled."""
+NUM_REVIEWED = 100
+"""Steps from which the estimates can count against their source."""
+GRACE_SECONDS = 3.0
+"""Time beyond the budget that ``auto`` may spend on extra passes, without which a fast model gets hardly any."""
+_TIGHT = 3.0
+"""Largest ratio between the ends of an interval whose estimate supports advice."""
+_MARGIN = 10
+_MEANING = f"The critical batch size is typically 1 to {_MARGIN} times the noise scale."
+_Rule: TypeAlias = Literal["SGD", "Adam"] | None
 MAX_RECORDED = 16384
 """Coordinates that are kept of a training step's gradient."""
 
 
 @check_arguments
 class CriticalBatchSizeMonitor(StepMonitor):
-    r"""Log the gradient noise scale, an estimate of the critical batch size, and recommend a batch size.
+    r"""Log the gradient noise scale, a lower estimate of the critical batch size, and recommend a batch size.
 
     Several gradients :math:`g_i` of b samples each are taken at the current weights. Products of two of them have the
     mean :math:`\|G\|^2`, their squares :math:`\|G\|^2 + \mathrm{Tr}(\Sigma)/b`.
@@ -73,13 +80,14 @@ class CriticalBatchSizeMonitor(StepMonitor):
         * - ``critical_batch_size/noise_scale/<parameter>``
           - noise scale of one parameter, with ``log_layers``
 
-    Far below the noise scale, doubling the batch size nearly halves the number of steps; far above it, doubling saves
-    nothing. The closing message compares the effective batch size with the noise scale, recommends the nearest power of
-    two, and gives the effect on steps, samples and the learning rate. A figure shows the same.
+    The gradients are those of whole batches, of the real loss and all trainable parameters. The noise scale is a lower
+    estimate of the critical batch size, above which a larger batch saves few steps: sweeps gave 1 to 10 times its
+    value. The closing message recommends a batch size, and gives the effect on the steps and the learning rate.
 
-    Cost: by default, hooks that copy small parts of the gradients of training. Extra passes take up to ``num_batches``
+    Cost: by default, small parts of the gradients of training are copied. Extra passes take up to ``num_batches``
     forward and backward passes per measurement, split over the ranks; to fit ``max_overhead``, a measurement shrinks
-    to as few as 2 gradients, and the final one to 8. Training stays bitwise identical.
+    to as few as 2 gradients, and the final one to 8. ``auto`` may exceed the budget by 4 s in all. Training stays
+    bitwise identical.
 
     Args:
         num_batches: Extra batches per full measurement [m].
@@ -91,21 +99,22 @@ class CriticalBatchSizeMonitor(StepMonitor):
         loss_fn: Function of module and batch that returns the loss; by default what ``training_step`` returns, with
             logging switched off. Extra passes need it in manual optimization.
         log_layers: Also log ``critical_batch_size/noise_scale/<parameter>``.
-        window: Number of recent measurements to pool; ``auto`` pools three times as many, unless it
-            takes extra passes. With the default interval, only those from the second half of the steps so far
+        window: Number of recent measurements to pool; ``auto`` pools three times as many. With the default
+            interval, only those from the second half of the steps so far
             count. Freezing or unfreezing layers restarts the window.
         seed: Random seed for batches and sketches.
         every_n_steps: Interval in optimizer steps; by default a 60th of the run, between 4 and 100. With an explicit
-            source or extra passes, 100 or a quarter of the run.
+            source, 100 or a quarter of the run.
         every_n_epochs: Interval in epochs, instead of ``every_n_steps``.
         max_overhead: Time budget as a fraction of the training time. The first and the final measurement are made
             even if they exceed it. Null measures in full at every interval.
         save_figure: Save a figure to the log directory and to loggers that support figures. Requires the
             ``report`` extra.
-        source: Where the gradients come from. ``auto`` follows the training steps, through their ranks, micro-batches,
-            examples or succession, and takes extra passes if none of these is valid or if ``num_batches``,
-            ``batch_size``, ``train_mode`` or ``loss_fn`` differs from its default. ``extra`` are passes over extra
-            batches; ``microbatches`` and ``ranks`` are the gradients of one step per measurement.
+        source: Where the gradients come from. ``auto`` follows the training steps, through their ranks, micro-batches
+            or succession. It takes extra passes if none of these is valid, or if they leave the noise scale of a
+            small, fast model uncertain, and it means ``extra`` if ``num_batches``, ``batch_size``, ``train_mode`` or
+            ``loss_fn`` differs from its default. ``extra`` are passes over extra batches; ``microbatches`` and
+            ``ranks`` are the gradients of one step per measurement.
 
     Raises:
         ValueError: If an argument is out of range, or the source has one gradient only.
@@ -131,6 +140,8 @@ class CriticalBatchSizeMonitor(StepMonitor):
     figure_stem, figure_key = "critical_batch_size", "critical_batch_size/figure"
     headline = "noise_scale"
     min_final_gradients, collector_interval = 8, 100
+    _pools_passes = True
+    _rule: _Rule = None
 
     def __init__(
         self,
@@ -165,8 +176,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
     @property
     def noise_scale(self) -> NoiseScale | None:
         """The noise scale over the last measurements; ``None`` before the first one."""
-        looks = self._looks.get("")
-        return noise_scale(weighted_noise(looks)) if looks else None
+        return self._scale_of("") if self._looks.get("") else None
 
     def make_recorder(self) -> NoiseRecorder:
         """Create the sums over training steps."""
@@ -187,6 +197,8 @@ class CriticalBatchSizeMonitor(StepMonitor):
 
     def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Collect gradients, and measure their noise and signal."""
+        kinds = {type(optimizer) for optimizer in trainer.optimizers}
+        self._rule = "SGD" if kinds == {SGD} else "Adam" if kinds <= {Adam, AdamW} else None
         if isinstance(self.recorder, NoiseRecorder):
             return self._look_at_steps(trainer, self.recorder)
         sample = self.collector.sample(trainer, pl_module, budget=self)
@@ -198,7 +210,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
             name: gradient_noise(sample.rows[:, part], sample.batch_size)
             for name, part in parts.items()
         }
-        self._advance_window(sample.step, list(sample.layers), self.window)
+        self._advance_window(sample.step, list(sample.layers))
         return self._record(sample.step, noises)
 
     def describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
@@ -214,13 +226,14 @@ class CriticalBatchSizeMonitor(StepMonitor):
         # The noise scale of the initial weights is far below that of later steps.
         if times[0] == 0 and len(times) < ENOUGH_LOOKS:
             return f"{found}."
-        advice = recommend_batch_size(scale, self.batch_of_step)
-        if self.batch_of_step is not None and scale.low > self.batch_of_step:
-            advice += describe_trend(self.times, self.values["noise_scale"], self.batch_of_step)
-        if math.isinf(scale.high) or advice == UNCERTAIN:
-            aim = "an upper bound" if math.isinf(scale.high) else "a narrower interval"
-            advice += f" For {aim}, {self.more_gradients()}."
+        advice = recommend_batch_size(scale, self.batch_of_step, self._rule)
+        if self.batch_of_step is not None and _advised(scale, self.batch_of_step) is None:
+            advice += f" For a narrower interval, {self.more_gradients()}."
         return f"{found}{advice}"
+
+    def more_gradients(self) -> str:
+        """Return what to change for a larger sample than the last one."""
+        return "train for longer" if self._rejection else super().more_gradients()
 
     def plot(self) -> Figure:
         """Draw the noise scale over time, and the cost of a batch size in steps and in samples.
@@ -252,31 +265,64 @@ class CriticalBatchSizeMonitor(StepMonitor):
         self.batch_of_step = state_dict["batch_of_step"]
 
     def _look_at_steps(self, trainer: Trainer, recorder: NoiseRecorder) -> dict[str, float]:
-        """Take what was recorded since the last measurement, and space the next recorded steps to fit the budget."""
+        """Take what was recorded since the last measurement, and give up the source if the estimates call for it."""
         noises, step = recorder.take(trainer), trainer.global_step
-        cost = self.recording_seconds / max(recorder.num_recorded, 1)
-        step_seconds = (self._seconds() - self.recording_seconds) / max(recorder.num_steps, 1)
-        size, ratio = reduce_max(trainer, [recorder.batch_size, cost / max(step_seconds, 1e-9)])
+        size, step_seconds = reduce_max(
+            trainer, [recorder.batch_size, self._seconds() / max(step, 1)]
+        )
         recorder.batch_size = 0
-        if (budget := self.schedule.max_overhead) is not None:
-            stride = min(ratio / (budget / 3), self.steps_between_looks(trainer), MAX_INTERVAL)
-            recorder.stride = max(math.ceil(stride), 1)
         if not noises:
             return {}
         self.batch_of_step = samples_per_step(trainer, int(size))
-        self._advance_window(
-            step, [str(recorder.source), *recorder.names], WINDOW_FACTOR * self.window
-        )
+        loader = trainer.train_dataloader
+        if (
+            can_draw(loader)
+            and draws_from_all_rows(trainer, loader)
+            and not getattr(loader.sampler, "replacement", False)
+        ):
+            noises = {name: _with_replacement(x, len(loader.dataset)) for name, x in noises.items()}
+        self._advance_window(step, [str(recorder.source), *recorder.names])
         values = self._record(step, noises)
-        recorder.review(self._looks[""], self.batch_of_step)
+        pooled, scale = weighted_noise(self._looks[""]), self._scale_of("")
+        # Not in the first steps of training, where the noise scale is small but soon grows.
+        is_late = step >= NUM_REVIEWED and len(self._looks[""]) >= 3
+        is_small = is_late and scale.high < self.batch_of_step
+        is_negative = pooled.gradient_sq < -4 * math.sqrt(pooled.var_gradient_sq)
+        if recorder.source == "successive" and (is_negative or is_small):
+            recorder.obstacle = "successive gradients differ more by the updates than by noise"
+        elif (
+            is_late
+            and scale.high > _TIGHT * scale.low
+            and self._has_cheap_passes(trainer, step_seconds)
+        ):
+            recorder.obstacle = "the training steps leave the noise scale uncertain"
         return values
 
-    def _advance_window(self, step: int, trainable: list[str], window: int) -> None:
+    def _has_cheap_passes(self, trainer: Trainer, step_seconds: float) -> bool:
+        """Return whether ten full measurements with extra passes take little time and memory."""
+        module, budget = trainer.lightning_module, self.schedule.max_overhead
+        steps = (
+            10 * self.collector.num_gradients / trainer.world_size / trainer.accumulate_grad_batches
+        )
+        steps -= (budget or 0) * min(self._run_length, 10 * trainer.global_step)
+        is_fast = budget is None or steps * step_seconds <= GRACE_SECONDS
+        is_small = sum(p.nbytes for p in module.parameters() if p.requires_grad) <= SMALL_BYTES
+        return is_fast and is_small and self.collector.obstacle(trainer, module) is None
+
+    def _agreed_progress(self, trainer: Trainer) -> tuple[float, float]:
+        """Add the grace, spread over the run, as the training time that would pay for it."""
+        seconds, progress = super()._agreed_progress(trainer)
+        if self._is_auto and (budget := self.schedule.max_overhead):
+            seconds += GRACE_SECONDS / budget * min(progress or trainer.global_step / 500, 1.0)
+        return seconds, progress
+
+    def _advance_window(self, step: int, trainable: list[str]) -> None:
         """Drop the estimates that should not be pooled with those of this step."""
         is_repeat = self.history.discard(step)
         if self._trainable not in ([], trainable):
             self._looks.clear()
         self._trainable = trainable
+        window = self.window * (WINDOW_FACTOR if self._follows_steps else 1)
         oldest = step // 2 if self._has_default_interval else 0
         num_kept = min(sum(time >= oldest for time in self.times), window - 1)
         for estimates in self._looks.values():
@@ -285,7 +331,9 @@ class CriticalBatchSizeMonitor(StepMonitor):
             del estimates[: max(len(estimates) - num_kept, 0)]
 
     def _record(self, step: int, noises: Mapping[str, GradientNoise]) -> dict[str, float]:
-        scales = {name: self._windowed(name, noise) for name, noise in noises.items()}
+        for name, noise in noises.items():
+            self._looks.setdefault(name, []).append(noise)
+        scales = {name: self._scale_of(name) for name in noises}
         scale = scales.pop("")
         values = {
             "noise_scale": scale.value,
@@ -298,11 +346,10 @@ class CriticalBatchSizeMonitor(StepMonitor):
         values |= {f"noise_scale/{name}": each.value for name, each in scales.items()}
         return {f"critical_batch_size/{name}": value for name, value in values.items()}
 
-    def _windowed(self, name: str, noise: GradientNoise) -> NoiseScale:
-        """Return the noise scale of the last measurements, this one included, of one parameter or of all."""
-        looks = self._looks.setdefault(name, [])
-        looks.append(noise)
-        return noise_scale(weighted_noise(looks))
+    def _scale_of(self, name: str) -> NoiseScale:
+        """Return the noise scale of the last measurements, of one parameter or of all."""
+        looks = self._looks[name]
+        return _pooled_scale(looks) if self._follows_steps else noise_scale(weighted_noise(looks))
 
     def _batch_of_step(self, trainer: Trainer, sample: GradientSample) -> int:
         """Return the samples of an optimizer step, from the size of the batches that were measured."""
@@ -318,72 +365,57 @@ class CriticalBatchSizeMonitor(StepMonitor):
 
 
 def describe_noise_scale(scale: NoiseScale, times: Sequence[int]) -> str:
-    """Return the noise scale with its interval, and the optimizer steps at which it was measured."""
+    """Return the noise scale with its interval, or its lower bound alone, and the steps at which it was measured."""
     when = f"at step {times[-1]}" if len(times) == 1 else f"over steps {times[0]} to {times[-1]}"
     if math.isinf(scale.high):
-        value = "" if not math.isfinite(scale.value) else f" {scale.value:.3g} samples,"
-        certain = (
+        bound = (
             f"at least {scale.low:.3g}"
             if scale.low > 0
             else "with an unbounded confidence interval"
         )
-        return f"noise scale{value} {when}, {certain}"
+        return f"noise scale {when}, {bound}"
     return f"noise scale {scale.value:.3g} samples (between {scale.low:.3g} and {scale.high:.3g}) {when}"
 
 
-def describe_trend(times: Sequence[int], scales: Sequence[float], batch_size: int) -> str:
-    """Return from which step on the noise scale has stayed above the batch size, as the last one must be.
-
-    Example:
-        >>> describe_trend([10, 20, 30, 40], [9.0, 3.0, 12.0, 20.0], batch_size=8)
-        ' A larger batch pays from step 30 on, where the noise scale passed 8.'
-    """
-    below = [index for index, scale in enumerate(scales[:-1]) if not scale > batch_size]
-    if not below:
-        return f" A larger batch pays from the first measurement on, at step {times[0]}."
-    return f" A larger batch pays from step {times[below[-1] + 1]} on, where the noise scale passed {batch_size}."
-
-
-def recommend_batch_size(scale: NoiseScale, batch_size: int | None) -> str:
-    """Return whether another batch size would be more efficient, and which; continues :func:`describe_noise_scale`.
+def recommend_batch_size(scale: NoiseScale, batch_size: int | None, rule: _Rule = None) -> str:
+    """Return which batch size the noise scale supports; continues :func:`describe_noise_scale`.
 
     Args:
         scale: The noise scale over the last measurements.
         batch_size: Samples of a step; ``None`` where that is not known.
+        rule: The optimizer whose rule for the learning rate is named.
 
     Example:
-        >>> recommend_batch_size(NoiseScale(100.0, 80.0, 130.0), batch_size=100).split(":")[0]
-        ', close to the batch size of 100, which is a good compromise'
-        >>> recommend_batch_size(NoiseScale(math.nan, 0.0, math.inf), batch_size=100)
-        '. That is too uncertain to recommend a batch size.'
+        >>> print(recommend_batch_size(NoiseScale(956.0, 142.0, math.inf), 32, "Adam").split(". ")[-1])
+        Batch size 128 would take about 0.39 times the steps, at 2 times the learning rate (square-root rule for Adam).
     """
     if batch_size is None:
-        return ". Batch sizes up to about that value are efficient."
-    is_inside = scale.low <= batch_size <= scale.high
-    is_close = 1 / CLOSE <= scale.value / batch_size <= CLOSE and math.isfinite(scale.high)
-    if math.isnan(scale.value) or (is_inside and not is_close):
-        return UNCERTAIN
-    if is_inside:
-        doubled = _price(scale, batch_size, 2 * batch_size, "twice the batch")
-        return f", close to the batch size of {batch_size}, which is a good compromise: {doubled}."
-    if batch_size < scale.low:
-        wanted = scale.low if math.isinf(scale.value) else scale.value
-        best = max(power_of_two(wanted), 2 * batch_size)
-        price = _price(scale, batch_size, best, f"batch size {best}")
-        return f", above the batch size of {batch_size}: consider a larger batch. {price.capitalize()}."
-    best = min(power_of_two(scale.value), max(batch_size // 2, 1))
-    price = _price(scale, batch_size, best, f"batch size {best}")
-    return (
-        f", below the batch size of {batch_size}: consider a smaller batch. {price.capitalize()}."
-    )
+        return f". {_MEANING}"
+    if (advised := _advised(scale, batch_size)) is None:
+        return ". That is too uncertain to recommend a batch size."
+    other, critical = advised
+    if other == batch_size:
+        return f". {_MEANING} Keep the batch size of {batch_size}."
+    steps = steps_ratio(critical, batch_size, other)
+    lr = {
+        "SGD": f", at {'up to ' * (other > batch_size)}{1 / steps:.2g} times the learning rate",
+        "Adam": f", at {math.sqrt(other / batch_size):.2g} times the learning rate (square-root rule for Adam)",
+        None: "",
+    }[rule]
+    side = "above" if other > batch_size else "far below"
+    price = f"Batch size {other} would take about {steps:.2g} times the steps{lr}."
+    return f", {side} the batch size of {batch_size}. {_MEANING} {price}"
 
 
-def _price(scale: NoiseScale, batch_size: int, other: int, name: str) -> str:
-    steps = steps_ratio(scale.low if math.isinf(scale.value) else scale.value, batch_size, other)
-    return (
-        f"{name} would take {steps:.2g} times the steps and {steps * other / batch_size:.2g} times the samples, at a "
-        f"learning rate up to {1 / steps:.2g} times the current one"
-    )
+def _advised(scale: NoiseScale, batch_size: int) -> tuple[int, float] | None:
+    """Return the batch size to use, and the critical one assumed for its cost; ``None`` if the interval is too wide."""
+    is_tight = scale.high <= _TIGHT * scale.low
+    supported = scale.value if is_tight else scale.low
+    if scale.low > batch_size and supported >= 2 * batch_size:
+        return batch_size * 2 ** int(math.log2(supported / batch_size)), supported
+    if (largest := _MARGIN * max(scale.high, 0.1)) <= batch_size / 2:
+        return batch_size // 2 ** int(math.log2(batch_size / largest)), largest
+    return (batch_size, supported) if is_tight or scale.high < 2 * batch_size else None
 
 
 def draw_batch_sizes(
@@ -403,7 +435,12 @@ def draw_batch_sizes(
     found = [value for value in values.get("noise_scale", ()) if 0 < value < math.inf]
     if found:
         _draw_times(left, times, values, max(found))
-        _draw_price(right, found[-1], batch_size)
+        if (
+            0
+            < (last := values["low" if math.isinf(values["high"][-1]) else "noise_scale"][-1])
+            < math.inf
+        ):
+            _draw_price(right, last, batch_size)
     if batch_size is not None:
         left.axhline(batch_size, color=GREY, linestyle=":", label="batch size")
     left.set(xlabel="optimizer step", ylabel="samples", yscale="log", title="noise scale")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import torch
 from lightning.pytorch import LightningModule, Trainer
@@ -43,7 +43,7 @@ NEARLY_GAUSSIAN = 1.8
 """Tails count as heavy below this index."""
 MAX_INDEX = 3.0
 """A larger estimate is no tail index: noise in few coordinates can give any number."""
-CLIP, NO_ACTION = "If the loss spikes, set `gradient_clip_val`.", "No action needed."
+ADVICE = {"heavy": "If the loss spikes, set `gradient_clip_val`.", "light": "No action needed."}
 MANY_ZEROS = 0.1
 """The end message mentions zero entries from this fraction on."""
 MAX_RECORDED = 1024
@@ -85,9 +85,9 @@ class TailIndexMonitor(StepMonitor):
     By default it also follows the gradient norm before clipping. The closing message lists its spikes, and names a
     value for ``gradient_clip_val``.
 
-    Cost: by default, one read of the gradient per step. Extra passes take up to ``num_batches`` forward and backward
-    passes per measurement, split over the ranks; to fit ``max_overhead``, a measurement shrinks to as few as 4
-    gradients, and the final one to 16. Training stays bitwise identical.
+    Cost: by default, one read of the gradient per step, or fewer to fit ``max_overhead``. Extra passes take up to
+    ``num_batches`` forward and backward passes per measurement, split over the ranks; to fit ``max_overhead``, a
+    measurement shrinks to as few as 4 gradients, and the final one to 16. Training stays bitwise identical.
 
     Args:
         num_batches: Extra batches per full measurement [M].
@@ -203,13 +203,14 @@ class TailIndexMonitor(StepMonitor):
         """Return how heavy the tails are, the index behind that finding, and what to do."""
         last = self.history.latest()
         alpha, error, zeros = last["coordinate"], last["coordinate_error"], last["zero_fraction"]
-        finding, advice = self._interpret(alpha, error)
+        finding, tails = self._interpret(alpha, error)
+        advice = ADVICE[tails] if tails else f"For more gradients, {self.more_gradients()}."
         sparse = ""
         if zeros >= MANY_ZEROS:
             sparse = f" Gradients are sparse ({zeros:.0%} zeros), which biases `tail_index/pooled*` but not this index."
         index = describe_index(alpha, error)
-        if clipping := self._describe_clipping(is_heavy=advice == CLIP):
-            advice = clipping if advice in (CLIP, NO_ACTION) else f"{advice} {clipping}"
+        if clipping := self._describe_clipping(is_heavy=tails == "heavy"):
+            advice = f"{advice} {clipping}" if tails is None else clipping
         return f"{finding}: {index} at step {self.times[-1]} (Gaussian: 2, Cauchy: 1).{sparse} {advice}"
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
@@ -239,27 +240,31 @@ class TailIndexMonitor(StepMonitor):
                 sentences.append(
                     f"{verb} `gradient_clip_val={value:g}`{where}, which leaves {spared} unclipped."
                 )
+        if sentences and (recorder := self.recorder) and recorder.num_recorded < recorder.num_steps:
+            sentences.append("Some steps were not read; `max_overhead=None` reads all.")
         return " ".join(sentences)
 
-    def _interpret(self, alpha: float, error: float) -> tuple[str, str]:
-        """Return the finding and the advice that follow from the printed estimate."""
+    def _interpret(
+        self, alpha: float, error: float
+    ) -> tuple[str, Literal["heavy", "light"] | None]:
+        """Return the finding that follows from the printed estimate, and the kind of tails if it is certain."""
         is_below_two = alpha + SIGMAS * error < 2
         if alpha - 2 * error >= NEARLY_GAUSSIAN:
             tails = "has nearly Gaussian tails" if is_below_two else "shows no heavy tails"
-            return f"gradient noise {tails}", NO_ACTION
+            return f"gradient noise {tails}", "light"
         if 0 < alpha < NEARLY_GAUSSIAN and is_below_two:
             kind = (
                 "heavy, α-stable tails"
                 if self.verdict == "stable"
                 else "heavier tails than a Gaussian"
             )
-            return f"gradient noise has {kind}", CLIP
+            return f"gradient noise has {kind}", "heavy"
         finding = (
             "gradient noise may have heavy tails"
             if 0 < alpha < NEARLY_GAUSSIAN
             else "the result is inconclusive"
         )
-        return finding, f"For more gradients, {self.more_gradients()}."
+        return finding, None
 
     def plot(self) -> Figure:
         """Draw the index over time, and the stability profiles of the last measurement.

@@ -70,7 +70,9 @@ class Guard:
             if self._num_ranks > 1:
                 _store().set(f"{self._prefix}/cause", f"{self.cause} on rank {self._rank}")
                 key = self._arrive()
-                if self.is_measuring:  # time out, rather than answer a peer with training's collective
+                if (
+                    self.is_measuring
+                ):  # time out, rather than answer a peer with training's collective
                     _store().wait([key])
         finally:
             self.is_active = self.is_measuring = False
@@ -109,7 +111,9 @@ def is_deliberate(error: BaseException) -> bool:
 
 
 def _is_internal(error: Exception) -> bool:
-    if isinstance(error, torch.OutOfMemoryError):  # training does not need what the monitor asked for
+    if isinstance(
+        error, torch.OutOfMemoryError
+    ):  # training does not need what the monitor asked for
         return True
     if isinstance(error, (Warning, dist.DistError)) or is_deliberate(error):
         return False

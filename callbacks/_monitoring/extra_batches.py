@@ -68,8 +68,9 @@ def obstacle_to_extra_batches(
     trainer: Trainer,
     pl_module: LightningModule,
     loss_fn: LossFunction | None,
+    can_keep: bool = False,
 ) -> str | None:
-    """Return why batches cannot be drawn or have no known loss, with a remedy; ``None`` if there is none."""
+    """Return why batches cannot be drawn, or kept from training, or have no known loss, with a remedy."""
     if loss_fn is None and not pl_module.automatic_optimization:
         return "manual optimization requires `loss_fn`"
     takes_iterator = is_param_in_hook_signature(
@@ -77,13 +78,17 @@ def obstacle_to_extra_batches(
     )
     if loss_fn is None and takes_iterator:
         return "`training_step` takes an iterator, which requires `loss_fn`"
-    loader = trainer.train_dataloader
-    if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
+    if not can_draw(trainer.train_dataloader) and (takes_iterator or not can_keep):
         return f"extra batches cannot be drawn from a stream or from other kinds of loaders; {SINGLE_LOADER}"
     kind = iterator_in(pl_module) if loss_fn is None else None
     if kind is not None:
         return f"the module holds a {kind}, which an extra pass would advance irreversibly; set `loss_fn`"
     return None
+
+
+def can_draw(loader: object) -> bool:
+    """Return whether a loader can be read a second time without disturbing training."""
+    return isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
 
 
 def draws_from_all_rows(trainer: Trainer, loader: DataLoader[Any]) -> bool:
@@ -112,14 +117,8 @@ def extra_batches(
 
     Where training takes all rows alike, rows are drawn with replacement, by a generator that is equal on all ranks:
     every rank draws every batch, but loads only its own. Otherwise the batches are those of another iteration of the
-    user's loader, with its samplers, workers, and whatever a subclass does.
-
-    Args:
-        trainer: Knows ranks and device.
-        loader: The training data loader.
-        size: Samples per batch; ignored, and possibly unknown, where the loader forms its own batches.
-        num_each: Batches of each rank.
-        generator: Random generator for the rows.
+    user's loader, with its samplers, workers, and whatever a subclass does; one that forms its own batches ignores
+    ``size``.
     """
     length, num = len(loader.dataset), num_each * trainer.world_size  # type: ignore[arg-type]  # map-style
     draws = (torch.randint(length, (size or 0,), generator=generator).tolist() for _ in range(num))
@@ -133,11 +132,7 @@ def spread_batches(
 
     Where training takes all rows alike, these are the same rows at every call, each of them once, and all of them if
     an epoch has no more batches than that. Otherwise they are those of another iteration of the user's loader.
-
-    Args:
-        trainer: Knows ranks and device.
-        loader: The training data loader.
-        max_batches: Batches of all ranks together; rounded up to the same number on each of them.
+    ``max_batches`` counts all ranks together, and is rounded up to the same number on each.
     """
     size, num_ranks = loader_batch_size(loader), trainer.world_size
     length = len(loader.dataset)  # type: ignore[arg-type]  # map-style
@@ -342,10 +337,7 @@ def side_effect_free(
 ) -> Iterator[None]:
     """Set up the conditions of a training step; restore afterwards what passes change, and discard what they log.
 
-    Args:
-        module: The module.
-        train_mode: Whether each submodule has the mode of the last training step, or evaluation mode.
-        loader: The data loader from which batches are taken.
+    With ``train_mode`` each submodule has the mode of the last training step, and otherwise evaluation mode.
     """
     trainer = attached_trainer(module)
     observer = observer_of(trainer)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+import sys
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import closing, nullcontext
+from functools import partial
 from itertools import islice
 from statistics import median_low
 from typing import Any, Literal, Protocol, TypeAlias, TypeVar
@@ -13,17 +15,18 @@ from typing import Any, Literal, Protocol, TypeAlias, TypeVar
 import torch
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.strategies import DDPStrategy
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
-from torch.utils.data import DataLoader
 
 from lightning_sgd._inputs.validation import expect, expect_one_of, warn_no_effect
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._tensors.batches import batch_size_of, has_plain_batches, loader_batch_size
 from lightning_sgd._tensors.devices import seed_torch
 from lightning_sgd._tensors.shards import is_sharded
+from lightning_sgd.callbacks._monitoring._kept_batches import KeptBatches
 from lightning_sgd.callbacks._monitoring.extra_batches import (
     LossFunction,
+    can_draw,
     draws_from_all_rows,
     extra_batches,
     gradient_of,
@@ -32,6 +35,7 @@ from lightning_sgd.callbacks._monitoring.extra_batches import (
 )
 from lightning_sgd.callbacks._monitoring.messages import UNCOUNTED, Trouble
 from lightning_sgd.callbacks._monitoring.module_state import snapshot_bytes, training_devices
+from lightning_sgd.callbacks._monitoring.recorders.recorder import count_samples
 from lightning_sgd.callbacks._monitoring.replicas import common_weights, ranks_agree
 from lightning_sgd.callbacks._monitoring.step_gradients import StepGradients, gather_interleaved
 from lightning_sgd.functional.noise.gradient_sample import (
@@ -68,7 +72,8 @@ class GradientCollector:
     With the source ``extra``, extra batches are drawn with replacement, by a generator that is seeded from ``seed`` and
     the optimizer step, so that a checkpoint needs no state of it. Ranks share the work. Gradients come from
     ``torch.autograd.grad``, which leaves ``.grad``, DDP's hooks and a GradScaler's state alone. Buffers, attributes and
-    metrics of the module are restored, also after an exception; the monitor restores random states.
+    metrics of the module are restored, also after an exception; the monitor restores random states. Where batches
+    cannot be drawn, as from a stream, those of training are kept.
 
     The two other sources take no extra pass. ``microbatches`` are the gradients of the batches that one optimizer step
     accumulates, on all ranks; ``ranks`` are the gradients of one step that each rank has before they are reduced. Both
@@ -82,16 +87,7 @@ class GradientCollector:
         steps: Records the gradients of training; ``None`` with ``extra``.
         first_calls: Seconds of the last collection beyond what its passes usually took, as for compilation.
         trouble: Optimizer step of the last sample and why it holds no two gradients; ``None`` if it does.
-
-    Args:
-        num_gradients: Gradients over all ranks [m], with ``extra``; rounded up to the same number on each rank.
-        num_coordinates: About how many numbers to keep of each gradient [s]; ``None`` for all.
-        batch_size: Samples per gradient with ``extra``; by default that of the training data loader.
-        train_mode: Whether dropout and batch normalisation behave as in training, or as in evaluation.
-        loss_fn: Function of module and batch that returns the loss; by default what ``training_step`` returns.
-        seed: Decides on coordinates and batches.
-        source: Where gradients come from.
-        sketch: Keep a sketch, which preserves the norms of whole gradients, instead of some coordinates.
+        sketch: Whether to keep a sketch, which preserves the norms of whole gradients, instead of some coordinates.
     """
 
     def __init__(
@@ -123,9 +119,9 @@ class GradientCollector:
                 f"`{idle[0]}` has no effect with source='{source}': the gradients are those of training."
             )
         self.steps = None if source == "extra" else StepGradients(source)
-        self.first_calls = 0.0
+        self.kept, self.first_calls = KeptBatches(), 0.0
         self.trouble: Trouble | None = None
-        self._num_drawn, self._pass_seconds = 0, 0.0  # of the last sample
+        self._sampled_at, self._num_drawn, self._pass_seconds = -1, 0, 0.0  # of the last sample
         self._last: GradientSample | None = None
         self._columns: tuple[dict[str, int], Columns] | None = None
 
@@ -147,33 +143,28 @@ class GradientCollector:
             return f"{type(trainer.strategy).__name__} shards the gradients; use `ddp`"
         if obstacle := obstacle_in_module(pl_module):
             return obstacle
+        if self.trouble is not None and self.trouble.is_permanent:
+            return self.trouble.reason
         if self.steps is not None:
             return self.steps.obstacle(trainer, pl_module)
-        obstacle = obstacle_to_extra_batches(trainer, pl_module, self.loss_fn)
-        if obstacle is None or not pl_module.automatic_optimization:
-            return obstacle
-        remedy = "measure the steps with `source='microbatches'` and `accumulate_grad_batches` of 2 or more"
-        return f"{obstacle}, or {remedy}"
+        return obstacle_to_extra_batches(trainer, pl_module, self.loss_fn, can_keep=True)
 
     def describe(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return what is collected, for the start message."""
         num, ranks = self.coordinates(pl_module).num_coordinates, trainer.world_size
         of_ranks = f" on each of {ranks} ranks" if ranks > 1 else ""
+        batches = (
+            "extra batches" if can_draw(trainer.train_dataloader) else "training batches, repeated"
+        )
         what = {
-            "extra": f"up to {self.num_gradients} gradients of extra batches",
+            "extra": f"up to {self.num_gradients} gradients of {batches}",
             "microbatches": f"gradients of the {trainer.accumulate_grad_batches} micro-batches of a step{of_ranks}",
             "ranks": f"the gradients of a step on {ranks} ranks",
         }
         return f"{what[self.source]}, {num} {'sketch dimensions' if self.sketch else 'coordinates'}"
 
     def peak_bytes(self, trainer: Trainer, pl_module: LightningModule, num_copies: int) -> int:
-        """Estimate the memory per rank of a full measurement, beyond the activations that a training step also needs.
-
-        Args:
-            trainer: The trainer.
-            pl_module: The module.
-            num_copies: Peak memory of analyzing a sample, as a multiple of its size.
-        """
+        """Estimate the memory per rank besides activations, if the analysis takes ``num_copies`` of the sample."""
         params = [param for param in pl_module.parameters() if param.requires_grad]
         row = wide_dtype(params).itemsize * self.coordinates(pl_module).num_coordinates
         if self.steps is not None:
@@ -186,7 +177,7 @@ class GradientCollector:
 
     def reset(self) -> None:
         """Free the last sample, and remove hooks."""
-        self._last, self._columns, self.trouble = None, None, None
+        self._last, self._columns, self.trouble, self.kept = None, None, None, KeptBatches()
         if self.steps is not None:
             self.steps.abandon()
 
@@ -203,7 +194,7 @@ class GradientCollector:
             return self._last if is_new else None
         if self.obstacle(trainer, pl_module) is not None:
             return None
-        is_current = self._last is not None and self._last.step == trainer.global_step
+        is_current = self._last is not None and self._sampled_at == trainer.global_step
         if is_current and budget is not None:
             is_current = budget.num_affordable(trainer, self._pass_seconds) <= self._num_drawn
         if self._last is None or not is_current:
@@ -212,14 +203,19 @@ class GradientCollector:
             with nullcontext() if ranks_agree(trainer) else common_weights(trainer):
                 table = self._own_gradients(trainer, pl_module, budget)
             table = gather_interleaved(table, trainer.world_size)  # in the order of the draws
-            self._num_drawn = len(table)
-            self._last = self._comparable(table, self.coordinates(pl_module), trainer.global_step)
+            self._sampled_at, self._num_drawn = trainer.global_step, len(table)
+            step = self.kept.step if self.kept.num_seen else trainer.global_step
+            self._last = self._comparable(table, self.coordinates(pl_module), step)
         return self._last if len(self._last.rows) > 1 else None
 
     def coordinates(self, pl_module: LightningModule) -> Columns:
         """Return what is kept of a gradient of the trained parameters."""
+        tables = (x for x in pl_module.modules() if isinstance(x, (nn.Embedding, nn.EmbeddingBag)))
+        hashed = {x._parameters.get("weight") for x in tables if x.sparse and self.sketch}
         sizes = {
-            name.replace("_orig_mod.", ""): num_reals(param)
+            name.replace("_orig_mod.", ""): min(
+                num_reals(param), (param in hashed and self.num_coordinates) or sys.maxsize
+            )
             for name, param in pl_module.named_parameters()
             if param.requires_grad
         }
@@ -234,8 +230,7 @@ class GradientCollector:
             return False
         if self.obstacle(trainer, pl_module) is not None:
             return False
-        params = [param for param in pl_module.parameters() if param.requires_grad]
-        self.steps.begin(trainer, params, self.coordinates(pl_module))
+        self.steps.begin(trainer, self.coordinates(pl_module))
         return True
 
     def finish_step(self, trainer: Trainer) -> float:
@@ -254,9 +249,12 @@ class GradientCollector:
     ) -> Tensor:
         """Return a row for each of this rank's batches: its gradient, then its size or -1; NaN without a loss."""
         coordinates = self.coordinates(pl_module)
-        loader: DataLoader[Any] = trainer.train_dataloader  # type: ignore[assignment]  # see `obstacle`
+        loader: Any = trainer.train_dataloader
+        is_drawn = can_draw(loader)
         size = self.batch_size or loader_batch_size(loader)
-        drawn_size = size if size != 1 and draws_from_all_rows(trainer, loader) else None
+        drawn_size = (
+            size if is_drawn and size != 1 and draws_from_all_rows(trainer, loader) else None
+        )
         declared = size if has_plain_batches(loader) else None
         step, rank, num_ranks = trainer.global_step, trainer.global_rank, trainer.world_size
         generator = torch.Generator().manual_seed(_mixed(self.seed, step, 0))
@@ -268,15 +266,20 @@ class GradientCollector:
 
         def fill(row: Tensor, batch: Any) -> float:
             begin = time.perf_counter()
-            num_samples = drawn_size or batch_size_of(batch, loader, declared) or self.batch_size
+            count = partial(batch_size_of, declared=declared) if is_drawn else count_samples
+            num_samples = drawn_size or count(batch, loader) or self.batch_size
             gradient = gradient_of(trainer, pl_module, batch, self.loss_fn)
             if gradient is not None:
                 row[:-1], row[-1] = coordinates.of(gradient), num_samples or -1
             row[-1].item()  # waits for the device
             return time.perf_counter() - begin
 
-        batches = extra_batches(trainer, loader, size, len(table), generator)
-        with side_effect_free(pl_module, self.train_mode, loader), closing(batches):
+        drawn = partial(extra_batches, trainer, loader, size, len(table), generator)
+        batches = drawn() if is_drawn else self.kept.replay(trainer)
+        with (
+            side_effect_free(pl_module, self.train_mode, loader if is_drawn else None),
+            closing(batches),
+        ):
             passes: Iterator[float] = map(fill, table, batches)
             seconds = list(islice(passes, NUM_TIMED))
             self._pass_seconds = min(seconds, default=0.0)

@@ -4,11 +4,18 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
+from functools import partial
 from typing import Any, ClassVar
 
 from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch.strategies import DeepSpeedStrategy
 
+from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd._lightning.loops import is_accumulating
+from lightning_sgd._lightning.namespaces import is_instance
+from lightning_sgd._run.observer import observe
 from lightning_sgd._tensors.shards import refuse_sharded_model
+from lightning_sgd.callbacks._monitoring.extra_batches import can_draw
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.gradient_collector import NUM_TIMED, GradientCollector
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
@@ -22,14 +29,6 @@ class GradientMonitor(Monitor):
     A subclass asks ``self.collector`` for the sample in :meth:`look`, and keeps results in ``self.history``. Extra
     passes run between steps, and their number shrinks to fit the budget. Gradients of training itself are recorded in
     the first step after a measurement is due and in the last step, and describe the weights before that step.
-
-    Args:
-        collector: Takes the gradients.
-        every_n_steps: As of :class:`Monitor`.
-        every_n_epochs: As of :class:`Monitor`.
-        max_overhead: As of :class:`Monitor`.
-        log_layers: Whether to log one value per parameter, too.
-        save_figure: Whether to publish a figure at the end.
     """
 
     has_history: ClassVar[bool] = True
@@ -83,13 +82,24 @@ class GradientMonitor(Monitor):
 
     def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
         """Return the reason why a measurement cannot give a result; ``None`` if it can."""
+        if self.collector.kept.limit * trainer.world_size < self.min_gradients:
+            remedy = (
+                f"use `source='microbatches'` with `accumulate_grad_batches={self.min_gradients}`"
+            )
+            return f"the batches of the stream are too large to keep; {remedy}"
         return self.collector.obstacle(trainer, pl_module)
 
-    def idle_reason(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return why this run has nothing to measure, which may be that its batch size is in doubt."""
-        if (trouble := self.collector.trouble) is not None and trouble.is_permanent:
-            return f"nothing could be measured at step {trouble.step}, because {trouble.reason}."
-        return super().idle_reason(trainer, pl_module)
+    def can_measure(self, trainer: Trainer, pl_module: LightningModule) -> bool:
+        """Return whether a measurement could give a result now."""
+        num_kept = self.collector.kept.num_seen * trainer.world_size
+        is_ready = not self._keeps_batches(trainer) or num_kept >= self.min_gradients
+        return is_ready and super().can_measure(trainer, pl_module)
+
+    def is_due(self, trainer: Trainer, ahead: int = 0) -> bool:
+        """Return whether a measurement is due; on a stream, the first one is as soon as there are enough batches."""
+        num_kept = self.collector.kept.num_seen * trainer.world_size
+        is_first = self.schedule.begin is None and num_kept >= self.min_gradients and not ahead
+        return (is_first and not is_accumulating(trainer)) or super().is_due(trainer, ahead)
 
     def refuse_shards(self, pl_module: LightningModule) -> None:
         """Raise if parameters are sharded, which the collector does not support."""
@@ -172,6 +182,18 @@ class GradientMonitor(Monitor):
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Reject sharded parameters, and share the gradients with other monitors."""
         super().on_fit_start(trainer, pl_module)
+        # Its engine scales the loss and keeps the gradients itself, in every stage.
+        is_deepspeed, remedy = (
+            is_instance(trainer.strategy, DeepSpeedStrategy),
+            "Use `ddp` or FSDP2.",
+        )
+        expect(
+            not is_deepspeed,
+            "strategy",
+            f"supported by {type(self).__name__}",
+            Words("DeepSpeed"),
+            remedy,
+        )
         self.refuse_shards(pl_module)
         if self.collector.steps is not None:
             self.collector.steps.refuse_single_gradients(trainer)
@@ -183,7 +205,7 @@ class GradientMonitor(Monitor):
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Estimate the memory for the start message, which may come before any measurement."""
-        if self.can_measure(trainer, pl_module):
+        if self.obstacle(trainer, pl_module) is None:
             self._num_bytes = self._peak_bytes(trainer, pl_module)
         super().on_train_start(trainer, pl_module)
 
@@ -191,6 +213,8 @@ class GradientMonitor(Monitor):
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
     ) -> None:
         """If a measurement is due, record the gradients of the step that begins."""
+        if self._keeps_batches(trainer):  # as the hooks of the user have prepared them
+            observe(trainer).requests.append(partial(self._guard.call, self._keep, trainer, batch))
         if self.collector.steps is None:
             return
         count = self._count(trainer)
@@ -233,13 +257,29 @@ class GradientMonitor(Monitor):
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
-        """Remove hooks from the parameters."""
-        if self.collector.steps is not None:
-            self.collector.steps.abandon()
+        """Remove hooks from the parameters, and free the gradients."""
+        self.collector.reset()
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Free the gradients."""
         self.collector.reset()
+
+    def _keeps_batches(self, trainer: Trainer) -> bool:
+        return self.takes_passes and not can_draw(trainer.train_dataloader)
+
+    def _num_steps_watched(self, trainer: Trainer) -> int:
+        is_late = self._keeps_batches(trainer)
+        return trainer.global_step if is_late else super()._num_steps_watched(trainer)
+
+    def _keep(self, trainer: Trainer, batch: Any) -> None:
+        kept, num = (
+            self.collector.kept,
+            math.ceil(self.collector.num_gradients / trainer.world_size),
+        )
+        if kept.num_seen or self.obstacle(trainer, trainer.lightning_module) is None:
+            ahead = math.ceil(num / trainer.accumulate_grad_batches)
+            is_ending = trainer.global_step + ahead >= self._run_length
+            kept.add(trainer, batch, num, is_ending or self.is_due(trainer, ahead))
 
     def _peak_bytes(self, trainer: Trainer, pl_module: LightningModule) -> int:
         return self.collector.peak_bytes(trainer, pl_module, self.num_sample_copies)

@@ -20,7 +20,7 @@ UNCOUNTED = "the samples of a batch cannot be counted; set the monitor's `batch_
 
 
 class Trouble(NamedTuple):
-    """Why the gradients of an optimizer step gave no result, and whether later ones will fail likewise."""
+    """Why the gradients of an optimizer step gave no result, and whether that is an obstacle to later ones."""
 
     step: int
     reason: str

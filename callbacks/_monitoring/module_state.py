@@ -28,6 +28,9 @@ Undo: TypeAlias = Callable[[], object]
 MAX_ENTRIES = 10_000
 """Entries of longer containers are kept, but what happens inside each of them is not."""
 
+SMALL_BYTES = 2**24
+"""Trainable parameters up to this total are copied outright, which is faster than watching them."""
+
 _ATOMS = (type(None), bool, int, float, complex, str, bytes, torch.dtype, torch.device, torch.Size)
 _NOT_STATE = (
     type,
@@ -75,7 +78,8 @@ def module_state_kept(
     Open files and iterators cannot be restored, see :func:`iterator_in`; nor can state outside of Python objects.
 
     Memory: a copy of all these tensors and arrays, and of the entries of containers, until the end of the block.
-    Frozen parameters are copied only if the block writes to them, or if a module is compiled.
+    Frozen parameters, and trainable ones beyond 16 MB in all, are copied only if the block writes to them or a module
+    is compiled.
     """
     undo: list[Undo] = []
     seen: dict[int, Any] = {}
@@ -146,7 +150,9 @@ def _reached(roots: Iterable[Any], seen: dict[int, Any]) -> Iterator[Any]:
         if isinstance(value, (Tensor, np.ndarray, *_GENERATORS)):
             continue
         # By the methods of the built-in type, since those of a subclass may do anything.
-        kind: Any = next((x for x in (list, tuple, set, deque, dict) if issubclass(type(value), x)), None)
+        kind: Any = next(
+            (x for x in (list, tuple, set, deque, dict) if issubclass(type(value), x)), None
+        )
         if kind is not None and kind.__len__(value) <= MAX_ENTRIES:
             waiting += dict.values(value) if kind is dict else kind.__iter__(value)
         attributes = getattr(value, "__dict__", {})
@@ -205,12 +211,13 @@ def runs_compiled(module: nn.Module) -> bool:
 
 
 def _watched(state: list[Any]) -> dict[int, Tensor]:
-    """Return the frozen parameters that are copied on write, by identity; none if compiled code might write unseen."""
+    """Return the parameters that are copied on write, by identity; none if compiled code might write unseen."""
     modules = [value for value in state if isinstance(value, nn.Module)]
     if any(map(runs_compiled, modules)):
         return {}
-    params = (value for value in state if isinstance(value, nn.Parameter))
-    return {id(param): param for param in params if not param.requires_grad and _is_dense(param)}
+    params = [value for value in state if isinstance(value, nn.Parameter) and _is_dense(value)]
+    is_large = sum(param.nbytes for param in params if param.requires_grad) > SMALL_BYTES
+    return {id(param): param for param in params if is_large or not param.requires_grad}
 
 
 def _is_sharded(tensor: Tensor) -> bool:

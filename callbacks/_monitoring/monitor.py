@@ -53,7 +53,9 @@ def _guard_hooks(cls: C) -> C:
             if name == "setup":
                 self._guard = Guard(type(self).__name__, trainer.global_rank, trainer.world_size)
                 self._has_cleaned_up = False
-            elif name == "on_train_start":  # all ranks take part, also one whose monitor has stopped
+            elif (
+                name == "on_train_start"
+            ):  # all ranks take part, also one whose monitor has stopped
                 preflight(trainer, self)
             self._guard.call(hook, self, trainer, *args, **kwargs)
             return self._after_stop(trainer, name) if self._guard.cause else None
@@ -301,7 +303,9 @@ class Monitor(TrainerCallback):
         is_first = self.takes_passes and self._last_count is None
         self._is_waiting = is_first and any(map(observe(trainer).user_hooks, hooks))
         if self._is_waiting:
-            observe(trainer).requests.append(partial(self._guard.call, self._start, trainer, pl_module))
+            observe(trainer).requests.append(
+                partial(self._guard.call, self._start, trainer, pl_module)
+            )
         else:
             self._start(trainer, pl_module)
 
@@ -434,7 +438,9 @@ class Monitor(TrainerCallback):
         if not self._has_cleaned_up:
             self._has_cleaned_up = True
             with suppress(Exception):  # the state may be inconsistent, and the cause is reported
-                self.on_exception(trainer, trainer.lightning_module, RuntimeError(self._guard.cause))
+                self.on_exception(
+                    trainer, trainer.lightning_module, RuntimeError(self._guard.cause)
+                )
         if hook == "on_train_end":
             sentence = f"stopped after an internal error: {self._guard.cause}."
             announce(trainer, type(self).__name__, "end", sentence)

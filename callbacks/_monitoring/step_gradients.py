@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import math
-import time
-from collections.abc import Sequence
-from functools import partial
 from typing import Any, Literal, TypeAlias
 
 import torch
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.callbacks import GradientAccumulationScheduler
-from torch import Tensor, nn
+from torch import Tensor
 
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd._lightning.namespaces import is_instance
@@ -19,6 +16,8 @@ from lightning_sgd._tensors.batches import batch_size_of
 from lightning_sgd._tensors.distributed import gather
 from lightning_sgd.callbacks._monitoring.extra_batches import loss_scale
 from lightning_sgd.callbacks._monitoring.messages import UNCOUNTED, Trouble
+from lightning_sgd.callbacks._monitoring.recorders.recorder import ModuleIndex
+from lightning_sgd.callbacks._monitoring.recorders.taps import Taps
 from lightning_sgd.callbacks._monitoring.replicas import ranks_agree
 from lightning_sgd.functional.noise.gradient_sample import Columns, GradientSample, wide_dtype
 
@@ -30,9 +29,6 @@ class StepGradients:
 
     Lightning's division of the loss and the scale of a GradScaler are undone. Micro-batches that are shorter than
     others of the step are left out, and so are steps whose gradients are not at one point.
-
-    Args:
-        source: Which gradients to record.
     """
 
     def __init__(self, source: StepSource) -> None:
@@ -42,11 +38,7 @@ class StepGradients:
         self.trouble: Trouble | None = None  # of the last recorded step, if it is known
 
     def refuse_single_gradients(self, trainer: Trainer) -> None:
-        """Refuse a training with one gradient per step.
-
-        Raises:
-            ValueError: If there is no second rank, or no second micro-batch.
-        """
+        """Raise if there is no second rank, or no second micro-batch."""
         if self.source == "ranks":
             remedy = (
                 "Noise is measured by differences between ranks, and there is one rank. On one device use "
@@ -85,14 +77,14 @@ class StepGradients:
         each = trainer.accumulate_grad_batches if self.source == "microbatches" else 1
         return trainer.world_size * each
 
-    def begin(self, trainer: Trainer, params: list[nn.Parameter], columns: Columns) -> None:
+    def begin(self, trainer: Trainer, columns: Columns) -> None:
         """Record the gradients of the step that begins now, unless another monitor has asked for that already."""
         if self._hooks is not None and self._hooks.step == trainer.global_step:
             return
         self.abandon()
         self._factor = trainer.accumulate_grad_batches / loss_scale(trainer)
         num_rows, step = trainer.accumulate_grad_batches, trainer.global_step
-        self._hooks = GradientHooks(params, columns, num_rows, step)
+        self._hooks = GradientHooks(ModuleIndex(trainer.lightning_module), columns, num_rows, step)
 
     def begin_batch(self, trainer: Trainer, batch: Any, batch_idx: int) -> None:
         """Expect the backward pass of the next micro-batch, if its step is recorded."""
@@ -103,6 +95,7 @@ class StepGradients:
     def set_recording(self, is_on: bool) -> None:
         """Start or stop recording; other callbacks may compute gradients between two backward passes of training."""
         if self._hooks is not None:
+            self._hooks.stop()
             self._hooks.is_recording = is_on
 
     def finish(self, trainer: Trainer) -> tuple[GradientSample | None, float] | None:
@@ -142,65 +135,39 @@ class StepGradients:
         self._hooks = None
 
 
-class GradientHooks:
+class GradientHooks(Taps):
     """Record what each backward pass of one optimizer step adds to ``.grad``, one row per micro-batch.
-
-    Hooks on the parameters see a gradient before it is added to ``.grad``, and before DDP reduces it. So rows are
-    exact, also that of the last micro-batch of a step, in which DDP synchronises. The hooks return nothing, which
-    leaves training bitwise identical.
-
-    Args:
-        params: The trained parameters.
-        columns: What is kept of a gradient.
-        num_rows: Micro-batches of a complete step.
-        step: Optimizer steps so far.
 
     Attributes:
         rows: Shape (num_rows, s); NaN where there was no backward pass.
         sizes: Samples of each micro-batch; 0 where there was none, -1 where they cannot be counted.
-        is_recording: Whether a backward pass of training is running.
         has_moved: Whether weights changed between the backward passes, as LBFGS or SAM change them.
-        seconds: Time spent in the hooks.
     """
 
-    def __init__(
-        self, params: Sequence[nn.Parameter], columns: Columns, num_rows: int, step: int
-    ) -> None:
-        self.columns, self.step = columns, step
-        self.sizes = [0] * num_rows
+    def __init__(self, index: ModuleIndex, columns: Columns, num_rows: int, step: int) -> None:
+        super().__init__()
+        self.columns, self.step, self.sizes = columns, step, [0] * num_rows
+        params = list(index.trainable().values())
         shape, wide = (num_rows, columns.num_coordinates), wide_dtype(params)
         self.rows = torch.full(shape, math.nan, dtype=wide, device=params[0].device)
-        self.is_recording, self.has_moved, self.seconds = False, False, 0.0
-        self._row, self._is_empty = 0, True
-        self._parts = list(columns.layers.values())
-        self._versions = [param._version for param in params]
-        self._handles = [
-            param.register_hook(partial(self._record, number, param))
-            for number, param in enumerate(params)
-        ]
+        self._row, self._is_empty, self.has_moved = 0, True, False
+        pairs = enumerate(zip(columns.layers, params, strict=True))
+        self._params = {name: (number, p, p._version) for number, (name, p) in pairs}
+        self.attach(index, self._record)
 
     def begin_batch(self, number: int, size: int) -> None:
         """Expect the backward pass of the micro-batch ``number`` of the step, which has ``size`` samples."""
         self._row, self.sizes[number], self._is_empty = number, size, True
 
-    def remove(self) -> None:
-        """Remove the hooks from the parameters."""
-        for handle in self._handles:
-            handle.remove()
-        self._handles = []
-
-    def _record(self, number: int, param: nn.Parameter, gradient: Tensor) -> None:
-        if not self.is_recording:
-            return
-        begin = time.perf_counter()
-        self.has_moved |= param._version != self._versions[number]
+    def _record(self, name: str, gradient: Tensor) -> None:
+        number, param, version = self._params[name]
+        self.has_moved |= param._version != version
         row = self.rows[self._row]
         if self._is_empty:
             row.zero_()  # a parameter that the loss does not use has no gradient
             self._is_empty = False
         # Added, because a pass in several pieces, as with activation checkpointing, calls this hook several times.
-        row[self._parts[number]] += self.columns.part(number, gradient).to(row.device)
-        self.seconds += time.perf_counter() - begin
+        row[self.columns.layers[name]] += self.columns.part(number, gradient).to(row.device)
 
 
 def gather_interleaved(rows: Tensor, num_ranks: int) -> Tensor:

@@ -17,6 +17,7 @@ from lightning_sgd._inputs.validation import expect_one_of
 from lightning_sgd._lightning.loops import is_accumulating
 from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._run.observer import observe
+from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd._tensors.shards import refuse_flattened_model
 from lightning_sgd.callbacks._monitoring import messages
 from lightning_sgd.callbacks._monitoring.gradient_collector import (
@@ -32,6 +33,8 @@ Source: TypeAlias = Literal["auto", "extra", "microbatches", "ranks"]
 
 NUM_POINTS, MIN_INTERVAL, MAX_INTERVAL, OPEN_ENDED_INTERVAL = 60, 4, 100, 20
 """The default interval gives so many points per run, within these limits; the last is for an unknown length."""
+FREE_SECONDS = 1.0
+"""Every step is recorded until that has taken so much more than its half of the budget."""
 
 
 class StepMonitor(GradientMonitor):
@@ -44,7 +47,8 @@ class StepMonitor(GradientMonitor):
     """
 
     recorder: Recorder | None = None
-    _is_auto = _allows_passes = False
+    _is_auto = False
+    _pools_passes = False  # whether extra passes that take over keep the short interval
     _rejection: str | None = None
     _recording_seconds = 0.0
 
@@ -98,7 +102,7 @@ class StepMonitor(GradientMonitor):
         """Return what to change for a larger sample than the last one."""
         if self.recorder is None:
             return super().more_gradients()
-        return "set `source='extra'`" if self._allows_passes else "train for longer"
+        return "train for longer"
 
     def steps_between_looks(self, trainer: Trainer) -> float:
         """Return the interval in optimizer steps, also to an earlier callback's startup checks."""
@@ -129,9 +133,8 @@ class StepMonitor(GradientMonitor):
     ) -> None:
         """Prepare for the forward pass."""
         super().on_train_batch_start(trainer, pl_module, batch, batch_idx)
-        if (
-            self.recorder is not None
-        ):  # after the hooks of the user, which may copy the module or freeze layers
+        # After the hooks of the user, which may copy the module or freeze layers.
+        if self.recorder is not None:
             observe(trainer).requests.append(
                 lambda: self._guard.call(self._record_with, lambda x: x.begin_batch(trainer, batch))
             )
@@ -157,8 +160,8 @@ class StepMonitor(GradientMonitor):
     ) -> None:
         """Finish the record, name the source once it is known, and measure if it is due."""
         self._record_with(lambda recorder: recorder.end_batch(trainer))
-        if self.recorder is not None and self.recorder.rejection:
-            self._fall_back(trainer, pl_module, self.recorder.rejection)
+        if self.recorder is not None and self.recorder.obstacle:
+            self._fall_back(trainer, pl_module, self.recorder.obstacle)
         elif self._is_waiting and self.recorder is not None:
             self._start(trainer, pl_module)
         super().on_train_batch_end(trainer, pl_module, *args, **kwargs)
@@ -166,8 +169,6 @@ class StepMonitor(GradientMonitor):
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Measure what is left, and print the end message."""
         self._record_with(lambda recorder: recorder.remove_hooks())
-        if self.recorder is not None:
-            self._allows_passes = self.collector.obstacle(trainer, pl_module) is None
         if self._is_waiting and self.recorder is not None:
             super()._start(trainer, pl_module)
         super().on_train_end(trainer, pl_module)
@@ -195,6 +196,11 @@ class StepMonitor(GradientMonitor):
             self.recorder, self._recording_seconds = self.make_recorder(), saved["seconds"]
             self.recorder.load_state_dict(dict(saved))
 
+    @property
+    def _follows_steps(self) -> bool:
+        """Whether ``auto`` chose the source, which a checkpoint of explicit extra passes prevents."""
+        return self.recorder is not None or self._rejection is not None
+
     def _peak_bytes(self, trainer: Trainer, pl_module: LightningModule) -> int:
         return 0 if self.recorder else super()._peak_bytes(trainer, pl_module)
 
@@ -202,7 +208,17 @@ class StepMonitor(GradientMonitor):
         if self.recorder is not None:  # for the end message, which then looks for divergence
             lost = messages.Trouble(trainer.global_step, "too few finite gradients were recorded")
             self.collector.trouble = None if values else lost
+            self._pace(trainer, self.recorder)
         super()._log(trainer, values, num_uncounted)
+
+    def _pace(self, trainer: Trainer, recorder: Recorder) -> None:
+        """Space the next recorded steps to fit the budget; a collective."""
+        if (budget := self.schedule.max_overhead) is not None:
+            spent = self.recording_seconds
+            allowed = budget / 2 * max(self._seconds() - spent, 1e-9)
+            ratio = spent / allowed * recorder.num_steps / max(recorder.num_recorded, 1)
+            (ratio,) = reduce_max(trainer, [ratio if spent > allowed + FREE_SECONDS else 1.0])
+            recorder.stride = min(max(math.ceil(ratio), 1), MAX_INTERVAL)
 
     def _record_with(self, call: Callable[[Recorder], None]) -> None:
         if self.recorder is not None:
@@ -219,7 +235,8 @@ class StepMonitor(GradientMonitor):
             length, every = num_training_steps(trainer), OPEN_ENDED_INTERVAL
             if math.isfinite(length):
                 every = min(max(int(length) // NUM_POINTS, MIN_INTERVAL), MAX_INTERVAL)
-            self.schedule.every = self.collector_interval if self.takes_passes else every
+            is_short = not self.takes_passes or (self._pools_passes and self._rejection)
+            self.schedule.every = every if is_short else self.collector_interval
 
     def _fall_back(self, trainer: Trainer, pl_module: LightningModule, reason: str) -> None:
         self._recording_seconds = self.recording_seconds + self.schedule.spent
@@ -245,8 +262,7 @@ class StepMonitor(GradientMonitor):
 
     def _num_steps_watched(self, trainer: Trainer) -> int:
         """Count from the start of the run, where the first measurement comes later."""
-        is_late = self.recorder is not None or self._rejection is not None
-        return trainer.global_step if is_late else super()._num_steps_watched(trainer)
+        return trainer.global_step if self._follows_steps else super()._num_steps_watched(trainer)
 
     def _describe_overhead(self) -> str:
         seconds = self.recording_seconds

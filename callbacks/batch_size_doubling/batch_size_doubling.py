@@ -26,6 +26,7 @@ from lightning_sgd._run.length import count_steps
 from lightning_sgd._run.log import announce, log_metrics
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._tensors.batches import batch_size_of, loader_batch_size
+from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._training.scheduled_lrs import keep_scheduled_lrs, restore_lr
 from lightning_sgd.callbacks.batch_size_doubling.growth import (
     Growth,
@@ -42,7 +43,11 @@ from lightning_sgd.callbacks.batch_size_doubling.requirements import (
     refuse_separate_jobs,
     refuse_unsupported,
 )
-from lightning_sgd.data.effective_batch import effective_batch_size
+from lightning_sgd.data.effective_batch import (
+    _only_train_loader,
+    effective_batch_size,
+    samples_per_step,
+)
 from lightning_sgd.functional.noise.noise_scale import steps_ratio
 
 if TYPE_CHECKING:
@@ -176,7 +181,7 @@ class BatchSizeDoubling(TrainerCallback):
         self._num_batches = 0  # of the step that is being made
         self._num_planned: float | None = None
         self._num_unlimited = math.inf  # `_num_loaded` without `limit_train_batches`
-        self._is_resumed = False
+        self._is_resumed = self._is_counted = False
         self._reset()
 
     def _reset(self) -> None:
@@ -265,7 +270,8 @@ class BatchSizeDoubling(TrainerCallback):
                 optimizer.register_step_post_hook(_restore_lr),
             ]
         announce(trainer, "BatchSizeDoubling", "start", f"{self._introduction()}.")
-        self._log(trainer)
+        if self._is_counted:
+            self._log(trainer)
 
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
@@ -380,7 +386,11 @@ class BatchSizeDoubling(TrainerCallback):
     def _prepare(self, trainer: Trainer) -> Growth:
         """Compute the batch sizes, once per training; another callback may ask for them first."""
         if self._growth is None:
-            self._batch_size = self._counted * effective_batch_size(trainer) // self._loaded_factor
+            # Until the first batch is counted, a loader that declares no size has batches of one sample.
+            is_declared = self.mode == "reload" or loader_batch_size(_only_train_loader(trainer))
+            self._is_counted = bool(is_declared) or self._counted > 1 or trainer.global_step > 0
+            size = effective_batch_size(trainer) if is_declared else samples_per_step(trainer, 1)
+            self._batch_size = self._counted * size // self._loaded_factor
             length = first_length(
                 trainer.num_training_batches, self._loaded_factor, self._num_loaded
             )
@@ -391,7 +401,9 @@ class BatchSizeDoubling(TrainerCallback):
             self._num_planned = None
             num_batches = self._num_loaded / self._accumulated
             largest = 2**31 if math.isinf(num_batches) else max(1, int(num_batches))
-            plan = self.plan and multiples(self.plan, self._batch_size, largest)
+            plan = self.plan and multiples(
+                self.plan, self._batch_size, largest if self._is_counted else 2**31
+            )
             if self.max_batch_size is not None:
                 size, given = self._batch_size, self.max_batch_size
                 remedy = f"The initial effective batch size is {size}."
@@ -405,16 +417,24 @@ class BatchSizeDoubling(TrainerCallback):
         return self._growth
 
     def _count_samples(self, trainer: Trainer, batch: Any) -> None:
-        """Plan again if the loader's batch size is the 1 that a subclass of ``DataLoader`` inherits."""
+        """Plan again if the loader declares no batch size, or the 1 that a subclass of ``DataLoader`` inherits."""
         loader = trainer.train_dataloader
         declared, size = loader_batch_size(loader), batch_size_of(batch, loader)
-        if declared == 1 and size not in (None, self._counted):
+        if declared in (1, None):  # ranks must plan alike
+            size = int(reduce_max(trainer, [size or 0])[0]) or None
+        if size and (declared is None or (declared == 1 and size != self._counted)):
             trainer.accumulate_grad_batches = self._accumulated
-            self._counted, self._growth = size or 1, None
+            self._counted, self._growth = size, None
             self._factor = self._prepare(trainer).factor(0, 0)
             trainer.accumulate_grad_batches *= self._factor
-            rank_zero_info(f"BatchSizeDoubling: a batch has {size} samples; its loader declares 1.")
+            rank_zero_info(
+                f"BatchSizeDoubling: a batch has {size} samples; its loader declares {declared or 'no size'}."
+            )
             self._log(trainer)
+        elif declared is size is None:
+            warn_outside_intended_use(
+                "BatchSizeDoubling cannot count the samples of a batch, so its sizes are numbers of batches."
+            )
         elif declared and size is None:
             warn_outside_intended_use(
                 f"BatchSizeDoubling cannot confirm the loader's batch size of {declared}, on which its sizes in "
@@ -448,7 +468,7 @@ class BatchSizeDoubling(TrainerCallback):
         if self.lr == "scale":
             scale = math.inf if self.critical is None else max(self.critical - 2, 0.0)
             if self.critical is None and (found := monitor_of(trainer).noise_scale) is not None:
-                scale = found.value if found.value > 0 else 0.0
+                scale = found.low if math.isinf(found.high) else max(found.value, 0.0)
             self._lr_factor /= steps_ratio(scale, before, self.batch_size)
         self._log(trainer)
 
@@ -482,7 +502,10 @@ class BatchSizeDoubling(TrainerCallback):
             how = f"doubled when the noise scale exceeds it, at most once every {every}"
         by = "by accumulating batches" if self.mode == "accumulate" else "by loading larger batches"
         lr = "learning rate as scheduled" if self.lr == "keep" else "learning rate scaled with it"
-        return f"{self.batch_size} samples per step, {how}, {by}; {lr}"
+        size = (
+            f"{self.batch_size} samples per step" if self._is_counted else "the loader's batch size"
+        )
+        return f"{size}, {how}, {by}; {lr}"
 
 
 def _restore_lr(optimizer: Optimizer, *_: Any) -> None:

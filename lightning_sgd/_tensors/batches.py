@@ -494,7 +494,9 @@ def _naming_remedy(argument: str) -> Iterator[None]:
     except RuntimeError as error:
         # Callers handle these by type. Subclasses, such as running out of memory, have other remedies.
         if type(error) is RuntimeError:
-            raise RuntimeError(*_call_error(argument, f"calling it raised {error!r}").args) from error
+            raise RuntimeError(
+                *_call_error(argument, f"calling it raised {error!r}").args
+            ) from error
         raise
 
 

@@ -25,7 +25,8 @@ from lightning_sgd.callbacks._monitoring.recorders.recorder import (
     plain_name,
     trained_by,
 )
-from lightning_sgd.functional.noise.gradient_sample import GradientSample, num_reals
+from lightning_sgd.functional.noise._sparse import _select
+from lightning_sgd.functional.noise.gradient_sample import GradientSample, flattened, num_reals
 from lightning_sgd.functional.noise.spikes import NormHistory
 from lightning_sgd.functional.noise.step_noise import stride_for, strided
 
@@ -38,10 +39,6 @@ class GradientWindow(Recorder):
     Coordinates are taken on rank 0 only, from its own shard: they are a sample anyway, and so every checkpoint holds
     the whole window. Norms are those of the full gradient, and the largest over ranks where ranks differ.
 
-    Args:
-        num_coordinates: About how many coordinates to keep per optimizer; ``None`` for all.
-        seed: Decides which.
-
     Attributes:
         histories: The norms of each optimizer, up to the last call of :meth:`sample`.
     """
@@ -50,7 +47,7 @@ class GradientWindow(Recorder):
         self.num_coordinates, self.seed = num_coordinates, seed
         self.histories: dict[int, NormHistory] = {}
         self._rows: deque[Tensor] = deque(maxlen=NUM_STEPS)
-        self._num_rows = 0  # on every rank
+        self._began_at = 0
         self._widths: dict[int, dict[str, int]] = {}  # by optimizer and parameter
         self._steps: list[list[int]] = []  # optimizer and step of each of the squared norms
         self._squares: list[Tensor] = []
@@ -64,10 +61,16 @@ class GradientWindow(Recorder):
 
     def has_sample(self, is_final: bool) -> bool:
         """Return whether the window is long enough."""
-        return self._num_rows >= (MIN_FINAL_STEPS if is_final else MIN_STEPS)
+        return self.num_recorded >= (MIN_FINAL_STEPS if is_final else MIN_STEPS)
+
+    def begin_batch(self, trainer: Trainer, batch: Any) -> None:
+        """Note the step."""
+        self._began_at = trainer.global_step
 
     def after_backward(self, trainer: Trainer) -> None:
         """Read the gradients now if the user's code may clip them, or the strategy replaces them by votes."""
+        if self.num_steps % self.stride:
+            return
         is_automatic = trainer.lightning_module.automatic_optimization
         if not is_automatic or (gives_votes(trainer) and not is_accumulating(trainer)):
             factor = inverse_loss_scale(trainer)
@@ -79,7 +82,7 @@ class GradientWindow(Recorder):
         """Keep the optimizer's first gradient of this batch; LBFGS computes several."""
         groups = [each.param_groups for each in trainer.optimizers]
         index = next((i for i, each in enumerate(groups) if each is optimizer.param_groups), None)
-        if index is None or index in self._stepped:
+        if index is None or index in self._stepped or self.num_steps % self.stride:
             return
         # Lightning leaves the unscaling to a fused optimizer.
         is_scaled = getattr(optimizer, "_step_supports_amp_scaling", False)
@@ -95,7 +98,8 @@ class GradientWindow(Recorder):
     def end_batch(self, trainer: Trainer) -> None:
         """Append one row for all optimizers; those that did not step get zeros, which the estimator skips."""
         stepped, self._stepped = self._stepped, {}
-        self._num_rows += bool(stepped)
+        self.num_steps += trainer.global_step > self._began_at
+        self.num_recorded += bool(stepped)
         if stepped and self._widths and trainer.is_global_zero:
             like = next(iter(stepped.values()))
             parts = [
@@ -125,7 +129,8 @@ class GradientWindow(Recorder):
         device = self._squares[-1].device if self._squares else torch.device("cpu")
         return {
             "rows": self._stacked(),
-            "num_rows": self._num_rows,
+            "num_rows": self.num_recorded,
+            "pace": [self.num_steps, self.stride],
             "widths": deepcopy(self._widths),
             "steps": deepcopy(self._steps),
             "squares": self._pending(device).cpu(),
@@ -137,7 +142,8 @@ class GradientWindow(Recorder):
         """Restore :meth:`state_dict`."""
         state = deepcopy(state_dict)
         self._rows = deque(state["rows"], maxlen=NUM_STEPS)
-        self._num_rows, self._widths = state["num_rows"], state["widths"]
+        self.num_recorded, self._widths = state["num_rows"], state["widths"]
+        self.num_steps, self.stride = state.get("pace", (self.num_recorded, 1))
         self._steps, self._squares = state["steps"], [state["squares"]]
         self._is_sliced = state["is_sliced"]
         self.histories = {index: NormHistory(**each) for index, each in state["histories"].items()}
@@ -160,7 +166,7 @@ class GradientWindow(Recorder):
         if not trainer.is_global_zero or all(flat is None for flat in flats):
             return torch.zeros(sum(self._widths.get(index, {}).values()), device=device), square
         sizes = [
-            num_reals(local_part(p)) if x is None else x.numel()
+            num_reals(local_part(p)) if x is None else num_reals(x)
             for p, x in zip(params, flats, strict=True)
         ]
         share = 1.0 if self.num_coordinates is None else self.num_coordinates / max(sum(sizes), 1)
@@ -176,10 +182,17 @@ class GradientWindow(Recorder):
         parts = [
             torch.zeros(width, device=device)
             if flat is None
-            else strided(flat, stride, self.seed).to(device)
+            else _strided(flat, stride, self.seed).to(device)
             for flat, stride, width in zip(flats, strides, widths, strict=True)
         ]
         return torch.cat(parts).float() * factor, square
+
+
+def _strided(flat: Tensor, stride: int, offset: int) -> Tensor:
+    if not flat.is_sparse:
+        return strided(flat, stride, offset)
+    index = torch.arange(num_reals(flat) // stride, device=flat.device) * stride + offset % stride
+    return _select(flat, index)
 
 
 def gives_votes(trainer: Trainer) -> bool:
@@ -193,6 +206,8 @@ def _squared_norm(params: list[Any], flats: list[Tensor | None], device: torch.d
     for param, flat in zip(params, flats, strict=True):
         placements = enumerate(param.placements) if is_sharded(param) else ()
         groups = [param.device_mesh.get_group(dim) for dim, x in placements if not x.is_replicate()]
+        if flat is not None and flat.is_sparse:
+            flat = flattened(flat.coalesce().values())  # noqa: PLW2901
         by_groups[tuple(groups)] += [] if flat is None else [flat]
     total = torch.zeros((), device=device)
     for key, tensors in by_groups.items():

@@ -1,10 +1,9 @@
-"""Estimate the noise scale from the cheapest valid source that the training steps offer."""
+"""Estimate the noise scale from the gradients of whole batches that the training steps compute anyway."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from typing import Any, Literal, TypeAlias
+from typing import Any, ClassVar
 
 import torch
 from lightning.pytorch import Trainer
@@ -12,12 +11,12 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.optim import SGD, Adam, AdamW, Optimizer
 
-from lightning_sgd._tensors.batches import batch_size_of
 from lightning_sgd._tensors.distributed import reduce_max, reduce_sum
 from lightning_sgd._tensors.shards import local_part
 from lightning_sgd.callbacks._monitoring.recorders.recorder import (
     ModuleIndex,
     Recorder,
+    count_samples,
     flat_gradient,
     inverse_loss_scale,
     trained_by,
@@ -25,58 +24,76 @@ from lightning_sgd.callbacks._monitoring.recorders.recorder import (
 from lightning_sgd.callbacks._monitoring.recorders.taps import Taps
 from lightning_sgd.callbacks._monitoring.replicas import is_synchronous
 from lightning_sgd.data.effective_batch import samples_per_step
-from lightning_sgd.functional.noise.gradient_sample import num_reals
-from lightning_sgd.functional.noise.noise_scale import GradientNoise, noise_scale, weighted_noise
-from lightning_sgd.functional.noise.step_noise import (
-    NUM_MOMENTS,
-    batch_terms,
-    mean_noise,
-    moments_of,
-    stride_for,
-    strided,
-    successive_terms,
-)
-from lightning_sgd.functional.precision import widest_dtype
+from lightning_sgd.functional.noise import step_noise
+from lightning_sgd.functional.noise._sparse import _sketch
+from lightning_sgd.functional.noise.gradient_sample import flattened, num_reals
+from lightning_sgd.functional.noise.noise_scale import GradientNoise
+from lightning_sgd.functional.precision import accumulation_dtype, widest_dtype
 
-Source: TypeAlias = Literal["ranks", "microbatches", "examples", "successive"]
-NAMES = {
-    "ranks": "the gradients of each rank in the training steps",
-    "microbatches": "the gradients of the micro-batches of the training steps",
-    "examples": "per-example gradients of the training steps",
-    "successive": "the gradients of successive training steps, corrected for momentum",
-}
-MIN_COVERAGE = 0.5
-"""Fraction of the gradient's squared norm that must lie in layers with per-example gradients."""
-MIN_MOMENTUM = 0.8
+MIN_MOMENTUM = 0.5
 """Below this, successive gradients are too far apart to be extrapolated."""
-NUM_REVIEWED = 100
-"""Steps from which a small noise scale counts against successive gradients."""
 NUM_INDEXED = 16
 """Steps after which layers that were added to the module are noticed."""
-SAVED = "source is_settled stride names batch_size num_steps num_recorded _num_pending _doubt"
+SAVED = "is_settled stride names batch_size num_steps num_recorded _num_pending"
+
+
+class _Microbatches:
+    """Compare the gradients that one step accumulates."""
+
+    name, words = "microbatches", "the gradients of the micro-batches of the training steps"
+    is_shared: ClassVar[bool] = False  # whether all ranks compute the same terms
+
+    def __init__(self) -> None:
+        self.rows: list[Tensor] = []  # that later batches are compared with
+
+    def first_step(self, step: int, stride: int) -> int | None:
+        """Return the first of the steps that are recorded with this one; ``None`` if it is skipped."""
+        return None if step % stride else step
+
+    def add(self, trainer: Trainer, row: Tensor, size: int, has_stepped: bool) -> Tensor | None:
+        """Return the terms by coordinate that a batch completes, if any; ``size`` is 0 without a gradient."""
+        counts = [row.new_full((1,), each) for each in (1.0, 1 / max(size, 1))]
+        sums = sum(self.rows, torch.cat([row, row.square(), *counts]) * bool(size))
+        self.rows = [] if has_stepped else [sums]
+        if not has_stepped:
+            return None
+        reduce_sum(sums, trainer.world_size if self.is_shared else 1)
+        total, squares = sums[:-2].view(2, -1)
+        return step_noise.batch_terms(total, squares, sums[-2], sums[-1])
+
+
+class _Ranks(_Microbatches):
+    """Compare the gradients of all ranks and micro-batches, with one small all-reduce per recorded step."""
+
+    name, words, is_shared = "ranks", "the gradients of each rank in the training steps", True
+
+
+class _Successive(_Microbatches):
+    """Compare each rank's gradients of three successive steps."""
+
+    name, words = "successive", "the gradients of successive training steps, corrected for momentum"
+
+    def first_step(self, step: int, stride: int) -> int | None:
+        length, period = (32, 32) if stride == 1 else (8, 8 * stride)
+        return step - step % period if step % period < length else None
+
+    def add(self, trainer: Trainer, row: Tensor, size: int, has_stepped: bool) -> Tensor | None:
+        if not has_stepped:
+            return None
+        rows = [*(each.to(row.device) for each in self.rows), row if size else row * math.nan]
+        self.rows = rows[-2:]
+        return (
+            step_noise.successive_terms(rows, _momentum(trainer), size) if len(rows) == 3 else None
+        )
+
+
+_SOURCES = {kind.name: kind for kind in (_Ranks, _Microbatches, _Successive)}
 
 
 class NoiseRecorder(Recorder):
-    """Sum estimates of Tr(Σ) and ‖G‖² over training steps.
-
-    The source is the first of these that is valid:
-
-    1. The ranks of a synchronous strategy, or the micro-batches of gradient accumulation.
-    2. The examples of a batch, if they are independent and their gradients can be formed.
-    3. Successive steps, under heavy-ball momentum on one rank.
-
-    With the ranks as source, each recorded step takes one small all-reduce, and all ranks have the same state.
-    Otherwise ranks communicate only in :meth:`take`.
-
-    Args:
-        num_coordinates: About how many coordinates to take of the gradient of a batch; ``None`` for all.
-        by_layer: Whether to keep the sums of each parameter, too.
-        seed: Decides on coordinates and blocks.
+    """Sum estimates of Tr(Σ) and ‖G‖² over training steps, from the first of the sources above that is valid.
 
     Attributes:
-        stride: One step in so many is recorded, if the source permits gaps.
-        num_steps: Optimizer steps so far.
-        num_recorded: How many of them were recorded.
         names: The trainable parameters.
         batch_size: Samples of the largest batch since the last :meth:`take`; in manual optimization, of all batches
             of a step.
@@ -84,25 +101,28 @@ class NoiseRecorder(Recorder):
 
     def __init__(self, num_coordinates: int | None, by_layer: bool, seed: int) -> None:
         self.num_coordinates, self.by_layer, self.seed = num_coordinates, by_layer, seed
-        self.source: Source | None = None
-        self.is_settled, self.stride, self.batch_size = False, 1, 0
+        self.is_settled = self._is_tapped = False
         self.names: list[str] = []
+        self._source: _Microbatches | None = None
         self._taps = Taps()
         self._index: ModuleIndex | None = None
-        self._doubt: str | None = None  # why per-example gradients are no valid source
-        self.num_steps = self.num_recorded = self._num_pending = 0
+        self.batch_size = self._num_pending = self._stale_at = 0
         self._num_batches = self._size = self._began_at = 0  # of the step and the batch in progress
-        self._is_tapped = False
+        self._first_step: int | None = None  # decides on the coordinates
         self._params: dict[str, nn.Parameter] = {}
         self._widths: dict[str, int] = {}
         self._strides: dict[str, int] = {}
         self._weights = torch.empty(0)  # of each coordinate: the number of those that it stands for
+        self._parts: dict[str, Tensor] = {}  # of the backward pass in progress
         self._staged: dict[str, Tensor] = {}  # gradients that no optimizer has taken yet
         self._stepped: dict[str, Tensor] = {}
         self._owners: dict[str, int] = {}
-        self._step_sums: Tensor | None = None
-        self._earlier: list[Tensor] = []
         self._moments: Tensor | None = None
+
+    @property
+    def source(self) -> str | None:
+        """The name of the source, once it is chosen."""
+        return self._source.name if self._source else None
 
     @property
     def hook_seconds(self) -> float:
@@ -111,10 +131,10 @@ class NoiseRecorder(Recorder):
 
     def describe(self) -> str:
         """Name the source."""
-        return NAMES[self.source] if self.source else "the gradients of the training steps"
+        return self._source.words if self._source else "the gradients of the training steps"
 
     def has_sample(self, is_final: bool) -> bool:
-        """Return whether a step was recorded since the last :meth:`take`."""
+        """Return whether a step gave an estimate since the last :meth:`take`."""
         return self._num_pending > 0
 
     def begin_batch(self, trainer: Trainer, batch: Any) -> None:
@@ -122,64 +142,60 @@ class NoiseRecorder(Recorder):
         module, self._began_at = trainer.lightning_module, trainer.global_step
         self._num_batches += 1
         self.remove_hooks()  # of a batch that the module skipped
-        self._is_tapped = self.num_steps % self.stride == 0 or self.source == "successive"
-        if not self._is_tapped:
+        self._is_tapped = False
+        first = self._source.first_step(self.num_steps, self.stride) if self._source else 0
+        if first is None:
+            self._first_step = None
             return
-        if self._index is None or not self.is_settled or self.num_steps % NUM_INDEXED < self.stride:
-            self._index = ModuleIndex(module)
+        if self._index is None or not self.is_settled or self.num_steps >= self._stale_at:
+            self._index, self._stale_at = ModuleIndex(module), self.num_steps + NUM_INDEXED
         self._params = params = self._index.trainable()
-        self._is_tapped = bool(params) and not any(map(is_lazy, params.values()))
-        if not self._is_tapped:
+        if not params or any(map(is_lazy, params.values())):
             return
-        source = self._choose(trainer, self._index)
-        if source is None:
-            self._is_tapped = False
+        if (kind := self._choose(trainer, self._index)) is None:
             return
-        if source != self.source or list(params) != self.names:
-            self.is_settled &= source == self.source
-            self.source, self.names = source, list(params)
-            self._moments, self._earlier, self._num_pending, self._strides = None, [], 0, {}
+        if type(self._source) is not kind or list(params) != self.names:
+            self.is_settled &= type(self._source) is kind
+            self._source, self.names = kind(), list(params)
+            self._moments, self._num_pending, self._strides = None, 0, {}
+        assert self._source is not None
+        if first != self._first_step:
+            self._source.rows, self._first_step = [], first
         if not module.automatic_optimization:
             owners = {id(p): id(x.param_groups) for x in trainer.optimizers for p in trained_by(x)}
             self._owners |= {name: owners[id(p)] for name, p in params.items() if id(p) in owners}
-        sizes = _batch_sizes(batch, trainer.train_dataloader)
-        self._size = sum(sizes)
-        draw = self.seed + 7919 * self.num_steps
-        if source != "examples" and not self._strides:
+        if not self._strides:
             self._choose_coordinates(trainer.strategy.root_device)
-        if source in ("ranks", "microbatches"):
-            self._taps.tap_batch(self._index, self._strides, draw)
-        elif source == "examples":
-            self._taps.tap_examples(self._index, sizes, draw, is_first=not self.is_settled)
+        self._size, self._is_tapped = count_samples(batch, trainer.train_dataloader), True
+        if not _reads_grad(trainer):
+            self._taps.attach(self._index, self._record)
 
     def before_backward(self, trainer: Trainer) -> None:
         """Start recording; other callbacks may compute gradients of their own before."""
-        self._taps.is_recording = self._is_tapped
+        self._taps.is_recording, self._parts = self._is_tapped, {}
         for name, part in self._staged.items():  # forget what `zero_grad` has discarded
             gradient = self._params[name].grad
             part.mul_(0 if gradient is None else local_part(gradient).any())
 
     def after_backward(self, trainer: Trainer) -> None:
         """Stop recording, and undo Lightning's division of the loss and the scale of a GradScaler."""
-        parts, self._taps.parts, self._taps.is_recording = self._taps.parts, {}, False
+        self._taps.stop()
+        parts, self._parts = self._parts, {}
         if is_automatic := trainer.lightning_module.automatic_optimization:
             self.remove_hooks()  # before other callbacks see them
-        if self._is_tapped and self.source == "successive":
-            # On one rank `grad` is the batch's own, and reading it is cheaper than hooks.
-            for name, param in self._params.items():
-                if (flat := flat_gradient(param)) is not None:
-                    parts[name] = strided(flat, self._strides[name], self.seed)
-            parts = {"": self._row(trainer, parts)}  # copied before it is clipped
+        if self._is_tapped and _reads_grad(trainer):
+            flats = ((name, flat_gradient(param)) for name, param in self._params.items())
+            parts = {name: self._part(name, flat) for name, flat in flats if flat is not None}
         if not parts:
             return
         factor = trainer.accumulate_grad_batches * inverse_loss_scale(trainer)
-        if isinstance(factor, Tensor) or factor != 1:
-            parts = {name: part * factor for name, part in parts.items()}
-        if is_automatic:
-            self._stepped = self._stepped or parts  # the later passes of LBFGS are at other weights
+        if (
+            is_automatic
+        ):  # copied before it is clipped; the later passes of LBFGS are at other weights
+            self._stepped = self._stepped or {"": self._row(parts) * factor}
             return
         for name, part in parts.items():
-            self._staged[name] = self._staged[name] + part if name in self._staged else part
+            self._staged[name] = self._staged.get(name, 0) + part * factor
 
     def before_step(self, trainer: Trainer, optimizer: Optimizer) -> None:
         """In manual optimization, keep the gradients that this optimizer takes."""
@@ -191,23 +207,23 @@ class NoiseRecorder(Recorder):
         """Add the batch to its step, and a complete step to the sums."""
         self.remove_hooks()
         parts, self._stepped, self._staged = self._stepped, {}, {}
-        is_automatic = trainer.lightning_module.automatic_optimization
-        has_stepped = trainer.global_step > self._began_at
-        if self._is_tapped:
-            coverage = self._taps.verify()
-            if not self.is_settled:
-                self._settle(trainer, coverage)
-            num_batches = 1 if is_automatic else self._num_batches
+        num_stepped = trainer.global_step - self._began_at
+        if self._is_tapped and self._source is not None:
+            if not self.is_settled and reduce_max(trainer, [float(not self._size)])[0]:
+                self.obstacle = "the samples of a training batch cannot be counted"
+            if self.source == "successive" and num_stepped not in (0, len(trainer.optimizers)):
+                self.obstacle = "the optimizers do not step once per batch"
+            self.is_settled = self.obstacle is None
+            num_batches = (
+                1 if trainer.lightning_module.automatic_optimization else self._num_batches
+            )
             self.batch_size = max(self.batch_size, num_batches * self._size)
-            if self.source == "examples":
-                self._add_examples(parts)
-            elif self.source == "successive":
-                self._add_successive(trainer, parts.get("", self._weights * math.nan))
-            else:
-                self._add_batch(trainer, parts, has_stepped)
-            self.num_recorded += has_stepped
-            self._num_pending += has_stepped and self.is_settled
-        if has_stepped:
+            row = parts[""] if "" in parts else self._row(parts)
+            terms = self._source.add(trainer, row, self._size if parts else 0, num_stepped > 0)
+            if terms is not None:
+                self._add(terms * self._weights)
+            self.num_recorded += num_stepped > 0
+        if num_stepped:
             self.num_steps, self._num_batches = self.num_steps + 1, 0
 
     def remove_hooks(self) -> None:
@@ -216,150 +232,106 @@ class NoiseRecorder(Recorder):
 
     def take(self, trainer: Trainer) -> dict[str, GradientNoise]:
         """Return the means since the last call, by parameter and for all of them under ``""``; a collective."""
-        keys, device = self._keys(), trainer.strategy.root_device
-        moments = torch.zeros(NUM_MOMENTS, len(keys), dtype=widest_dtype(device), device=device)
+        keys, device = ["", *(self.names if self.by_layer else ())], trainer.strategy.root_device
+        moments = torch.zeros(
+            step_noise.NUM_MOMENTS, len(keys), dtype=widest_dtype(device), device=device
+        )
         if self._moments is not None:
             moments += self._moments.to(moments)
-        if self.source != "ranks":
+        if self._source is not None and not self._source.is_shared:
             reduce_sum(moments, trainer.world_size)
         self._moments, self._num_pending = None, 0
         columns = zip(keys, moments.mT.tolist(), strict=True)
-        return {key: mean_noise(x) for key, x in columns if x[0] and (any(x[1:]) or not key)}
-
-    def review(self, window: Sequence[GradientNoise], batch_size: int) -> None:
-        """Give up the source if the estimates of many steps contradict its assumptions."""
-        pooled = weighted_noise(window)
-        is_negative = pooled.gradient_sq < -4 * math.sqrt(pooled.var_gradient_sq)
-        # Not in the first steps of training, where the noise scale is small but soon grows.
-        is_small = pooled.num_pairs >= NUM_REVIEWED and noise_scale(pooled).high < batch_size
-        if self.source == "examples" and is_negative:
-            self._doubt = "the gradients of the examples of a batch depend on each other"
-        elif self.source == "successive" and (is_negative or is_small):
-            self.rejection = "successive gradients differ more by the updates than by noise"
+        return {
+            key: step_noise.mean_noise(x) for key, x in columns if x[0] and (any(x[1:]) or not key)
+        }
 
     def state_dict(self) -> dict[str, Any]:
         """Return the source and the sums."""
         return {
             **{name.lstrip("_"): getattr(self, name) for name in SAVED.split()},
-            "is_exact": dict(self._taps.is_exact),
-            "earlier": [row.cpu() for row in self._earlier],
+            "source": self.source,
+            "first_step": self._first_step,
+            "earlier": [row.cpu() for row in self._source.rows] if self._source else [],
             "moments": None if self._moments is None else self._moments.cpu(),
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restore :meth:`state_dict`."""
+        """Restore :meth:`state_dict`; the sums of per-example gradients in a checkpoint of 0.2.0 are dropped."""
         for name in SAVED.split():
             setattr(self, name, state_dict[name.lstrip("_")])
-        self._taps.is_exact = dict(state_dict["is_exact"])
-        self._earlier, self._moments = list(state_dict["earlier"]), state_dict["moments"]
+        self._first_step, self._moments = state_dict.get("first_step", 0), state_dict["moments"]
+        if (kind := _SOURCES.get(state_dict["source"])) is not None:
+            self._source = kind()
+            self._source.rows = list(state_dict["earlier"])
 
-    def _choose(self, trainer: Trainer, index: ModuleIndex) -> Source | None:
-        """Return the source for this step, or set ``rejection``."""
-        norms = [each for each in index.batch_norms if each.training]
-        if trainer.world_size > 1 and any(isinstance(each, nn.SyncBatchNorm) for each in norms):
-            self.rejection = "SyncBatchNorm makes the gradients of all ranks depend on each other"
-            return None
-        if trainer.world_size > 1 and is_synchronous(trainer):
+    def _choose(self, trainer: Trainer, index: ModuleIndex) -> type[_Microbatches] | None:
+        """Return the source for this step, or set ``obstacle``."""
+        if trainer.world_size > 1 and any(each.training for each in index.sync_norms):
+            self.obstacle = "SyncBatchNorm makes the gradients of all ranks depend on each other"
+        elif trainer.world_size > 1 and is_synchronous(trainer):
             if samples_per_step(trainer, 1) >= trainer.world_size * trainer.accumulate_grad_batches:
-                return "ranks"
-            self.rejection = "tensor-parallel ranks compute parts of one gradient"
-            return None
-        if trainer.accumulate_grad_batches > 1:
-            return "microbatches"
-        if norms:
-            self._doubt = "batch normalization makes the examples of a batch depend on each other"
-        if self._doubt is None:
-            return "examples"
-        if _momentum(trainer) >= MIN_MOMENTUM:
-            return "successive"
-        self.rejection = f"{self._doubt}, and `accumulate_grad_batches` is 1"
-        return None
-
-    def _settle(self, trainer: Trainer, coverage: float) -> None:
-        """Validate the source on all ranks, in its first step with a finite, nonzero gradient."""
-        coverage = coverage if self.source == "examples" else 1.0
-        flags = not self._size, coverage < MIN_COVERAGE, math.isnan(coverage)
-        is_uncounted, is_uncovered, is_unknown = reduce_max(trainer, list(map(float, flags)))
-        if is_uncounted:
-            self.rejection = "the samples of a training batch cannot be counted"
-        elif is_uncovered:
-            self._doubt = "per-example gradients cannot be formed for most of the gradient"
+                return _Ranks
+            self.obstacle = "tensor-parallel ranks compute parts of one gradient"
+        elif trainer.accumulate_grad_batches > 1:
+            return _Microbatches
+        elif _momentum(trainer) >= MIN_MOMENTUM:
+            return _Successive
         else:
-            self.is_settled = not is_unknown
-
-    def _keys(self) -> list[str]:
-        return ["", *(self.names if self.by_layer else ())]
+            self.obstacle = "a step has one gradient, and the optimizer no heavy-ball momentum"
+        return None
 
     def _choose_coordinates(self, device: torch.device) -> None:
         """Take equally many of each parameter: small ones often hold much of the gradient's norm."""
         num = self.num_coordinates and max(self.num_coordinates // len(self._params), 1)
         sizes = {name: num_reals(param) for name, param in self._params.items()}
-        self._strides = {name: stride_for(size, num or size) for name, size in sizes.items()}
+        self._strides = {
+            name: step_noise.stride_for(size, num or size) for name, size in sizes.items()
+        }
         self._widths = {name: size // self._strides[name] for name, size in sizes.items()}
         pairs = zip(self._widths.values(), self._strides.values(), strict=True)
         self._weights = torch.cat([torch.full((n,), float(x), device=device) for n, x in pairs])
 
-    def _row(self, trainer: Trainer, parts: dict[str, Tensor]) -> Tensor:
-        device, widths = trainer.strategy.root_device, self._widths.items()
+    def _part(self, name: str, gradient: Tensor) -> Tensor:
+        """Take coordinates of a flat or sparse gradient; other ones in each group of steps, so that none is missed."""
+        stride, draw = self._strides[name], self.seed + 7919 * (self._first_step or 0)
+        if gradient.is_sparse and stride > 1:
+            return _sketch(gradient, self._widths[name], draw) / math.sqrt(stride)
+        return step_noise.strided(
+            flattened(gradient) if gradient.is_sparse else gradient, stride, draw
+        )
+
+    def _record(self, name: str, gradient: Tensor) -> None:
+        part = self._part(name, gradient if gradient.is_sparse else flattened(gradient))
+        self._parts[name] = self._parts.get(name, 0) + part.to(accumulation_dtype(part.dtype))
+
+    def _row(self, parts: dict[str, Tensor]) -> Tensor:
+        device, widths = self._weights.device, self._widths.items()
         row = [
-            parts[name].to(device) if name in parts else torch.zeros(n, device=device)
-            for name, n in widths
+            parts[x].to(device) if x in parts else torch.zeros(n, device=device) for x, n in widths
         ]
         return torch.cat(row).detach().float()
 
-    def _add_examples(self, parts: dict[str, Tensor]) -> None:
-        parts = {name: rows for name, rows in parts.items() if self._taps.is_exact.get(name)}
-        if parts and self.is_settled:
-            self._widths = {key: parts[key].shape[1] if key in parts else 0 for key in self.names}
-            rows = torch.cat([parts[name] for name in self.names if name in parts], dim=1)
-            count = rows.new_full((), len(rows))
-            self._add(batch_terms(rows.sum(0), rows.square().sum(0), count, count**2 / self._size))
-
-    def _add_successive(self, trainer: Trainer, row: Tensor) -> None:
-        rows = [*(each.to(row.device) for each in self._earlier), row]
-        self._earlier = rows[-2:]
-        if len(rows) == 3 and self._size:
-            self._add(successive_terms(rows, _momentum(trainer), self._size) * self._weights)
-
-    def _add_batch(self, trainer: Trainer, parts: dict[str, Tensor], is_last: bool) -> None:
-        row = self._row(trainer, parts)
-        counts = [row.new_full((1,), each) for each in (1.0, 1 / max(self._size, 1))]
-        sums = torch.cat([row, row.square(), *counts]) * bool(parts and self._size)
-        sums = sums if self._step_sums is None else sums + self._step_sums
-        self._step_sums = None if is_last else sums
-        if is_last:
-            reduce_sum(sums, trainer.world_size if self.source == "ranks" else 1)
-            total, squares = sums[:-2].view(2, -1)
-            self._add(batch_terms(total, squares, sums[-2], sums[-1]) * self._weights)
-
     def _add(self, terms: Tensor) -> None:
         layers = terms.split(list(self._widths.values()), dim=1) if self.by_layer else ()
-        moments = moments_of(torch.stack([each.sum(1) for each in (terms, *layers)], dim=1))
+        moments = step_noise.moments_of(torch.stack([x.sum(1) for x in (terms, *layers)], dim=1))
         self._moments = moments if self._moments is None else moments + self._moments.to(moments)
+        self._num_pending += 1
+
+
+def _reads_grad(trainer: Trainer) -> bool:
+    """Return whether ``grad`` is the gradient of one batch; reading it is cheaper than hooks."""
+    is_alone = trainer.world_size == trainer.accumulate_grad_batches == 1
+    return is_alone and trainer.lightning_module.automatic_optimization
 
 
 def _momentum(trainer: Trainer) -> float:
-    """Return the heavy-ball momentum with which all weights move in each batch; 0 if they move in another way."""
-    if trainer.world_size > 1 or not trainer.lightning_module.automatic_optimization:
-        return 0.0
-    groups = (
-        g for x in trainer.optimizers if type(x) in (SGD, Adam, AdamW) for g in x.param_groups
-    )
+    """Return the heavy-ball momentum with which all weights move; 0 if they move in another way."""
     found = {
         float(g["betas"][0] if "betas" in g else g["momentum"] * (not g["nesterov"]))
-        for g in groups
+        if type(optimizer) in (SGD, Adam, AdamW)
+        else 0.0
+        for optimizer in trainer.optimizers
+        for g in optimizer.param_groups
     }
     return found.pop() if len(found) == 1 else 0.0
-
-
-def _batch_sizes(batch: Any, loaders: Any) -> list[int]:
-    """Return the number of samples from each data loader; nothing if one is unknown."""
-    loaders = getattr(loaders, "iterables", loaders)  # of a CombinedLoader
-    if isinstance(loaders, dict) and isinstance(batch, dict):
-        pairs = [(batch.get(key), loader) for key, loader in loaders.items()]
-    elif isinstance(loaders, (list, tuple)) and all(hasattr(each, "dataset") for each in loaders):
-        pairs = list(zip(batch, loaders, strict=False))
-    else:
-        pairs = [(batch, loaders)]
-    sizes = [batch_size_of(part, loader) or 0 for part, loader in pairs if part is not None]
-    return sizes if all(sizes) else []

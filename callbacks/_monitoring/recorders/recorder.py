@@ -8,25 +8,27 @@ from typing import Any
 import torch
 from lightning.pytorch import Trainer
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim import Optimizer
 
+from lightning_sgd._tensors.batches import batch_size_of
 from lightning_sgd._tensors.shards import is_fsdp_unit, local_part
-from lightning_sgd.callbacks._monitoring.module_state import runs_compiled
-from lightning_sgd.functional.noise.example_gradients import is_supported
 from lightning_sgd.functional.noise.gradient_sample import flattened
 
 
 class Recorder(ABC):
-    """Follow every training step, and keep a summary on the device until the monitor asks for it.
+    """Follow the training steps, and keep a summary on the device until the monitor asks for it.
 
     Attributes:
         is_settled: Whether the source of the gradients is known, which may take the first step.
-        rejection: Why the steps of this run are no valid source, equal on all ranks; ``None`` if they are.
+        obstacle: Why the steps of this run are no valid source, equal on all ranks; ``None`` if they are.
+        stride: One step in so many is recorded, to fit the time budget.
+        num_steps: Optimizer steps so far.
+        num_recorded: How many of them were recorded.
     """
 
     is_settled = True
-    rejection: str | None = None
+    obstacle: str | None = None
+    stride, num_steps, num_recorded = 1, 0, 0
 
     @property
     def hook_seconds(self) -> float:
@@ -85,22 +87,14 @@ class ModuleIndex:
 
     Attributes:
         parameters: All parameters, tied ones once.
-        layers: Layers outside of compiled code that have per-example gradients, by the prefix of their parameters.
-        batch_norms: The batch normalization layers.
+        sync_norms: The layers that normalize over the batches of all ranks.
         fsdp_units: The modules that FSDP2 gathers, by the prefix of their parameters.
     """
 
     def __init__(self, module: nn.Module) -> None:
         self.parameters = {plain_name(name): param for name, param in module.named_parameters()}
         parts = {f"{name}.".lstrip("."): part for name, part in module.named_modules()}
-        # Adding or removing a hook would compile such code again.
-        compiled = tuple(prefix for prefix, part in parts.items() if runs_compiled(part))
-        self.layers = {
-            prefix: part
-            for prefix, part in parts.items()
-            if is_supported(part) and not prefix.startswith(compiled)
-        }
-        self.batch_norms = [part for part in parts.values() if isinstance(part, _BatchNorm)]
+        self.sync_norms = [part for part in parts.values() if isinstance(part, nn.SyncBatchNorm)]
         self.fsdp_units = {
             plain_name(prefix): part for prefix, part in parts.items() if is_fsdp_unit(part)
         }
@@ -116,20 +110,28 @@ def plain_name(name: str) -> str:
 
 
 def flat_gradient(param: Tensor) -> Tensor | None:
-    """Return this rank's part of ``grad``, flattened in memory order, which does not copy a channels-last tensor."""
-    if (gradient := param.grad) is None:
-        return None
-    if (
-        type(gradient) is Tensor
-        and gradient.is_floating_point()
-        and not gradient.is_sparse
-        and gradient.is_contiguous()
-    ):
+    """Return this rank's part of ``grad``, flattened in memory order, without copying it; a sparse one as it is."""
+    if (gradient := param.grad) is None or gradient.is_sparse:
+        return gradient
+    if type(gradient) is Tensor and gradient.is_floating_point() and gradient.is_contiguous():
         return gradient.view(-1)  # as below, in a third of the time
     gradient = local_part(gradient)
-    if not gradient.is_sparse:
-        gradient = gradient.permute(sorted(range(gradient.ndim), key=gradient.stride, reverse=True))
-    return flattened(gradient)
+    return flattened(
+        gradient.permute(sorted(range(gradient.ndim), key=gradient.stride, reverse=True))
+    )
+
+
+def count_samples(batch: Any, loaders: Any) -> int:
+    """Return the number of samples from all data loaders; 0 if that of one is unknown."""
+    loaders = getattr(loaders, "iterables", loaders)  # of a CombinedLoader
+    if isinstance(loaders, dict) and isinstance(batch, dict):
+        pairs = [(batch.get(key), loader) for key, loader in loaders.items()]
+    elif isinstance(loaders, (list, tuple)) and all(hasattr(each, "dataset") for each in loaders):
+        pairs = list(zip(batch, loaders, strict=False))
+    else:
+        pairs = [(batch, loaders)]
+    sizes = [batch_size_of(part, loader) or 0 for part, loader in pairs if part is not None]
+    return sum(sizes) if all(sizes) else 0
 
 
 def trained_by(optimizer: Optimizer) -> list[Tensor]:

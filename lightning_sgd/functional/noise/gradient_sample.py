@@ -10,6 +10,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from lightning_sgd.functional.noise._sparse import _select
+
 
 @dataclass(frozen=True)
 class GradientSample:
@@ -123,12 +125,11 @@ class Coordinates(Columns):
             number: Index of the parameter.
             tensor: Tensor of the parameter's shape.
         """
-        flat, index = flattened(tensor), self.indices[number]
-        if index is None:
-            return flat
+        if (index := self.indices[number]) is None:
+            return flattened(tensor)
         # Kept where the gradients are, so that it is copied once.
-        self.indices[number] = index = index.to(flat.device)
-        return flat[index]
+        self.indices[number] = index = index.to(tensor.device)
+        return _select(tensor, index) if tensor.is_sparse else flattened(tensor)[index]
 
 
 def pair_differences(rows: Tensor) -> Tensor:

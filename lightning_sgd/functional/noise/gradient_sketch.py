@@ -22,7 +22,8 @@ import torch
 from torch import Tensor
 from torch.nn.functional import embedding_bag
 
-from lightning_sgd.functional.noise.gradient_sample import Columns, flattened, wide_dtype
+from lightning_sgd.functional.noise._sparse import _sketch
+from lightning_sgd.functional.noise.gradient_sample import Columns, flattened, num_reals, wide_dtype
 
 BLOCK = 16
 """Number of coordinates that go to one bucket."""
@@ -63,7 +64,7 @@ class CountSketch(Columns):
         # Not in a narrower type: products of two different types are ten times as slow.
         self._signs = torch.randint(2, (num_signs,), generator=generator).float() * 2 - 1
         whole = max(sum(sizes.values()), 1)
-        self.layers = {}
+        self.layers, self._sizes, self._seed = {}, list(sizes.values()), seed
         self._bags: list[tuple[Tensor, Tensor] | None] = []
         begin = 0
         for name, size in sizes.items():
@@ -83,7 +84,12 @@ class CountSketch(Columns):
             number: Index of the parameter.
             tensor: Tensor of the parameter's shape.
         """
-        flat, bags = flattened(tensor), self._bags[number]
+        bags = self._bags[number]
+        # A table with sparse gradients may be declared smaller than it is, which saves drawing its buckets.
+        if num_reals(tensor) > self._sizes[number] or (tensor.is_sparse and bags is not None):
+            width = self._sizes[number] if bags is None else len(bags[1]) // 2 * BLOCK
+            return _sketch(tensor, width, self._seed)
+        flat = flattened(tensor)
         if bags is None:
             return flat
         order, begins = self._bags[number] = bags[0].to(flat.device), bags[1].to(flat.device)

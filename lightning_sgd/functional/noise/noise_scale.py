@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, replace
 
 import torch
 from torch import Tensor
@@ -163,6 +163,35 @@ def noise_scale(noise: GradientNoise) -> NoiseScale:
     # A gradient of length zero cannot be excluded: the interval has no upper end.
     low = (b - root) / a if a < 0 < c else 0.0
     return NoiseScale(value, max(low, 0.0), math.inf)
+
+
+def _pooled_scale(estimates: Sequence[GradientNoise]) -> NoiseScale:
+    """Pool points along a run, with an interval that also covers their spread: ‖G‖² varies much between points."""
+    pooled, num = weighted_noise(estimates), len(estimates)
+    within = noise_scale(pooled)
+    if num < 3:
+        return within
+    rows = torch.tensor(
+        [[x.trace, x.gradient_sq, x.num_pairs] for x in estimates], dtype=torch.float64
+    )
+    weights = rows[:, 2:] / rows[:, 2].max()
+    spread = weights * (rows[:, :2] - (weights * rows[:, :2]).sum(0) / weights.sum())
+    (var_trace, cov), (_, var_sq) = (num / (num - 1) * spread.T @ spread).tolist()
+    between = noise_scale(
+        GradientNoise(pooled.trace, pooled.gradient_sq, var_trace, var_sq, cov, num - 1)
+    )
+    return NoiseScale(within.value, min(within.low, between.low), max(within.high, between.high))
+
+
+def _with_replacement(noise: GradientNoise, num_samples: float) -> GradientNoise:
+    """Correct for batches of one epoch, which share no sample: their products have the mean ‖G‖² − Tr(Σ)/N."""
+    a = 1 / num_samples
+    return replace(
+        noise,
+        gradient_sq=noise.gradient_sq + a * noise.trace,
+        var_gradient_sq=noise.var_gradient_sq + 2 * a * noise.covariance + a * a * noise.var_trace,
+        covariance=noise.covariance + a * noise.var_trace,
+    )
 
 
 def power_of_two(samples: float) -> int:
