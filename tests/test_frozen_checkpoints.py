@@ -10,10 +10,17 @@ import shutil
 
 import pytest
 import torch
-from support.frozen_checkpoints import STEPS, SaveLoaded, as_earlier, content, plain_sgd, train
+from support.frozen_checkpoints import (
+    STEPS,
+    SaveLoaded,
+    as_earlier,
+    assert_nearly_equal,
+    content,
+    plain_sgd,
+    train,
+)
 from support.settings import SETTINGS
 from support.watching import assert_equal
-from torch.utils._pytree import keystr, tree_flatten_with_path
 
 from lightning_sgd.catalogue import plugins
 
@@ -40,27 +47,6 @@ def folder(root, request, tmp_path_factory):
                 for file in written.glob("*.ckpt"):  # not the figures
                     shutil.copy(file, files / plugin.name)
     return files
-
-
-def assert_nearly_equal(ours, expected):
-    """Compare floating-point numbers up to rounding, and all else exactly."""
-    ours, expected = (
-        {keystr(path): value for path, value in tree_flatten_with_path(each)[0]}
-        for each in (ours, expected)
-    )
-    assert ours.keys() == expected.keys()
-    for place, value in expected.items():
-        if isinstance(value, float) or (torch.is_tensor(value) and value.is_floating_point()):
-            torch.testing.assert_close(
-                ours[place],
-                value,
-                rtol=1e-4,
-                atol=1e-5,
-                equal_nan=True,
-                msg=f"{place}: {{}}".format,
-            )
-        else:
-            assert_equal(ours[place], value, place)
 
 
 def test_plain_sgd_differs_between_machines_by_no_more_than_rounding(folder):

@@ -11,12 +11,14 @@ from functools import partial
 import torch
 from lightning.pytorch import Callback, LightningDataModule, seed_everything
 from torch.nn.functional import mse_loss
+from torch.utils._pytree import keystr, tree_flatten_with_path
 
 import lightning_sgd
 from lightning_sgd import LpAttack, ResumableDataLoader
 from support.callback_training import end_children, stopped_clock, using_clock
 from support.strategy_training import FORK, samples, sgd
 from support.training import NormalizedRegression, Regression, trainer
+from support.watching import assert_equal
 
 STEPS, INTERRUPTED_AT = 14, 5
 COMPARED = ("state_dict", "optimizer_states", "lr_schedulers", "callbacks")
@@ -140,6 +142,27 @@ def as_earlier(ours, expected):
         kept = [as_earlier(*pair) for pair in zip(ours, expected, strict=False)]
         return type(expected)(kept + list(ours[len(kept) :]))
     return ours
+
+
+def assert_nearly_equal(ours, expected):
+    """Compare floating-point numbers up to rounding, and all else exactly."""
+    ours, expected = (
+        {keystr(path): value for path, value in tree_flatten_with_path(each)[0]}
+        for each in (ours, expected)
+    )
+    assert ours.keys() == expected.keys()
+    for place, value in expected.items():
+        if isinstance(value, float) or (torch.is_tensor(value) and value.is_floating_point()):
+            torch.testing.assert_close(
+                ours[place],
+                value,
+                rtol=1e-4,
+                atol=1e-5,
+                equal_nan=True,
+                msg=f"{place}: {{}}".format,
+            )
+        else:
+            assert_equal(ours[place], value, place)
 
 
 def plain_sgd():

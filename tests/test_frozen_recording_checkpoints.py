@@ -1,0 +1,157 @@
+"""Checkpoints that release 0.2.0 (d914324b) wrote in mid-recording, and with drift correction, keep resuming.
+
+``middle.ckpt`` lies inside an epoch, a round and a measurement interval; ``end.ckpt`` is that release's uninterrupted
+run at its end.
+"""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import dataclass, field
+from functools import partial
+
+import pytest
+import torch
+from lightning.pytorch import Callback, seed_everything
+from lightning.pytorch.strategies import DDPStrategy
+from support.callback_training import end_children, stopped_clock, using_clock
+from support.frozen_checkpoints import (
+    Samples,
+    SaveLoaded,
+    as_earlier,
+    assert_nearly_equal,
+    content,
+)
+from support.strategy_training import FORK, sgd
+from support.training import NormalizedRegression, Regression, trainer
+from support.watching import assert_equal
+
+from lightning_sgd import (
+    CriticalBatchSizeMonitor,
+    GossipPGAStrategy,
+    HardSampleMonitor,
+    LocalSGDStrategy,
+    TailIndexMonitor,
+)
+
+pytestmark = [pytest.mark.core, pytest.mark.filterwarnings("ignore::UserWarning")]
+
+KEY, SAVED_AT, STEPS = "lightning_sgd", 22, 35
+MEASURED = {"every_n_steps": 8, "max_overhead": None, "save_figure": False}
+NOISE_SCALE = partial(CriticalBatchSizeMonitor, **MEASURED)
+ACCUMULATED = {"accumulate_grad_batches": 2}
+
+
+class Classification(Regression):
+    """Has labels and predictions to store."""
+
+    def training_step(self, batch, batch_idx):
+        logit = self.net(batch[0])
+        labels = (batch[1][:, 0] > 0).long()
+        return torch.nn.functional.cross_entropy(torch.cat([-logit, logit], 1), labels)
+
+
+@dataclass
+class Case:
+    """``recorded`` is what the state of a recorder with ``source="auto"`` must contain."""
+
+    callback: object = None
+    strategy: object = None
+    module: type = Regression
+    settings: dict = field(default_factory=dict)
+    recorded: dict | None = None
+
+
+CASES = {
+    "noise_scale-auto-examples": Case(NOISE_SCALE, recorded={"source": "examples"}),
+    "noise_scale-auto-successive": Case(
+        NOISE_SCALE, module=NormalizedRegression, recorded={"source": "successive"}
+    ),
+    "noise_scale-auto-microbatches": Case(
+        NOISE_SCALE, settings=ACCUMULATED, recorded={"source": "microbatches"}
+    ),
+    "noise_scale-auto-ranks": Case(NOISE_SCALE, DDPStrategy, recorded={"source": "ranks"}),
+    "noise_scale-microbatches": Case(
+        partial(NOISE_SCALE, source="microbatches"), settings=ACCUMULATED
+    ),
+    "noise_scale-ranks": Case(partial(NOISE_SCALE, source="ranks"), DDPStrategy),
+    "tail_index-auto": Case(partial(TailIndexMonitor, **MEASURED), recorded={"is_sliced": False}),
+    "hard_samples": Case(partial(HardSampleMonitor, **MEASURED), module=Classification),
+    "local_sgd-drift": Case(strategy=partial(LocalSGDStrategy, period=4, drift_correction=True)),
+    "gossip_pga-drift": Case(strategy=partial(GossipPGAStrategy, period=4, drift_correction=True)),
+}
+each_case = pytest.mark.parametrize(
+    "name",
+    [pytest.param(x, marks=[pytest.mark.ranks] if CASES[x].strategy else []) for x in CASES],
+)
+
+
+class Save(Callback):
+    def __init__(self, folder):
+        self.folder = folder
+
+    def on_train_batch_end(self, trainer, *_):
+        name = {SAVED_AT: "middle.ckpt", STEPS: "end.ckpt"}.get(trainer.global_step)
+        if name and not (self.folder / name).exists():  # once, since later batches may accumulate
+            trainer.save_checkpoint(self.folder / name)
+
+
+def train(case, folder, resume=None, saver=Save):
+    num_ranks = 2 if case.strategy else 1
+    seed_everything(0, verbose=False)
+    with using_clock(stopped_clock):
+        try:
+            trainer(
+                folder,
+                devices=num_ranks,
+                strategy=case.strategy(**FORK) if case.strategy else "auto",
+                callbacks=[*([case.callback()] if case.callback else []), saver(folder)],
+                max_epochs=-1,
+                max_steps=STEPS,
+                **case.settings,
+            ).fit(case.module(sgd), datamodule=Samples(num_ranks), ckpt_path=resume)
+        finally:
+            end_children()
+
+
+@pytest.fixture
+def stored(name, root, request, tmp_path_factory):
+    """The folder of a case; ``--write-checkpoints`` writes it if it is missing."""
+    kept = root / "tests" / "checkpoints" / "d914324b" / name
+    if request.config.getoption("--write-checkpoints") and not kept.exists():
+        written = tmp_path_factory.mktemp("written")
+        train(CASES[name], written)
+        kept.mkdir(parents=True)
+        for file in written.glob("*.ckpt"):
+            shutil.copy(file, kept)
+    return kept
+
+
+@each_case
+def test_a_checkpoint_loads_whole(name, stored, tmp_path):
+    case, expected = CASES[name], content(stored / "middle.ckpt")
+    if case.recorded:
+        (state,) = expected["callbacks"].values()
+        assert case.recorded.items() <= state["recorder"].items()
+        assert state["recorder"].get("num_pending") or state["recorder"]["steps"]
+    train(case, tmp_path, stored / "middle.ckpt", SaveLoaded)
+    for rank in expected.get(KEY, {}).get("ranks", []):
+        del rank[KEY]["random"]  # applied only at the first batch
+    assert_equal(as_earlier(content(tmp_path / "loaded.ckpt"), expected), expected, "the state")
+
+
+@each_case
+def test_a_checkpoint_resumes_to_what_the_release_reached(name, stored, tmp_path):
+    train(CASES[name], tmp_path, stored / "middle.ckpt")
+    ours, expected = (content(place / "end.ckpt") for place in (tmp_path, stored))
+    middle = content(stored / "middle.ckpt")
+    if CASES[name].recorded:
+        # The estimators of `auto` may improve. Past measurements must stay, and new ones follow them.
+        (now,), (then,), (before,) = (x.pop("callbacks").values() for x in (ours, expected, middle))
+        assert now["times"] == then["times"]
+        assert 0 < len(before["times"]) < len(now["times"])
+        for key, past in before["values"].items():
+            assert_equal(now["values"][key][: len(past)], past, key)
+    assert_nearly_equal(as_earlier(ours, expected), expected)
+    with pytest.raises(AssertionError):  # the comparison can fail
+        assert_nearly_equal(middle["state_dict"], expected["state_dict"])
