@@ -19,6 +19,7 @@ from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._monitoring.extra_batches import can_draw, draws_from_all_rows
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
+from lightning_sgd.callbacks._monitoring.look_schedule import PLANNED
 from lightning_sgd.callbacks._monitoring.module_state import SMALL_BYTES
 from lightning_sgd.callbacks._monitoring.recorders.noise_recorder import NoiseRecorder
 from lightning_sgd.callbacks._monitoring.step_monitor import Source, StepMonitor
@@ -231,10 +232,6 @@ class CriticalBatchSizeMonitor(StepMonitor):
             advice += f" For a narrower interval, {self.more_gradients()}."
         return f"{found}{advice}"
 
-    def more_gradients(self) -> str:
-        """Return what to change for a larger sample than the last one."""
-        return "train for longer" if self._rejection else super().more_gradients()
-
     def plot(self) -> Figure:
         """Draw the noise scale over time, and the cost of a batch size in steps and in samples.
 
@@ -310,10 +307,14 @@ class CriticalBatchSizeMonitor(StepMonitor):
         return is_fast and is_small and self.collector.obstacle(trainer, module) is None
 
     def _agreed_progress(self, trainer: Trainer) -> tuple[float, float]:
-        """Add the grace, spread over the run, as the training time that would pay for it."""
+        """Add the training time that would pay for the grace; most of it late, where the final window lies."""
         seconds, progress = super()._agreed_progress(trainer)
         if self._is_auto and (budget := self.schedule.max_overhead):
-            seconds += GRACE_SECONDS / budget * min(progress or trainer.global_step / 500, 1.0)
+            seconds += (
+                GRACE_SECONDS
+                / (PLANNED * budget)
+                * min(progress or trainer.global_step / 500, 1.0) ** 2
+            )
         return seconds, progress
 
     def _advance_window(self, step: int, trainable: list[str]) -> None:

@@ -134,6 +134,10 @@ def test_a_checkpoint_loads_whole(name, stored, tmp_path):
         (state,) = expected["callbacks"].values()
         assert case.recorded.items() <= state["recorder"].items()
         assert state["recorder"].get("num_pending") or state["recorder"]["steps"]
+        for key in ("doubt", "is_exact"):  # of per-example gradients, which are no source any more
+            state["recorder"].pop(key, None)
+        if state["recorder"].get("source") == "examples":
+            state["recorder"] |= {"source": None, "moments": None, "num_pending": 0}
     train(case, tmp_path, stored / "middle.ckpt", SaveLoaded)
     for rank in expected.get(KEY, {}).get("ranks", []):
         del rank[KEY]["random"]  # applied only at the first batch
@@ -148,6 +152,8 @@ def test_a_checkpoint_resumes_to_what_the_release_reached(name, stored, tmp_path
     if CASES[name].recorded:
         # The estimators of `auto` may improve. Past measurements must stay, and new ones follow them.
         (now,), (then,), (before,) = (x.pop("callbacks").values() for x in (ours, expected, middle))
+        if CASES[name].recorded.get("source") == "examples":
+            then["times"].remove(24)  # the source that takes over needs three steps
         assert now["times"] == then["times"]
         assert 0 < len(before["times"]) < len(now["times"])
         for key, past in before["values"].items():

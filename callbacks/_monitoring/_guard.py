@@ -19,9 +19,9 @@ T = TypeVar("T")
 
 _LIBRARIES = {"lightning_sgd", "torch", "lightning", "pytorch_lightning", "lightning_fabric"}
 _LIBRARIES |= {"lightning_utilities", "numpy", "scipy", "matplotlib", *sys.stdlib_module_names}
-_COLLECTIVES = "torch.distributed.distributed_c10d", "lightning_sgd.strategies."
-_USER_CODE = "torch.utils.data.", "torch.autograd."
-"""Modules that run nothing but the user's data pipeline and backward pass."""
+_FOREIGN = "torch.distributed.distributed_c10d", "lightning_sgd.strategies.", "torch.utils.data."
+_PASSES = "_call_impl", "_gradient_at_scale"
+"""Modules and functions in which a collective, the user's data pipeline or the user's model has failed."""
 _INSPECTION = {f"__{x}__" for x in "len iter bool eq hash repr getattr getattribute".split()}  # noqa: SIM905
 
 
@@ -66,13 +66,13 @@ class Guard:
         except Exception as error:
             if not _is_internal(error):
                 raise
-            self.cause = _describe(error)
+            frame, line = list(traceback.walk_tb(error.__traceback__))[-1]
+            self.cause = f"{error!r:.300} in {frame.f_globals.get('__name__')}, line {line}"
             if self._num_ranks > 1:
                 _store().set(f"{self._prefix}/cause", f"{self.cause} on rank {self._rank}")
                 key = self._arrive()
-                if (
-                    self.is_measuring
-                ):  # time out, rather than answer a peer with training's collective
+                # Time out, rather than answer a peer with a collective of training.
+                if self.is_measuring:
                     _store().wait([key])
         finally:
             self.is_active = self.is_measuring = False
@@ -111,24 +111,17 @@ def is_deliberate(error: BaseException) -> bool:
 
 
 def _is_internal(error: Exception) -> bool:
-    if isinstance(
-        error, torch.OutOfMemoryError
-    ):  # training does not need what the monitor asked for
+    if isinstance(error, torch.OutOfMemoryError):  # training needs less
         return True
     if isinstance(error, (Warning, dist.DistError)) or is_deliberate(error):
         return False
     for frame, _ in traceback.walk_tb(error.__traceback__):
         module, function = frame.f_globals.get("__name__", ""), frame.f_code.co_name
-        if module.startswith(_COLLECTIVES + _USER_CODE) or function == "_call_impl":
+        if module.startswith(_FOREIGN) or function in _PASSES:
             return False
         if module.partition(".")[0] not in _LIBRARIES:
             return function in _INSPECTION
     return True
-
-
-def _describe(error: Exception) -> str:
-    frame, line = list(traceback.walk_tb(error.__traceback__))[-1]
-    return f"{error!r:.300} in {frame.f_globals.get('__name__')}, line {line}"
 
 
 def _store() -> Any:

@@ -29,7 +29,7 @@ class KeptBatches:
     """
 
     def __init__(self) -> None:
-        self.step = self.num_seen = self._num_bytes = 0
+        self.step = self.num_seen = self.num_wanted = self._num_bytes = 0
         self._batches: list[Any] = []
         self._weights: list[tuple[Tensor, Tensor]] = []
         self._last_index, self._is_used, self._is_due_soon = -1, False, False
@@ -46,7 +46,7 @@ class KeptBatches:
             params = [p for p in trainer.lightning_module.parameters() if p.requires_grad]
             with nullcontext() if ranks_agree(trainer) else common_weights(trainer):
                 self._weights = [(p, p.detach().to("cpu", copy=True)) for p in params]
-        self._last_index, self.num_seen = index, self.num_seen + 1
+        self._last_index, self.num_seen, self.num_wanted = index, self.num_seen + 1, num
         if self.num_seen <= num:
             self._num_bytes += sum(x.numel() * x.itemsize for x in tensors_in(batch).values())
             self._batches += [clone_batch(batch)] if self._num_bytes <= MAX_BYTES else []

@@ -33,10 +33,7 @@ def copy_on_write(tensors: Sequence[Tensor]) -> Iterator[None]:
     """Undo in-place changes of dense tensors after the block, copying each one only before it is first written to.
 
     A frozen base model then costs no memory, while an EMA teacher that ``training_step`` updates is still restored.
-    Writes that bypass PyTorch's dispatcher, through NumPy or compiled kernels, cannot be undone.
-
-    Raises:
-        RuntimeError: If a version counter shows such a write.
+    Writes that bypass PyTorch's dispatcher, through NumPy or compiled kernels, cannot be undone, and raise.
     """
     versions = [(tensor, tensor._version) for tensor in tensors if not tensor.is_inference()]
     watcher = _WriteWatcher(tensors)

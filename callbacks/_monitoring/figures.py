@@ -53,16 +53,8 @@ def publish_if_possible(
     """Draw and publish a figure on rank 0; to be called on all ranks.
 
     Whatever goes wrong is a warning: by now the training is done.
-
-    Args:
-        trainer: The trainer.
-        draw: Makes the figure.
-        stem: Name of the files, without suffix.
-        key: Name of the figure in a logger.
-        word: What the sentence calls it.
-
-    Returns:
-        A sentence with the path, or with the reason why there is no figure; empty with ``fast_dev_run``.
+    Files are named after ``stem``, and the figure in a logger after ``key``. Returns a sentence with the path of the
+    ``word``, or with the reason why there is none.
     """
     if getattr(trainer, "fast_dev_run", False):
         return ""

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import math
-import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, nullcontext
 from functools import partial
 from itertools import islice
 from statistics import median_low
-from typing import Any, Literal, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 import torch
 from lightning.pytorch import LightningModule, Trainer
@@ -35,7 +34,7 @@ from lightning_sgd.callbacks._monitoring.extra_batches import (
 )
 from lightning_sgd.callbacks._monitoring.messages import UNCOUNTED, Trouble
 from lightning_sgd.callbacks._monitoring.module_state import snapshot_bytes, training_devices
-from lightning_sgd.callbacks._monitoring.recorders.recorder import count_samples
+from lightning_sgd.callbacks._monitoring.recorders.recorder import count_samples, plain_name
 from lightning_sgd.callbacks._monitoring.replicas import common_weights, ranks_agree
 from lightning_sgd.callbacks._monitoring.step_gradients import StepGradients, gather_interleaved
 from lightning_sgd.functional.noise.gradient_sample import (
@@ -47,40 +46,24 @@ from lightning_sgd.functional.noise.gradient_sample import (
 )
 from lightning_sgd.functional.noise.gradient_sketch import BLOCK, CountSketch
 
+if TYPE_CHECKING:
+    from lightning_sgd.callbacks._monitoring.gradient_monitor import GradientMonitor
+
 __all__ = ["GradientCollector", "GradientSource", "LossFunction", "holds_whole_model"]
 
 GradientSource: TypeAlias = Literal["extra", "microbatches", "ranks"]
-T = TypeVar("T")
 
 NUM_TIMED = 2
 """Passes per rank that are timed before a sample is sized. The first one may include compilation."""
 
 
-class Budget(Protocol):
-    """The side of a monitor that sizes a sample and reports on its progress."""
-
-    def num_affordable(self, trainer: Trainer, pass_seconds: float) -> int:
-        """Return how many gradients to collect over all ranks; all ranks call this together."""
-
-    def progress(self, items: Iterable[T], total: int) -> Iterator[T]:
-        """Wrap the loop over this rank's passes."""
-
-
 class GradientCollector:
     """Collect gradients of several batches at the current weights, the same sample on all ranks.
 
-    With the source ``extra``, extra batches are drawn with replacement, by a generator that is seeded from ``seed`` and
-    the optimizer step, so that a checkpoint needs no state of it. Ranks share the work. Gradients come from
-    ``torch.autograd.grad``, which leaves ``.grad``, DDP's hooks and a GradScaler's state alone. Buffers, attributes and
-    metrics of the module are restored, also after an exception; the monitor restores random states. Where batches
-    cannot be drawn, as from a stream, those of training are kept.
-
-    The two other sources take no extra pass. ``microbatches`` are the gradients of the batches that one optimizer step
-    accumulates, on all ranks; ``ranks`` are the gradients of one step that each rank has before they are reduced. Both
-    are recorded in the backward passes of that step, between :meth:`begin_step` and :meth:`finish_step`. If ranks have
-    weights of their own, as in Local SGD, only steps that begin with the same weights on all ranks are recorded.
-
-    Only trainable parameters are measured, tied ones once. They are listed anew for each sample.
+    With the source ``extra``, ranks share the passes over extra batches, which are drawn with a generator seeded from
+    ``seed`` and the optimizer step, so that a checkpoint needs no state of it. Where batches cannot be drawn, as from a
+    stream, those of training are kept. The other sources record one step, between :meth:`begin_step` and
+    :meth:`finish_step`. Only trainable parameters are measured, tied ones once; they are listed anew for each sample.
 
     Attributes:
         settings: Two collectors with the same settings give the same sample.
@@ -149,15 +132,13 @@ class GradientCollector:
             return self.steps.obstacle(trainer, pl_module)
         return obstacle_to_extra_batches(trainer, pl_module, self.loss_fn, can_keep=True)
 
-    def describe(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def describe(self, trainer: Trainer, pl_module: LightningModule, num_passes: int) -> str:
         """Return what is collected, for the start message."""
         num, ranks = self.coordinates(pl_module).num_coordinates, trainer.world_size
         of_ranks = f" on each of {ranks} ranks" if ranks > 1 else ""
-        batches = (
-            "extra batches" if can_draw(trainer.train_dataloader) else "training batches, repeated"
-        )
+        kind = "extra" if can_draw(trainer.train_dataloader) else "repeated training"
         what = {
-            "extra": f"up to {self.num_gradients} gradients of {batches}",
+            "extra": f"up to {num_passes} gradients of {kind} batches",
             "microbatches": f"gradients of the {trainer.accumulate_grad_batches} micro-batches of a step{of_ranks}",
             "ranks": f"the gradients of a step on {ranks} ranks",
         }
@@ -182,7 +163,7 @@ class GradientCollector:
             self.steps.abandon()
 
     def sample(
-        self, trainer: Trainer, pl_module: LightningModule, budget: Budget | None = None
+        self, trainer: Trainer, pl_module: LightningModule, budget: GradientMonitor | None = None
     ) -> GradientSample | None:
         """Return gradients at one point, the same on all ranks; ``None`` where there is an obstacle.
 
@@ -211,11 +192,10 @@ class GradientCollector:
     def coordinates(self, pl_module: LightningModule) -> Columns:
         """Return what is kept of a gradient of the trained parameters."""
         tables = (x for x in pl_module.modules() if isinstance(x, (nn.Embedding, nn.EmbeddingBag)))
-        hashed = {x._parameters.get("weight") for x in tables if x.sparse and self.sketch}
+        width = self.num_coordinates or 0
+        hashed = {x._parameters.get("weight") for x in tables if x.sparse and self.sketch and width}
         sizes = {
-            name.replace("_orig_mod.", ""): min(
-                num_reals(param), (param in hashed and self.num_coordinates) or sys.maxsize
-            )
+            plain_name(name): min(num_reals(param), width) if param in hashed else num_reals(param)
             for name, param in pl_module.named_parameters()
             if param.requires_grad
         }
@@ -245,29 +225,28 @@ class GradientCollector:
     # Gradients of extra batches.
 
     def _own_gradients(
-        self, trainer: Trainer, pl_module: LightningModule, budget: Budget | None
+        self, trainer: Trainer, pl_module: LightningModule, budget: GradientMonitor | None
     ) -> Tensor:
         """Return a row for each of this rank's batches: its gradient, then its size or -1; NaN without a loss."""
         coordinates = self.coordinates(pl_module)
         loader: Any = trainer.train_dataloader
         is_drawn = can_draw(loader)
         size = self.batch_size or loader_batch_size(loader)
-        drawn_size = (
-            size if is_drawn and size != 1 and draws_from_all_rows(trainer, loader) else None
-        )
+        is_exact = is_drawn and size != 1 and draws_from_all_rows(trainer, loader)
         declared = size if has_plain_batches(loader) else None
         step, rank, num_ranks = trainer.global_step, trainer.global_rank, trainer.world_size
         generator = torch.Generator().manual_seed(_mixed(self.seed, step, 0))
         # For dropout and augmentation.
         seed_torch(_mixed(self.seed, step, rank + 1), training_devices(trainer))
         wide = wide_dtype(param for param in pl_module.parameters() if param.requires_grad)
-        shape = math.ceil(self.num_gradients / num_ranks), coordinates.num_coordinates + 1
+        num = budget.schedule.sizes.full if budget else self.num_gradients
+        shape = math.ceil(num / num_ranks), coordinates.num_coordinates + 1
         table = torch.full(shape, math.nan, dtype=wide, device=pl_module.device)
 
         def fill(row: Tensor, batch: Any) -> float:
             begin = time.perf_counter()
             count = partial(batch_size_of, declared=declared) if is_drawn else count_samples
-            num_samples = drawn_size or count(batch, loader) or self.batch_size
+            num_samples = (is_exact and size) or count(batch, loader) or self.batch_size
             gradient = gradient_of(trainer, pl_module, batch, self.loss_fn)
             if gradient is not None:
                 row[:-1], row[-1] = coordinates.of(gradient), num_samples or -1
@@ -276,10 +255,8 @@ class GradientCollector:
 
         drawn = partial(extra_batches, trainer, loader, size, len(table), generator)
         batches = drawn() if is_drawn else self.kept.replay(trainer)
-        with (
-            side_effect_free(pl_module, self.train_mode, loader if is_drawn else None),
-            closing(batches),
-        ):
+        source = loader if is_drawn else None
+        with side_effect_free(pl_module, self.train_mode, source), closing(batches):
             passes: Iterator[float] = map(fill, table, batches)
             seconds = list(islice(passes, NUM_TIMED))
             self._pass_seconds = min(seconds, default=0.0)

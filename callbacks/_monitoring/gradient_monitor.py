@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from functools import partial
 from typing import Any, ClassVar
 
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.strategies import DeepSpeedStrategy
 
-from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd._lightning.loops import is_accumulating
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._run.observer import observe
 from lightning_sgd._tensors.shards import refuse_sharded_model
 from lightning_sgd.callbacks._monitoring.extra_batches import can_draw
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
@@ -78,15 +75,13 @@ class GradientMonitor(Monitor):
 
     def describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return the start message, where gradients can be collected."""
-        return self.collector.describe(trainer, pl_module)
+        return self.collector.describe(trainer, pl_module, self.schedule.sizes.full)
 
     def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
         """Return the reason why a measurement cannot give a result; ``None`` if it can."""
         if self.collector.kept.limit * trainer.world_size < self.min_gradients:
-            remedy = (
-                f"use `source='microbatches'` with `accumulate_grad_batches={self.min_gradients}`"
-            )
-            return f"the batches of the stream are too large to keep; {remedy}"
+            remedy = f"`source='microbatches'` with `accumulate_grad_batches={self.min_gradients}`"
+            return f"the batches of the stream are too large to keep; use {remedy}"
         return self.collector.obstacle(trainer, pl_module)
 
     def can_measure(self, trainer: Trainer, pl_module: LightningModule) -> bool:
@@ -110,7 +105,7 @@ class GradientMonitor(Monitor):
         """Return how many gradients to collect, given the time of one forward and backward pass."""
         if self.schedule.begin is not None:
             return self.size
-        num_passes = math.ceil(self.collector.num_gradients / trainer.world_size)
+        num_passes = math.ceil(self.schedule.sizes.full / trainer.world_size)
         num_bytes = self._peak_bytes(trainer, trainer.lightning_module)
         step_seconds = pass_seconds * trainer.accumulate_grad_batches
         return self.expect_cost(trainer, num_passes * pass_seconds, num_bytes, step_seconds)
@@ -119,11 +114,10 @@ class GradientMonitor(Monitor):
         """Return what to change for a larger sample than the last one."""
         if not self.collector.takes_passes:
             return "use `source='extra'`"
-        return (
-            "raise `max_overhead`"
-            if self.size < self.schedule.sizes.full
-            else "raise `num_batches`"
-        )
+        if self.size < self.schedule.sizes.full:
+            return "raise `max_overhead`"
+        is_short = 0 < self.collector.kept.num_seen < self.collector.kept.num_wanted
+        return "raise `every_n_steps`, or train for longer" if is_short else "raise `num_batches`"
 
     @property
     def times(self) -> list[int]:
@@ -160,6 +154,8 @@ class GradientMonitor(Monitor):
             if not all(p.isfinite().all() for p in pl_module.parameters() if p.requires_grad):
                 return f"training diverged.{lost} Try a lower learning rate."
         few = lost or self.too_few(trainer, len(self.history.times))
+        if few and not lost and self._keeps_batches(trainer):  # a shorter interval would not help
+            few = f" A measurement takes {self.min_gradients} or more batches of a stream; train for longer."
         if self.history.times:
             if not lost and self.times[-1] + 1 < trainer.global_step and self.collector.steps:
                 few += " The last step was not recorded; `source='extra'` always measures the final model."
@@ -182,18 +178,10 @@ class GradientMonitor(Monitor):
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Reject sharded parameters, and share the gradients with other monitors."""
         super().on_fit_start(trainer, pl_module)
-        # Its engine scales the loss and keeps the gradients itself, in every stage.
-        is_deepspeed, remedy = (
-            is_instance(trainer.strategy, DeepSpeedStrategy),
-            "Use `ddp` or FSDP2.",
-        )
-        expect(
-            not is_deepspeed,
-            "strategy",
-            f"supported by {type(self).__name__}",
-            Words("DeepSpeed"),
-            remedy,
-        )
+        if is_instance(
+            trainer.strategy, DeepSpeedStrategy
+        ):  # it scales and keeps the gradients itself
+            raise ValueError(f"Expected `ddp` or FSDP2 for {type(self).__name__}, got DeepSpeed.")
         self.refuse_shards(pl_module)
         if self.collector.steps is not None:
             self.collector.steps.refuse_single_gradients(trainer)
@@ -213,8 +201,8 @@ class GradientMonitor(Monitor):
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
     ) -> None:
         """If a measurement is due, record the gradients of the step that begins."""
-        if self._keeps_batches(trainer):  # as the hooks of the user have prepared them
-            observe(trainer).requests.append(partial(self._guard.call, self._keep, trainer, batch))
+        if self._keeps_batches(trainer):
+            self._before_step(trainer, self._keep, trainer, batch)
         if self.collector.steps is None:
             return
         count = self._count(trainer)
@@ -257,8 +245,9 @@ class GradientMonitor(Monitor):
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
-        """Remove hooks from the parameters, and free the gradients."""
-        self.collector.reset()
+        """Remove hooks from the parameters."""
+        if self.collector.steps is not None:
+            self.collector.steps.abandon()
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Free the gradients."""
@@ -267,15 +256,8 @@ class GradientMonitor(Monitor):
     def _keeps_batches(self, trainer: Trainer) -> bool:
         return self.takes_passes and not can_draw(trainer.train_dataloader)
 
-    def _num_steps_watched(self, trainer: Trainer) -> int:
-        is_late = self._keeps_batches(trainer)
-        return trainer.global_step if is_late else super()._num_steps_watched(trainer)
-
     def _keep(self, trainer: Trainer, batch: Any) -> None:
-        kept, num = (
-            self.collector.kept,
-            math.ceil(self.collector.num_gradients / trainer.world_size),
-        )
+        kept, num = self.collector.kept, math.ceil(self.schedule.sizes.full / trainer.world_size)
         if kept.num_seen or self.obstacle(trainer, trainer.lightning_module) is None:
             ahead = math.ceil(num / trainer.accumulate_grad_batches)
             is_ending = trainer.global_step + ahead >= self._run_length

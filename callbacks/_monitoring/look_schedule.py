@@ -160,10 +160,7 @@ class LookSchedule:
     def choose(self, now: int, seconds: float, progress: float = 0.0) -> Choice | None:
         """Choose a measurement; if none is affordable, return ``None`` and postpone the next decision.
 
-        Args:
-            now: Steps or epochs so far.
-            seconds: Training time so far, without measurements.
-            progress: Completed fraction of the run: 1 when training has ended, 0 if its length is unknown.
+        ``seconds`` of training exclude measurements; ``progress`` is 1 at the end, and 0 in a run of unknown length.
         """
         full = self.sizes.full
         if self.max_overhead is None or self.begin is None:
@@ -196,15 +193,7 @@ class LookSchedule:
         first_calls: float = 0.0,
         size: int | None = None,
     ) -> None:
-        """Charge a measurement, and schedule the next decision one interval later.
-
-        Args:
-            kind: Kind of the measurement.
-            now: Steps or epochs so far.
-            cost: Seconds that it took, without ``first_calls``.
-            first_calls: Seconds of one-time work.
-            size: Its size; full by default.
-        """
+        """Charge a measurement, whose ``cost`` excludes ``first_calls``, and decide again one interval later."""
         if self.begin is None:
             self.begin, self.spent_on_first = now, cost
         elif kind == "look":

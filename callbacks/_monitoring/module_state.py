@@ -54,6 +54,7 @@ _HOOKS = vars(nn.Module()).keys() - {"_parameters", "_buffers", "_modules"}
 _COMPILED = "_orig_mod", "_compiled_call_impl"
 """Attributes that ``torch.compile`` and ``Module.compile`` set on a compiled module."""
 _CONTAINERS = (list, dict, set, deque, bytearray)
+_COLLECTIONS = (list, tuple, set, deque, dict)
 _GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 
 
@@ -129,13 +130,7 @@ def iterator_in(module: nn.Module) -> str | None:
 
 
 def _reached(roots: Iterable[Any], seen: dict[int, Any]) -> Iterator[Any]:
-    """Yield each object that may hold state once, those that refer to others first.
-
-    Args:
-        roots: Where to begin.
-        seen: What was reached before, by identity; is added to. It keeps the objects alive, so that no identity is
-            used twice.
-    """
+    """Yield each object that may hold state once, referrers first; ``seen`` keeps them alive by ``id``."""
     waiting = list(roots)
     while waiting:
         value = waiting.pop()
@@ -150,9 +145,7 @@ def _reached(roots: Iterable[Any], seen: dict[int, Any]) -> Iterator[Any]:
         if isinstance(value, (Tensor, np.ndarray, *_GENERATORS)):
             continue
         # By the methods of the built-in type, since those of a subclass may do anything.
-        kind: Any = next(
-            (x for x in (list, tuple, set, deque, dict) if issubclass(type(value), x)), None
-        )
+        kind: Any = next((x for x in type(value).__mro__ if x in _COLLECTIONS), None)
         if kind is not None and kind.__len__(value) <= MAX_ENTRIES:
             waiting += dict.values(value) if kind is dict else kind.__iter__(value)
         attributes = getattr(value, "__dict__", {})

@@ -39,11 +39,10 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 T = TypeVar("T")
-C = TypeVar("C", bound=type)
 
 
-def _guard_hooks(cls: C) -> C:
-    """Run the hooks that a class defines through the monitor's guard; those that clean up always run."""
+def _guard_hooks(cls: type[T]) -> type[T]:
+    """Run the hooks that a class defines through the monitor's guard."""
 
     def guarded(name: str, hook: Callable[..., None]) -> Callable[..., None]:
         @wraps(hook)
@@ -53,10 +52,8 @@ def _guard_hooks(cls: C) -> C:
             if name == "setup":
                 self._guard = Guard(type(self).__name__, trainer.global_rank, trainer.world_size)
                 self._has_cleaned_up = False
-            elif (
-                name == "on_train_start"
-            ):  # all ranks take part, also one whose monitor has stopped
-                preflight(trainer, self)
+            elif name == "on_train_start":
+                preflight(trainer, self)  # all ranks take part, also one whose monitor has stopped
             self._guard.call(hook, self, trainer, *args, **kwargs)
             return self._after_stop(trainer, name) if self._guard.cause else None
 
@@ -84,15 +81,8 @@ class Monitor(TrainerCallback):
     After an internal error in a hook, the monitor warns and stops on all ranks, and ``on_exception`` removes its
     patches. Code that runs outside of its hooks goes through ``self._guard.call``.
 
-    Args:
-        every_n_steps: Interval in optimizer steps; give this or ``every_n_epochs``.
-        every_n_epochs: Interval in epochs.
-        max_overhead: Time budget as a fraction of the training time; ``None`` sets no limit.
-        full_every: Intervals between full measurements, if there is a cheap one.
-        default_every_n_steps: Interval if none is given; ``None`` measures after every epoch.
-
-    Raises:
-        ValueError: If an argument is out of range, or both intervals are given.
+    ``full_every`` counts the intervals between full measurements, if there is a cheap one. Without an interval and
+    without ``default_every_n_steps``, it measures after every epoch.
     """
 
     metric_keys: ClassVar[tuple[str, ...]] = ()
@@ -200,12 +190,7 @@ class Monitor(TrainerCallback):
         """Size and announce the first measurement, and return ``self.size``; later ones are left as they are.
 
         Call it on all ranks from :meth:`look`, before most of the work: for example after timing one unit.
-
-        Args:
-            trainer: The trainer.
-            seconds: Expected time of a measurement of full size; 0 if unknown.
-            num_bytes: Its peak memory on this rank.
-            step_seconds: Expected time of an optimizer step; 0 if unknown.
+        ``seconds`` and ``num_bytes`` are those of a measurement of full size on this rank; unknown values are 0.
         """
         schedule = self.schedule
         if schedule.begin is not None:
@@ -303,9 +288,7 @@ class Monitor(TrainerCallback):
         is_first = self.takes_passes and self._last_count is None
         self._is_waiting = is_first and any(map(observe(trainer).user_hooks, hooks))
         if self._is_waiting:
-            observe(trainer).requests.append(
-                partial(self._guard.call, self._start, trainer, pl_module)
-            )
+            self._before_step(trainer, self._start, trainer, pl_module)
         else:
             self._start(trainer, pl_module)
 
@@ -390,11 +373,7 @@ class Monitor(TrainerCallback):
     ) -> str:
         """Return a sentence on why there were so few measurements, and what to change; empty if there were enough.
 
-        Args:
-            trainer: The trainer, at the end of the training.
-            num_looks: Measurements that gave a result.
-            enough: How many there should have been.
-            at: Words that follow "measurements", if only some of them count.
+        ``at`` are words that follow "measurements", if only some of them count.
         """
         if num_looks >= enough:
             return ""
@@ -434,13 +413,15 @@ class Monitor(TrainerCallback):
 
     # Mechanism.
 
+    def _before_step(self, trainer: Trainer, function: Callable[..., None], *args: Any) -> None:
+        """Call a function once, when the hooks of the user have prepared the module and the next batch."""
+        observe(trainer).requests.append(partial(self._guard.call, function, *args))
+
     def _after_stop(self, trainer: Trainer, hook: str) -> None:
         if not self._has_cleaned_up:
-            self._has_cleaned_up = True
+            self._has_cleaned_up, error = True, RuntimeError(self._guard.cause)
             with suppress(Exception):  # the state may be inconsistent, and the cause is reported
-                self.on_exception(
-                    trainer, trainer.lightning_module, RuntimeError(self._guard.cause)
-                )
+                self.on_exception(trainer, trainer.lightning_module, error)
         if hook == "on_train_end":
             sentence = f"stopped after an internal error: {self._guard.cause}."
             announce(trainer, type(self).__name__, "end", sentence)
@@ -497,13 +478,8 @@ class Monitor(TrainerCallback):
     ) -> None:
         """Let the schedule choose a measurement, then make it, log its values and charge its time.
 
-        Args:
-            trainer: The trainer.
-            pl_module: The module.
-            num_uncounted: Batches with a step that Lightning has not counted yet.
-            last: Whether training has ended.
-            count: Steps or epochs at which the measurement is charged; by default those that are done.
-            spent: Seconds already spent on preparing it.
+        ``num_uncounted`` batches have stepped that Lightning has not counted yet. The time, and ``spent`` seconds of
+        preparation, are charged at ``count`` steps or epochs.
         """
         count = self._count(trainer) if count is None else count
         self._decided_at = step = trainer.global_step

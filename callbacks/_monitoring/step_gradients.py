@@ -101,9 +101,7 @@ class StepGradients:
     def finish(self, trainer: Trainer) -> tuple[GradientSample | None, float] | None:
         """Gather what all ranks recorded in the step that has ended; a collective, once for all monitors.
 
-        Returns:
-            The sample, if there are two gradients that can be compared, and the seconds that recording took; ``None``
-            if another monitor has asked before.
+        Returns the sample, if two gradients can be compared, and the seconds of recording, to the first caller.
         """
         hooks, self._hooks = self._hooks, None
         if hooks is None:

@@ -16,7 +16,6 @@ from torch.optim import Optimizer
 from lightning_sgd._inputs.validation import expect_one_of
 from lightning_sgd._lightning.loops import is_accumulating
 from lightning_sgd._run.length import num_training_steps
-from lightning_sgd._run.observer import observe
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd._tensors.shards import refuse_flattened_model
 from lightning_sgd.callbacks._monitoring import messages
@@ -100,9 +99,7 @@ class StepMonitor(GradientMonitor):
 
     def more_gradients(self) -> str:
         """Return what to change for a larger sample than the last one."""
-        if self.recorder is None:
-            return super().more_gradients()
-        return "train for longer"
+        return "train for longer" if self._follows_steps else super().more_gradients()
 
     def steps_between_looks(self, trainer: Trainer) -> float:
         """Return the interval in optimizer steps, also to an earlier callback's startup checks."""
@@ -133,11 +130,8 @@ class StepMonitor(GradientMonitor):
     ) -> None:
         """Prepare for the forward pass."""
         super().on_train_batch_start(trainer, pl_module, batch, batch_idx)
-        # After the hooks of the user, which may copy the module or freeze layers.
-        if self.recorder is not None:
-            observe(trainer).requests.append(
-                lambda: self._guard.call(self._record_with, lambda x: x.begin_batch(trainer, batch))
-            )
+        if self.recorder is not None:  # hooks of the user may copy the module or freeze layers
+            self._before_step(trainer, self._record_with, lambda x: x.begin_batch(trainer, batch))
 
     def on_before_backward(self, trainer: Trainer, pl_module: LightningModule, *args: Any) -> None:
         """Prepare for the backward pass."""
@@ -230,13 +224,16 @@ class StepMonitor(GradientMonitor):
         if not self._is_auto:
             return
         self.takes_passes = self.recorder is None
-        self.schedule.sizes = self._sizes(trainer.world_size) if self.takes_passes else Sizes()
+        sizes = self._sizes(trainer.world_size) if self.takes_passes else Sizes()
+        is_pooled = self._pools_passes and self._rejection is not None
+        # The variance of the estimate of ‖G‖² falls with the square of the number of gradients.
+        self.schedule.sizes = sizes._replace(full=2 * sizes.full) if is_pooled else sizes
         if self._has_default_interval:
             length, every = num_training_steps(trainer), OPEN_ENDED_INTERVAL
             if math.isfinite(length):
                 every = min(max(int(length) // NUM_POINTS, MIN_INTERVAL), MAX_INTERVAL)
-            is_short = not self.takes_passes or (self._pools_passes and self._rejection)
-            self.schedule.every = every if is_short else self.collector_interval
+            is_rare = self.takes_passes and not is_pooled
+            self.schedule.every = self.collector_interval if is_rare else every
 
     def _fall_back(self, trainer: Trainer, pl_module: LightningModule, reason: str) -> None:
         self._recording_seconds = self.recording_seconds + self.schedule.spent
@@ -267,8 +264,5 @@ class StepMonitor(GradientMonitor):
     def _describe_overhead(self) -> str:
         seconds = self.recording_seconds
         schedule = replace(self.schedule, spent=self.schedule.spent + seconds)
-        return (
-            messages.describe_overhead(schedule, self._seconds_before - seconds)
-            if self._last_keys
-            else ""
-        )
+        said = messages.describe_overhead(schedule, self._seconds_before - seconds)
+        return said if self._last_keys else ""

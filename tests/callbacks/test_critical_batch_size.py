@@ -146,9 +146,7 @@ def test_where_nothing_but_noise_is_seen_the_value_is_infinite_and_the_bound_is_
     assert found["critical_batch_size/high"] == math.inf
     assert 100 < found["critical_batch_size/low"] < found["critical_batch_size/noise_scale"]
     scale = monitor.noise_scale
-    assert recommend_batch_size(scale, 8).startswith(
-        ", above the batch size of 8: consider a larger batch. "
-    )
+    assert recommend_batch_size(scale, 8).startswith(", above the batch size of 8. ")
 
 
 # Training does not notice
@@ -229,52 +227,66 @@ def test_the_batches_of_a_stream_tell_their_size(tmp_path, caplog):
     assert "noise scale" in last
 
 
-PAYS = ": consider a larger batch. Batch size"
-NOT = ": consider a smaller batch. Batch size"
-GOOD = ", which is a good compromise: twice the batch would take"
-IN, S, T = (
-    " would take",
-    " times the steps and",
-    " times the samples, at a learning rate up to",
+MEANING = "The critical batch size is typically 1 to 10 times the noise scale."
+LARGER, SMALLER = (
+    f", {x} the batch size of {{}}. {MEANING} Batch size" for x in ("above", "far below")
 )
-N = " times the current one."
+ADAM = " (square-root rule for Adam)."
+KEEP = f". {MEANING} Keep the batch size of {{}}."
 
 
 @pytest.mark.parametrize(
-    ("scale", "batch_size", "expected"),
+    ("scale", "batch_size", "rule", "expected"),
     [
-        # (1 + 512/512)/(1 + 512/32) = 2/17 of the steps, and 16 times that of the samples.
+        # (1 + 512/512)/(1 + 512/32) = 2/17 of the steps.
         (
-            NoiseScale(512.0, 400.0, 700.0),
+            (512, 400, 700),
             32,
-            f"above the batch size of 32{PAYS} 512{IN} 0.12{S} 1.9{T} 8.5{N}",
+            "SGD",
+            f"{LARGER} 512 would take about 0.12 times the steps, at up to 8.5 times the learning rate.",
         ),
-        # (1 + 64/64)/(1 + 64/1024) = 32/17.
         (
-            NoiseScale(64.0, 50.0, 80.0),
+            (512, 400, 700),
+            32,
+            "Adam",
+            f"{LARGER} 512 would take about 0.12 times the steps, at 4 times the learning rate{ADAM}",
+        ),
+        # From the lower end: (1 + 142/128)/(1 + 142/32), and (1 + 64/64)/(1 + 64/16).
+        ((956, 142, math.inf), 32, None, f"{LARGER} 128 would take about 0.39 times the steps."),
+        ((956, 142, 9000), 32, None, f"{LARGER} 128 would take about 0.39 times the steps."),
+        ((math.inf, 64, math.inf), 16, None, f"{LARGER} 64 would take about 0.4 times the steps."),
+        # From ten times the upper end: (1 + 200/256)/(1 + 200/1024).
+        (
+            (16, 12, 20),
             1024,
-            f"below the batch size of 1024{NOT} 64{IN} 1.9{S} 0.12{T} 0.53{N}",
+            "SGD",
+            f"{SMALLER} 256 would take about 1.5 times the steps, at 0.67 times the learning rate.",
         ),
-        (
-            NoiseScale(100.0, 50.0, 150.0),
-            100,
-            f"close to the batch size of 100{GOOD} 0.75{S} 1.5{T} 1.3{N}",
-        ),
-        (NoiseScale(36.0, 33.0, 40.0), 32, f"above the batch size of 32{PAYS} 64{IN} "),
-        (NoiseScale(95.0, 90.0, 98.0), 100, f"below the batch size of 100{NOT} 50{IN} "),
-        (NoiseScale(math.inf, 900.0, math.inf), 32, f"above the batch size of 32{PAYS} 1024{IN} "),
-        (NoiseScale(0.0, 0.0, 0.0), 8, f"below the batch size of 8{NOT} 1{IN} "),
+        ((0, 0, 0), 8, None, f"{SMALLER} 1 would take about 1.8 times the steps."),
+        ((64, 50, 80), 1024, "SGD", KEEP),
+        ((100, 50, 150), 100, "SGD", KEEP),
+        ((36, 33, 40), 32, "SGD", KEEP),
+        ((191, 7, 700), 640, "SGD", KEEP),
     ],
 )
-def test_advice(scale, batch_size, expected):
-    assert recommend_batch_size(scale, batch_size).startswith(f", {expected}")
+def test_advice(scale, batch_size, rule, expected):
+    assert recommend_batch_size(NoiseScale(*scale), batch_size, rule) == expected.format(batch_size)
+
+
+@pytest.mark.parametrize(
+    ("kind", "ending"),
+    [("SGD", "learning rate."), ("AdamW", "rule for Adam)."), ("Adagrad", "times the steps.")],
+)
+def test_the_rule_for_the_learning_rate_is_the_optimizers(tmp_path, kind, ending):
+    module, monitor = Linear(), watch()
+    module.configure_optimizers = lambda: getattr(torch.optim, kind)(module.parameters(), lr=0.1)
+    run = trainer(tmp_path, callbacks=[monitor], max_steps=4)
+    run.fit(module, DataLoader(TensorDataset(data()), 8))
+    assert monitor.describe_findings().endswith(ending)
 
 
 def test_advice_without_ground():
-    assert (
-        recommend_batch_size(NoiseScale(9.0, 5.0, 15.0), None)
-        == ". Batch sizes up to about that value are efficient."
-    )
+    assert recommend_batch_size(NoiseScale(9.0, 5.0, 15.0), None) == f". {MEANING}"
     assert (
         recommend_batch_size(NoiseScale(math.nan, 0.0, math.inf), 8)
         == ". That is too uncertain to recommend a batch size."
@@ -287,7 +299,7 @@ def test_a_noise_scale_in_words():
         describe_noise_scale(scale, [7])
         == "noise scale 123 samples (between 100 and 200) at step 7"
     )
-    assert describe_noise_scale(NoiseScale(math.inf, 90.0, math.inf), [0, 9]) == (
+    assert describe_noise_scale(NoiseScale(956.0, 90.0, math.inf), [0, 9]) == (
         "noise scale over steps 0 to 9, at least 90"
     )
 
@@ -324,7 +336,7 @@ def test_it_looks_every_100_steps_by_default():
     assert CriticalBatchSizeMonitor(every_n_epochs=2).unit == "epoch"
 
 
-@pytest.mark.parametrize("batch_size", [8, 512 + 128])
+@pytest.mark.parametrize("batch_size", [8, 128])
 def test_a_wide_interval_does_not_make_a_noise_scale_close(batch_size):
     found = recommend_batch_size(NoiseScale(191.0, 7.31, 700.0), batch_size)
     assert found == ". That is too uncertain to recommend a batch size."

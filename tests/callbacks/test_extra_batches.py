@@ -175,7 +175,7 @@ def test_another_batch_size_of_a_loader_with_batches_of_its_own_is_told(tmp_path
     with caplog.at_level(logging.INFO, "lightning.pytorch.utilities.rank_zero"):
         train(tmp_path, Classifier(), DataLoader(DATA, batch_sampler=rows), watch(batch_size=4))
     reason = "the data loader builds batches of 8, so `batch_size` cannot be 4; remove it"
-    assert f"nothing could be measured at step 0, because {reason}" in caplog.text
+    assert f"nothing can be measured, because {reason}" in caplog.text
 
 
 # What training notices of them: nothing

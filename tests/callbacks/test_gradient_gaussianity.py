@@ -11,7 +11,7 @@ import torch
 from lightning.pytorch import Callback, LightningModule
 from lightning.pytorch.loggers import CSVLogger
 from support.training import Regression, TwoOptimizers, batches, loss_of, trainer
-from torch.utils.data import DataLoader, IterableDataset, TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_sgd import GaussianityMonitor, TailIndexMonitor, gradient_gaussianity
 from lightning_sgd.callbacks.gaussianity_monitor import GaussianityHistory
@@ -234,31 +234,12 @@ def test_nothing_noted_twice_and_nothing_to_draw():
     assert len(monitor.plot().axes) == 2
 
 
-class Stream(IterableDataset):
-    def __iter__(self):
-        return iter(normal(20, 4))
-
-
-@pytest.mark.parametrize(
-    ("module", "data", "reason"),
-    [
-        (lambda: TwoOptimizers(SGD), batches, "manual optimization requires `loss_fn`"),
-        (lambda: Noise(4), lambda: DataLoader(_Rows(), batch_size=4), "`source='microbatches'`"),
-    ],
-    ids=["manual optimization", "iterable data set"],
-)
-def test_what_stands_in_the_way_is_said(tmp_path, caplog, module, data, reason):
+def test_what_stands_in_the_way_is_said(tmp_path, caplog):
     with caplog.at_level(logging.INFO, "lightning.pytorch.utilities.rank_zero"):
-        trainer(tmp_path, callbacks=[watch()], max_epochs=1).fit(module(), data())
+        trainer(tmp_path, callbacks=[watch()], max_epochs=1).fit(TwoOptimizers(SGD), batches())
     lines = lines_of(caplog)
-    assert "nothing can be measured, because " in lines[0]
-    assert reason in lines[0]
+    assert "nothing can be measured, because manual optimization requires `loss_fn`" in lines[0]
     assert lines[1] == lines[0].replace("can be measured", "was measured")
-
-
-class _Rows(Stream):
-    def __iter__(self):
-        return iter([(row,) for row in normal(20, 4)])
 
 
 def test_values_go_to_the_logger_without_any_of_the_passes(tmp_path):

@@ -203,13 +203,11 @@ def test_a_monitor_that_cannot_measure_warns_and_training_goes_on(tmp_path, kind
     assert run.global_step == 4
 
 
-def test_the_remedy_for_a_stream_works(tmp_path):
-    remedy = "`source='microbatches'` and `accumulate_grad_batches` of 2"
-    with pytest.warns(NoEffectWarning, match=remedy):
-        fit(tmp_path, noise(), loader=habits.stream())
-    monitor = noise(source="microbatches")
-    fit(tmp_path, monitor, loader=habits.stream(), accumulate_grad_batches=2)
-    assert monitor.batch_of_step == 32
+def test_a_stream_is_measured_by_each_source(tmp_path):
+    for source, accumulate in (("extra", 1), ("microbatches", 2)):
+        monitor = noise(source=source)
+        fit(tmp_path, monitor, loader=habits.stream(), accumulate_grad_batches=accumulate)
+        assert monitor.batch_of_step == 16 * accumulate
 
 
 def test_the_remedy_for_an_unknown_batch_size_works(tmp_path):

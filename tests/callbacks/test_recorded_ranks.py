@@ -35,11 +35,11 @@ STRATEGIES = {
         partial(ModelParallelStrategy, data_parallel_size=2, tensor_parallel_size=1),
         "ranks",
     ),
-    "FSDP2 in a replica": (partial(sgd.LocalSGDStrategy, ranks_per_replica=2), "examples"),
-    "Local SGD": (sgd.LocalSGDStrategy, "examples"),
-    "Overlap": (sgd.OverlapLocalSGDStrategy, "examples"),
-    "Gossip": (sgd.GossipPGAStrategy, "examples"),
-    "Hogwild": (sgd.HogwildStrategy, "examples"),
+    "FSDP2 in a replica": (partial(sgd.LocalSGDStrategy, ranks_per_replica=2), "successive"),
+    "Local SGD": (sgd.LocalSGDStrategy, "successive"),
+    "Overlap": (sgd.OverlapLocalSGDStrategy, "successive"),
+    "Gossip": (sgd.GossipPGAStrategy, "successive"),
+    "Hogwild": (sgd.HogwildStrategy, "successive"),
     "Sharded step": (sgd.ShardedStepStrategy, "ranks"),
     "Sign": (sgd.StochasticSignStrategy, "ranks"),
     "Byzantine": (partial(sgd.ByzantineStrategy, "mean", num_byzantine=0), "ranks"),
@@ -51,7 +51,7 @@ class Halves(Regression):
     """The mean of two equal outputs, so that each rank has a row of the weight; each gets half of the gradient."""
 
     def __init__(self, is_sharded):
-        super().__init__(nn.Sequential(nn.Linear(WIDTH, 2, bias=False)), lr=1e-9)
+        super().__init__(nn.Sequential(nn.Linear(WIDTH, 2, bias=False)), lr=1e-9, momentum=0.9)
         nn.init.constant_(self.net[0].weight, 0.25)
         self.is_sharded = is_sharded
 

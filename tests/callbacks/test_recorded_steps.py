@@ -28,8 +28,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
-from lightning_sgd import CriticalBatchSizeMonitor, NoEffectWarning, TailIndexMonitor
-from lightning_sgd.callbacks.critical_batch_size_monitor import NoiseScale, recommend_batch_size
+from lightning_sgd import CriticalBatchSizeMonitor, TailIndexMonitor
 from lightning_sgd.functional.noise.example_gradients import Block
 
 
@@ -51,20 +50,23 @@ def scaler():
 @pytest.mark.parametrize(
     ("source", "size", "settings"),
     [
-        ("per-example", 32, {"gradient_clip_val": 1e-3}),
+        ("successive", 32, {"gradient_clip_val": 1e-3}),
         ("micro-batches", 16, {"accumulate_grad_batches": 2}),
     ],
 )
 def test_the_noise_scale_of_a_stream_matches_the_closed_form(source, size, settings, caplog):
-    monitor = noise(every_n_steps=120)
+    monitor = noise(every_n_steps=240)
     with caplog.at_level("INFO"):
-        trainer(monitor, steps=120, plugins=[scaler()], **settings).fit(Regression(), stream(size))
+        trainer(monitor, steps=240, plugins=[scaler()], **settings).fit(
+            Regression(momentum=0.9), stream(size)
+        )
     assert_closed_form(monitor)
     assert monitor.batch_of_step == 32
     assert any("noise scale from" in line and source in line for line in caplog.messages)
 
 
-def test_successive_steps_give_the_noise_scale_of_moving_weights():
+@pytest.mark.parametrize("momentum", [0.9, 0.5])
+def test_successive_steps_give_the_noise_scale_of_moving_weights(momentum):
     """The gradient is w plus standard normal noise. The plain product of successive ones gives 20% less for ‖w‖²."""
     width, squares = 10000, []
 
@@ -74,7 +76,7 @@ def test_successive_steps_give_the_noise_scale_of_moving_weights():
             return self.weight @ (self.weight / 2 + batch[0][0])
 
         def configure_optimizers(self):
-            return torch.optim.SGD(self.parameters(), 0.02, 0.9)
+            return torch.optim.SGD(self.parameters(), 0.02, momentum)
 
     trainer(monitor := noise(every_n_steps=100), steps=100).fit(
         Quadratic(width), stream(1, (width,))
@@ -106,50 +108,23 @@ def test_the_tiles_of_a_layer_hold_the_gradients_of_single_examples(layer, shape
     torch.testing.assert_close(square, sum(weight.square().sum() for weight, _ in each))
 
 
-class SequenceFirst(nn.Linear):
-    def __call__(self, inputs):
-        return super().__call__(inputs.transpose(0, 1)).transpose(0, 1)
-
-
-class Doubled(nn.Linear):
-    def forward(self, inputs):
-        return nn.functional.linear(inputs, 2 * self.weight)
-
-
 @pytest.mark.parametrize(
-    ("net", "tokens", "reason"),
-    [
-        (lambda: SequenceFirst(WIDTH, 1), (3,), "cannot be formed"),
-        (lambda: SequenceFirst(WIDTH, 1), (8,), "cannot be formed"),
-        (lambda: Doubled(WIDTH, 1, bias=False), (), "cannot be formed"),
-        (lambda: mlp(nn.BatchNorm1d(16)), (), "batch normalization"),
-    ],
-    ids=["rows are tokens", "rows may be tokens", "wrong sum", "batch norm"],
+    ("momentum", "steps", "reason"),
+    [(0.0, 4, "no heavy-ball momentum"), (0.9, 120, "leave the noise scale uncertain")],
 )
-def test_extra_passes_take_over_where_examples_are_no_valid_source(net, tokens, reason, caplog):
-    data = torch.utils.data.TensorDataset(torch.randn(64, *tokens, WIDTH), torch.randn(64))
-    monitor = noise()
-    with caplog.at_level("INFO"):
-        trainer(monitor, steps=4).fit(Regression(net()), DataLoader(data, 8))
-    (start,) = (line for line in caplog.messages if "noise scale from" in line)
-    assert "extra batches" in start
-    assert reason in start
-    assert monitor.times[-1] == 4
+def test_extra_passes_take_over_from_the_steps(momentum, steps, reason):
+    data = torch.utils.data.TensorDataset(torch.randn(256, WIDTH), torch.randn(256))
+    module, run = Regression(momentum=momentum), trainer(monitor := noise(), steps=steps)
+    nn.init.constant_(module.net.weight, 0.05)
+    run.fit(module, DataLoader(data, 2, shuffle=True))
+    assert "extra batches" in monitor.describe_start(run, module)
+    assert reason in monitor.describe_start(run, module)
+    assert monitor.times[-1] == steps
 
 
-def test_a_batch_of_one_sample_has_no_examples_to_compare():
+def test_batches_of_one_sample_are_measured():
     trainer(monitor := noise(), steps=8).fit(Regression(momentum=0.9), stream(1))
     assert (monitor.recorder.source, monitor.times[-1]) == ("successive", 8)
-
-
-def test_a_loss_that_couples_the_examples_is_noticed():
-    class Centered(Regression):
-        def training_step(self, batch):
-            errors = self.net(batch[0] + 3)[:, 0] - batch[1]
-            return errors.var()
-
-    with pytest.warns(NoEffectWarning, match="depend on each other"):
-        trainer(noise(every_n_steps=40), steps=45).fit(Centered(), stream())
 
 
 class TwoPlayers(Regression):
@@ -169,13 +144,13 @@ class TwoPlayers(Regression):
             optimizer.step()
 
     def configure_optimizers(self):
-        return [torch.optim.SGD(net.parameters(), 0.0) for net in (self.net, self.other)]
+        return [torch.optim.SGD(net.parameters(), 0.0, 0.9) for net in (self.net, self.other)]
 
 
 def test_manual_optimization_with_two_optimizers_and_two_loaders():
-    monitors = noise(every_n_steps=200), tail()
+    monitors = noise(every_n_steps=500), tail()
     loaders = {"a": stream(16), "b": stream(16, first=5000)}
-    trainer(*monitors, steps=200).fit(TwoPlayers(), loaders)
+    trainer(*monitors, steps=500).fit(TwoPlayers(), loaders)
     assert_closed_form(monitors[0], copies=2)
     assert monitors[0].batch_of_step == 32
     assert [0.9 < norms.clip_value < 1.7 for norms in monitors[1].gradient_norms.values()] == [
@@ -193,9 +168,9 @@ def test_gradient_checkpointing_changes_nothing(reentrant):
 
     found = []
     for kind in (Regression, Checkpointed):
-        trainer(monitor := noise(), steps=8).fit(kind(mlp(), lr=0.1), stream())
+        trainer(monitor := noise(), steps=8).fit(kind(mlp(), 0.1, 0.9), stream())
         found.append(monitor.values)
-    assert len(found[0]["noise_trace"]) == 4
+    assert len(found[0]["noise_trace"]) == 3
     assert_equal(*found, "the values")
 
 
@@ -245,7 +220,7 @@ def test_an_estimate_far_from_any_tail_index_is_not_logged():
 
 
 @pytest.mark.filterwarnings("ignore:You're resuming from a checkpoint that ended before")
-@pytest.mark.parametrize("middle", [(), (nn.BatchNorm1d(16),)], ids=["examples", "successive"])
+@pytest.mark.parametrize("middle", [(), (nn.BatchNorm1d(16),)], ids=["plain", "batch norm"])
 def test_training_is_unchanged_and_resumes_exactly_between_measurements(middle, tmp_path):
     def fit(*callbacks, first=0, **settings):
         module = Regression(mlp(*copy.deepcopy(middle)), lr=0.02, momentum=0.9)
@@ -331,20 +306,14 @@ def test_a_run_of_200_steps_gets_a_finding_at_the_defaults(caplog):
                 monitor._seconds_before += 10.0
 
     monitors = CriticalBatchSizeMonitor(save_figure=False), TailIndexMonitor(save_figure=False)
-    module = Regression(lr=0.01)
+    module = Regression(lr=0.001, momentum=0.9)
     nn.init.constant_(module.net.weight, 1.0)
     with caplog.at_level("INFO"):
         trainer(Slow(), *monitors, steps=200).fit(module, stream(16))
     assert [len(each.times) for each in monitors] == [50, 47]
-    # ‖w‖² = 8·0.99^(2t) and the noise scale is 9 + 8/‖w‖², which passes 16 at step 97; the window lags by a quarter.
-    step = int(caplog.text.partition("A larger batch pays from step ")[2].split()[0])
-    assert 97 < step < 160
+    # ‖w‖² is about 8·0.99^(2t), so the noise scale 9 + 8/‖w‖² grows from 16 to 65 in the second half.
+    assert 16 < monitors[0].noise_scale.value < 65
     assert "too few" not in caplog.text
-
-
-def test_the_advice_for_an_unbounded_estimate_rests_on_its_lower_bound():
-    advice = recommend_batch_size(NoiseScale(math.inf, 64.0, math.inf), batch_size=16)
-    assert "Batch size 64 would take 0.4 times the steps" in advice  # (1 + 64/64) / (1 + 64/16)
 
 
 def test_the_startup_checks_name_the_interval_of_a_later_monitor(tmp_path, caplog):
@@ -352,4 +321,4 @@ def test_the_startup_checks_name_the_interval_of_a_later_monitor(tmp_path, caplo
     module = TwoOptimizers(lambda params: torch.optim.SGD(params, lr=0.01))
     plain_trainer(tmp_path, callbacks=monitors, max_epochs=6).fit(module, batches())
     assert "CriticalBatchSizeMonitor every 4 of" in caplog.text
-    assert {each.more_gradients() for each in monitors} == {"train for longer"}  # no `loss_fn`
+    assert {each.more_gradients() for each in monitors} == {"train for longer"}

@@ -15,7 +15,7 @@ from support.processes import run_ranks
 from support.training import Regression, TwoOptimizers, batches, loss_of, trainer
 from torch.nn.utils import parameters_to_vector
 from torch.utils.checkpoint import checkpoint
-from torch.utils.data import DataLoader, IterableDataset, TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
 from torchmetrics import MeanMetric
 
 from lightning_sgd import TailIndexMonitor, sample_stable
@@ -261,35 +261,23 @@ def test_nothing_is_logged_by_the_passes_of_the_monitor(tmp_path):
 # What stands in the way, and what is said
 
 
-class Stream(IterableDataset):
-    def __iter__(self):
-        return iter(torch.randn(20, 4))
-
-
-@pytest.mark.parametrize(
-    ("module", "data", "reason"),
-    [
-        (lambda: TwoOptimizers(SGD), batches, "manual optimization requires `loss_fn`"),
-        (Careless, lambda: DataLoader(Stream(), batch_size=4), "from a stream"),
-        (Careless, lambda: [batches(), batches()], "pass a single `DataLoader`"),
-    ],
-    ids=["manual optimization", "iterable data set", "two loaders"],
-)
-def test_what_stands_in_the_way_is_said(tmp_path, caplog, module, data, reason):
-    class Plain(Careless):
-        def training_step(self, batch):
-            return self.net(torch.randn(4, 4)).mean()
-
-    made = Plain() if module is Careless else module()
+def test_what_stands_in_the_way_is_said(tmp_path, caplog):
     with caplog.at_level(logging.INFO, "lightning.pytorch.utilities.rank_zero"):
-        trainer(tmp_path, callbacks=[watch()], max_epochs=1).fit(made, data())
+        trainer(tmp_path, callbacks=[watch()], max_epochs=1).fit(TwoOptimizers(SGD), batches())
     lines = [text for text in caplog.messages if text.startswith("TailIndexMonitor")]
-    assert (
-        f"nothing can be measured, because {'' if 'loss_fn' in reason else 'extra batches'}"
-        in lines[0]
-    )
-    assert reason in lines[0]
+    assert "nothing can be measured, because manual optimization requires `loss_fn`" in lines[0]
     assert lines[1] == lines[0].replace("can be measured", "was measured")
+
+
+def test_extra_passes_repeat_the_batches_of_two_loaders(tmp_path):
+    class Both(Careless):
+        def training_step(self, batch):
+            return sum(self.net(inputs).square().mean() for inputs, _ in batch)
+
+    trainer(tmp_path, callbacks=[monitor := watch()], max_epochs=1).fit(
+        Both(), [batches(), batches()]
+    )
+    assert np.isfinite(monitor.values["coordinate"][-1])
 
 
 def test_a_function_of_ones_own_serves_manual_optimization(tmp_path):

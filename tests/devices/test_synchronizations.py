@@ -92,7 +92,7 @@ def test_every_step_keeps_to_the_limit(name, case, tmp_path):
     ("name", "batch_norm", "accumulate", "source"),
     [
         ("TailIndexMonitor", True, 1, "the last 64 training steps"),
-        ("CriticalBatchSizeMonitor", False, 1, "per-example gradients"),
+        ("CriticalBatchSizeMonitor", False, 1, "successive training steps"),
         ("CriticalBatchSizeMonitor", True, 1, "successive training steps"),
         ("CriticalBatchSizeMonitor", True, 2, "micro-batches"),
     ],

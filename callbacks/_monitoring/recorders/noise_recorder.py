@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import Any, ClassVar
+from typing import Any
 
 import torch
 from lightning.pytorch import Trainer
@@ -24,10 +24,18 @@ from lightning_sgd.callbacks._monitoring.recorders.recorder import (
 from lightning_sgd.callbacks._monitoring.recorders.taps import Taps
 from lightning_sgd.callbacks._monitoring.replicas import is_synchronous
 from lightning_sgd.data.effective_batch import samples_per_step
-from lightning_sgd.functional.noise import step_noise
 from lightning_sgd.functional.noise._sparse import _sketch
 from lightning_sgd.functional.noise.gradient_sample import flattened, num_reals
 from lightning_sgd.functional.noise.noise_scale import GradientNoise
+from lightning_sgd.functional.noise.step_noise import (
+    NUM_MOMENTS,
+    batch_terms,
+    mean_noise,
+    moments_of,
+    stride_for,
+    strided,
+    successive_terms,
+)
 from lightning_sgd.functional.precision import accumulation_dtype, widest_dtype
 
 MIN_MOMENTUM = 0.5
@@ -41,7 +49,7 @@ class _Microbatches:
     """Compare the gradients that one step accumulates."""
 
     name, words = "microbatches", "the gradients of the micro-batches of the training steps"
-    is_shared: ClassVar[bool] = False  # whether all ranks compute the same terms
+    is_shared = False  # whether all ranks compute the same terms
 
     def __init__(self) -> None:
         self.rows: list[Tensor] = []  # that later batches are compared with
@@ -59,7 +67,7 @@ class _Microbatches:
             return None
         reduce_sum(sums, trainer.world_size if self.is_shared else 1)
         total, squares = sums[:-2].view(2, -1)
-        return step_noise.batch_terms(total, squares, sums[-2], sums[-1])
+        return batch_terms(total, squares, sums[-2], sums[-1])
 
 
 class _Ranks(_Microbatches):
@@ -82,9 +90,7 @@ class _Successive(_Microbatches):
             return None
         rows = [*(each.to(row.device) for each in self.rows), row if size else row * math.nan]
         self.rows = rows[-2:]
-        return (
-            step_noise.successive_terms(rows, _momentum(trainer), size) if len(rows) == 3 else None
-        )
+        return successive_terms(rows, _momentum(trainer), size) if len(rows) == 3 else None
 
 
 _SOURCES = {kind.name: kind for kind in (_Ranks, _Microbatches, _Successive)}
@@ -110,13 +116,11 @@ class NoiseRecorder(Recorder):
         self._num_batches = self._size = self._began_at = 0  # of the step and the batch in progress
         self._first_step: int | None = None  # decides on the coordinates
         self._params: dict[str, nn.Parameter] = {}
-        self._widths: dict[str, int] = {}
-        self._strides: dict[str, int] = {}
+        self._widths, self._strides, self._owners = (dict[str, int]() for _ in range(3))
         self._weights = torch.empty(0)  # of each coordinate: the number of those that it stands for
         self._parts: dict[str, Tensor] = {}  # of the backward pass in progress
         self._staged: dict[str, Tensor] = {}  # gradients that no optimizer has taken yet
         self._stepped: dict[str, Tensor] = {}
-        self._owners: dict[str, int] = {}
         self._moments: Tensor | None = None
 
     @property
@@ -150,9 +154,8 @@ class NoiseRecorder(Recorder):
         if self._index is None or not self.is_settled or self.num_steps >= self._stale_at:
             self._index, self._stale_at = ModuleIndex(module), self.num_steps + NUM_INDEXED
         self._params = params = self._index.trainable()
-        if not params or any(map(is_lazy, params.values())):
-            return
-        if (kind := self._choose(trainer, self._index)) is None:
+        is_ready = params and not any(map(is_lazy, params.values()))
+        if not is_ready or (kind := self._choose(trainer, self._index)) is None:
             return
         if type(self._source) is not kind or list(params) != self.names:
             self.is_settled &= type(self._source) is kind
@@ -189,9 +192,7 @@ class NoiseRecorder(Recorder):
         if not parts:
             return
         factor = trainer.accumulate_grad_batches * inverse_loss_scale(trainer)
-        if (
-            is_automatic
-        ):  # copied before it is clipped; the later passes of LBFGS are at other weights
+        if is_automatic:  # the later passes of LBFGS are at other weights
             self._stepped = self._stepped or {"": self._row(parts) * factor}
             return
         for name, part in parts.items():
@@ -214,10 +215,8 @@ class NoiseRecorder(Recorder):
             if self.source == "successive" and num_stepped not in (0, len(trainer.optimizers)):
                 self.obstacle = "the optimizers do not step once per batch"
             self.is_settled = self.obstacle is None
-            num_batches = (
-                1 if trainer.lightning_module.automatic_optimization else self._num_batches
-            )
-            self.batch_size = max(self.batch_size, num_batches * self._size)
+            num = 1 if trainer.lightning_module.automatic_optimization else self._num_batches
+            self.batch_size = max(self.batch_size, num * self._size)
             row = parts[""] if "" in parts else self._row(parts)
             terms = self._source.add(trainer, row, self._size if parts else 0, num_stepped > 0)
             if terms is not None:
@@ -233,18 +232,14 @@ class NoiseRecorder(Recorder):
     def take(self, trainer: Trainer) -> dict[str, GradientNoise]:
         """Return the means since the last call, by parameter and for all of them under ``""``; a collective."""
         keys, device = ["", *(self.names if self.by_layer else ())], trainer.strategy.root_device
-        moments = torch.zeros(
-            step_noise.NUM_MOMENTS, len(keys), dtype=widest_dtype(device), device=device
-        )
+        moments = torch.zeros(NUM_MOMENTS, len(keys), dtype=widest_dtype(device), device=device)
         if self._moments is not None:
             moments += self._moments.to(moments)
         if self._source is not None and not self._source.is_shared:
             reduce_sum(moments, trainer.world_size)
         self._moments, self._num_pending = None, 0
         columns = zip(keys, moments.mT.tolist(), strict=True)
-        return {
-            key: step_noise.mean_noise(x) for key, x in columns if x[0] and (any(x[1:]) or not key)
-        }
+        return {key: mean_noise(x) for key, x in columns if x[0] and (any(x[1:]) or not key)}
 
     def state_dict(self) -> dict[str, Any]:
         """Return the source and the sums."""
@@ -264,6 +259,8 @@ class NoiseRecorder(Recorder):
         if (kind := _SOURCES.get(state_dict["source"])) is not None:
             self._source = kind()
             self._source.rows = list(state_dict["earlier"])
+        else:
+            self._moments, self._num_pending = None, 0
 
     def _choose(self, trainer: Trainer, index: ModuleIndex) -> type[_Microbatches] | None:
         """Return the source for this step, or set ``obstacle``."""
@@ -285,9 +282,7 @@ class NoiseRecorder(Recorder):
         """Take equally many of each parameter: small ones often hold much of the gradient's norm."""
         num = self.num_coordinates and max(self.num_coordinates // len(self._params), 1)
         sizes = {name: num_reals(param) for name, param in self._params.items()}
-        self._strides = {
-            name: step_noise.stride_for(size, num or size) for name, size in sizes.items()
-        }
+        self._strides = {name: stride_for(size, num or size) for name, size in sizes.items()}
         self._widths = {name: size // self._strides[name] for name, size in sizes.items()}
         pairs = zip(self._widths.values(), self._strides.values(), strict=True)
         self._weights = torch.cat([torch.full((n,), float(x), device=device) for n, x in pairs])
@@ -297,9 +292,7 @@ class NoiseRecorder(Recorder):
         stride, draw = self._strides[name], self.seed + 7919 * (self._first_step or 0)
         if gradient.is_sparse and stride > 1:
             return _sketch(gradient, self._widths[name], draw) / math.sqrt(stride)
-        return step_noise.strided(
-            flattened(gradient) if gradient.is_sparse else gradient, stride, draw
-        )
+        return strided(flattened(gradient) if gradient.is_sparse else gradient, stride, draw)
 
     def _record(self, name: str, gradient: Tensor) -> None:
         part = self._part(name, gradient if gradient.is_sparse else flattened(gradient))
@@ -314,7 +307,7 @@ class NoiseRecorder(Recorder):
 
     def _add(self, terms: Tensor) -> None:
         layers = terms.split(list(self._widths.values()), dim=1) if self.by_layer else ()
-        moments = step_noise.moments_of(torch.stack([x.sum(1) for x in (terms, *layers)], dim=1))
+        moments = moments_of(torch.stack([x.sum(1) for x in (terms, *layers)], dim=1))
         self._moments = moments if self._moments is None else moments + self._moments.to(moments)
         self._num_pending += 1
 

@@ -1,0 +1,170 @@
+"""Check the advice of CriticalBatchSizeMonitor against sweeps over batch size and learning rate.
+
+python benchmarks/batch_size_advice.py /usr/share/datasets/fashion-mnist --output docs/results
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import math
+import re
+import statistics
+import warnings
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import torch
+from lightning.pytorch import LightningModule, Trainer
+from scipy.optimize import least_squares
+from sklearn.datasets import load_digits
+from torch import Tensor, nn
+from torch.nn.functional import avg_pool2d, cross_entropy
+from torch.utils.data import DataLoader, RandomSampler, TensorDataset
+
+from lightning_sgd import CriticalBatchSizeMonitor
+from lightning_sgd._system.terminal import speak_to_any_terminal
+from lightning_sgd.study.idx import read_split
+
+NUM_SEEDS, NUM_EVALUATED, WARM_UP, MAX_STEPS = 3, 2048, 10, 4000
+COLUMNS = "Workload", "Critical", "Batch", "Noise scale", "Advice"
+RATIOS = "Steps, predicted", "measured", "Learning rate, advised", "tuned"
+
+
+class Rows(TensorDataset):
+    """Load a batch in one call."""
+
+    def __getitems__(self, indices: list[int]) -> Any:
+        """Return the batch."""
+        return self[torch.tensor(indices)]
+
+
+class Classifier(LightningModule):
+    """An MLP with two hidden layers of 64, at a constant learning rate after a warm-up."""
+
+    def __init__(self, width: int, optimizer: str, lr: float, seed: int) -> None:
+        super().__init__()
+        torch.manual_seed(seed)
+        hidden = nn.Linear(width, 64), nn.ReLU(), nn.Linear(64, 64), nn.ReLU()
+        self.net, self.kind, self.lr = nn.Sequential(*hidden, nn.Linear(64, 10)), optimizer, lr
+
+    def training_step(self, batch: tuple[Tensor, ...]) -> Tensor:
+        """Return the loss."""
+        return cross_entropy(self.net(batch[0]), batch[1])
+
+    def configure_optimizers(self) -> Any:
+        """Return the optimizer and its warm-up."""
+        optimizer = getattr(torch.optim, self.kind)(self.parameters(), self.lr, fused=True)
+        warm_up = torch.optim.lr_scheduler.LinearLR(optimizer, 1 / WARM_UP, total_iters=WARM_UP)
+        return [optimizer], [{"scheduler": warm_up, "interval": "step"}]
+
+
+@dataclass
+class Sweep:
+    """Steps to a training loss, by batch size; ``lr`` is where the search starts."""
+
+    name: str
+    data: Rows
+    target: float
+    optimizer: str
+    lr: float
+    sizes: tuple[int, ...]
+    found: dict[int, tuple[float, float]] = field(default_factory=dict)
+
+    def model(self, lr: float, seed: int) -> Classifier:
+        """Create a model."""
+        return Classifier(self.data.tensors[0].shape[1], self.optimizer, lr, seed)
+
+    def steps(self, size: int, lr: float, seed: int, limit: float) -> float:
+        """Train until the target, which is checked after every 5% more steps."""
+        model, check = self.model(lr, seed), 1.0
+        (optimizer,), (warm_up,) = model.configure_optimizers()
+        for step in range(1, int(min(limit, MAX_STEPS)) + 1):
+            optimizer.zero_grad()
+            model.training_step(self.data[torch.randint(len(self.data), (size,))]).backward()
+            optimizer.step()
+            warm_up["scheduler"].step()
+            if step >= check:
+                with torch.no_grad():
+                    check, loss = 1.05 * step, model.training_step(self.data[:NUM_EVALUATED])
+                if not self.target < loss < 100:
+                    return step if loss < 100 else math.inf
+        return math.inf
+
+    def best(self, size: int) -> tuple[float, float]:
+        """Return the best learning rate, by factors of 2, and its median number of steps."""
+        if size not in self.found:
+            nearest = min(self.found, key=lambda x: abs(math.log(x / size)), default=0)
+            lr, tried = self.found.get(nearest, (self.lr,))[0], dict[float, float]()
+            while todo := [each for each in (lr, 2 * lr, lr / 2) if each not in tried]:
+                limit = min(tried.values(), default=math.inf)
+                runs = [self.steps(size, todo[0], seed, limit) for seed in range(NUM_SEEDS)]
+                tried[todo[0]] = statistics.median(runs)
+                lr = min(tried, key=tried.__getitem__)
+            self.found[size] = lr, tried[lr]
+        return self.found[size]
+
+    def finding(self, size: int) -> str:
+        """Return the monitor's closing message on the tuned run."""
+        (lr, steps), monitor = self.best(size), CriticalBatchSizeMonitor(save_figure=False)
+        sampler = RandomSampler(self.data, replacement=True, num_samples=size * MAX_STEPS)
+        loader = DataLoader(self.data, size, sampler=sampler, collate_fn=lambda batch: batch)
+        quiet: Any = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar"), False)
+        Trainer(max_steps=int(steps), callbacks=[monitor], **quiet).fit(self.model(lr, 0), loader)
+        return monitor.describe_findings()
+
+    def rows(self) -> Iterator[list[str]]:
+        """Yield the advice at each batch size, beside what the sweep found."""
+        sizes = torch.tensor(self.sizes).double()
+        steps = torch.tensor([self.best(size)[1] for size in self.sizes]).log()
+        fit = least_squares(lambda x: x[0] + (math.exp(x[1]) / sizes).log1p() - steps, [3, 3])
+        for size in self.sizes:
+            text = self.finding(size)
+            scale = re.search(r"scale (\S+) samples|(at least [^,]+?)[,.] ", text)
+            row = [f"{self.name}, {self.optimizer}", f"{math.exp(fit.x[1]):.0f}", str(size)]
+            row.append(scale[1] or scale[2] if scale else "unbounded")
+            if advice := re.search(r"size (\d+) would take about (\S+) .* (\S+) times the l", text):
+                lr, num = (
+                    a / b for a, b in zip(self.best(int(advice[1])), self.best(size), strict=True)
+                )
+                yield [*row, advice[1], advice[2], f"{num:.2g}", advice[3], f"{lr:.2g}"]
+            else:
+                yield [*row, "keep" if "Keep" in text else "none", "", "", "", ""]
+
+
+def main() -> None:
+    """Run the sweeps, and print the table."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("fashion_mnist", type=Path, help="folder of the IDX files")
+    parser.add_argument("--output", type=Path, help="folder for the table")
+    arguments = parser.parse_args()
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
+    warnings.simplefilter("ignore")
+    logging.disable(logging.INFO)
+    images, labels = read_split(arguments.fashion_mnist, "train")
+    pixels = avg_pool2d(images[:, None].float(), 2).flatten(1)
+    fashion = Rows((pixels - pixels.mean()) / pixels.std(), labels)
+    pixels, labels = map(torch.tensor, load_digits(return_X_y=True))
+    digits = Rows(pixels.float() / 16, labels)
+    sweeps = [
+        Sweep("Digits", digits, 0.2, "SGD", 0.1, (4, 16, 64, 256, 4096)),
+        Sweep("Digits", digits, 0.2, "AdamW", 0.008, (4, 16, 64, 256, 4096)),
+        Sweep("Fashion-MNIST", fashion, 0.55, "SGD", 0.05, (8, 32, 128, 512, 4096)),
+        Sweep("Fashion-MNIST", fashion, 0.55, "AdamW", 0.002, (8, 32, 128, 512, 4096)),
+    ]
+    lines = []
+    for rows in ([[*COLUMNS, *RATIOS], ["---"] * 9], *(sweep.rows() for sweep in sweeps)):
+        for row in rows:
+            lines.append(f"| {' | '.join(row)} |")
+            print(lines[-1], flush=True)
+    if arguments.output:
+        file = arguments.output / "batch_size_advice.md"
+        file.write_text("\n".join(lines) + "\n", encoding="utf-8")
+
+
+if __name__ == "__main__":
+    speak_to_any_terminal()
+    main()
