@@ -208,8 +208,6 @@ class GradientCollector:
         """Record the optimizer step that begins now, and return true, if one begins and can be recorded."""
         if self.steps is None or not self.steps.can_begin(trainer, batch_idx):
             return False
-        if self.obstacle(trainer, pl_module) is not None:
-            return False
         self.steps.begin(trainer, self.coordinates(pl_module))
         return True
 

@@ -57,12 +57,7 @@ class GradientMonitor(Monitor):
         log_layers: bool = False,
         save_figure: bool = False,
     ) -> None:
-        super().__init__(
-            every_n_steps,
-            every_n_epochs,
-            max_overhead,
-            default_every_n_steps=self.collector_interval,
-        )
+        super().__init__(every_n_steps, every_n_epochs, max_overhead, 1, self.collector_interval)
         self.collector, self.takes_passes = collector, collector.takes_passes
         if collector.takes_passes:
             self.schedule.sizes = self._sizes(num_ranks=1)
@@ -207,14 +202,9 @@ class GradientMonitor(Monitor):
             return
         count = self._count(trainer)
         is_last = trainer.global_step + 1 >= self._run_length
-        is_due = self._awaited is None and (
-            is_last or self.schedule.is_due(count) or self.is_due(trainer)
-        )
-        if (
-            is_due
-            and self.can_measure(trainer, pl_module)
-            and self.collector.begin_step(trainer, pl_module, batch_idx)
-        ):
+        is_due = is_last or self.schedule.is_due(count) or self.is_due(trainer)
+        is_wanted = is_due and self._awaited is None and self.can_measure(trainer, pl_module)
+        if is_wanted and self.collector.begin_step(trainer, pl_module, batch_idx):
             self._awaited = count, trainer.global_step
         if self._awaited is not None:
             self.collector.steps.begin_batch(trainer, batch, batch_idx)

@@ -9,12 +9,7 @@ from typing import Any
 
 @dataclass
 class TimeSeries:
-    """Several quantities, measured at the same optimizer steps.
-
-    Attributes:
-        times: Optimizer steps, ascending.
-        values: By quantity, one number for each of them.
-    """
+    """Several quantities, each with one number for each of the ascending optimizer steps ``times``."""
 
     times: list[int] = field(default_factory=list)
     values: dict[str, list[float]] = field(default_factory=dict)

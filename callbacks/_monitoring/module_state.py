@@ -289,7 +289,5 @@ def _is(first: object, second: object) -> bool:
 
 def training_devices(trainer: Trainer) -> set[torch.device]:
     """Return the devices on which this rank computes."""
-    return {
-        trainer.strategy.root_device,
-        *(p.device for p in trainer.lightning_module.parameters()),
-    }
+    params = trainer.lightning_module.parameters()
+    return {trainer.strategy.root_device, *(p.device for p in params)}

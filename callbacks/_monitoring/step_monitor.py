@@ -241,13 +241,10 @@ class StepMonitor(GradientMonitor):
         self._plan(trainer)
         self.schedule.reset()
         if not self._is_waiting:
-            rank_zero_info(
-                f"{type(self).__name__}: changing to extra passes at step {trainer.global_step}."
-            )
+            rank_zero_info(f"{type(self).__name__}: changing to extra passes, because {reason}.")
         self._is_waiting = False
-        self._look_if_affordable(
-            trainer, pl_module, num_uncounted=int(not is_accumulating(trainer))
-        )
+        has_stepped = not is_accumulating(trainer)
+        self._look_if_affordable(trainer, pl_module, num_uncounted=int(has_stepped))
         self._start(trainer, pl_module)
 
     def _start(self, trainer: Trainer, pl_module: LightningModule) -> None:

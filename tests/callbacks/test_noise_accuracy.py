@@ -149,12 +149,12 @@ def test_sparse_gradients_give_the_tail_index_of_dense_ones(settings):
     found = []
     for sparse in (False, True):
         torch.manual_seed(0)
-        net, loss, tensors = bag(sparse, rows=200)
-        run = trainer(monitor := tail(**settings), steps=20)
-        run.fit(Model(net, loss), DataLoader(TensorDataset(*tensors), 8))
+        # Integer gradients, whose sums do not depend on their order.
+        data = TensorDataset(torch.randint(200, (256, 32)), torch.randint(-99, 99, (256, 32, 16)))
+        model = Model(nn.Embedding(200, 16, sparse=sparse), lambda net, x, y: (net(x) * y).sum())
+        trainer(monitor := tail(**settings), steps=20).fit(model, DataLoader(data, 8))
         found.append([monitor.values, [each.recent for each in monitor.gradient_norms.values()]])
-    # Sums in another order turn some exact zeros into rounding errors, whose logarithms count.
-    torch.testing.assert_close(*found, rtol=0.03, atol=1e-3, equal_nan=True)
+    torch.testing.assert_close(*found, rtol=1e-5, atol=0, equal_nan=True)
 
 
 def test_checkpointed_activations_are_not_kept():

@@ -19,10 +19,10 @@ from lightning_sgd._lightning.loops import is_accumulating
 from lightning_sgd._tensors.distributed import _BEFORE_COLLECTIVE, gather
 from lightning_sgd._tensors.shards import is_sharded, local_part, slice_of
 from lightning_sgd.callbacks._monitoring.recorders.recorder import (
+    ModuleIndex,
     Recorder,
     flat_gradient,
     inverse_loss_scale,
-    plain_name,
     trained_by,
 )
 from lightning_sgd.functional.noise._sparse import _select
@@ -69,10 +69,9 @@ class GradientWindow(Recorder):
 
     def after_backward(self, trainer: Trainer) -> None:
         """Read the gradients now if the user's code may clip them, or the strategy replaces them by votes."""
-        if self.num_steps % self.stride:
-            return
-        is_automatic = trainer.lightning_module.automatic_optimization
-        if not is_automatic or (gives_votes(trainer) and not is_accumulating(trainer)):
+        is_manual = not trainer.lightning_module.automatic_optimization
+        is_early = is_manual or (gives_votes(trainer) and not is_accumulating(trainer))
+        if is_early and self.num_steps % self.stride == 0:
             factor = inverse_loss_scale(trainer)
             for index, optimizer in enumerate(trainer.optimizers):
                 if trained_by(optimizer):  # not if another one is toggled
@@ -173,9 +172,7 @@ class GradientWindow(Recorder):
         strides = [stride_for(size, math.ceil(share * size)) for size in sizes]
         widths = [size // stride for size, stride in zip(sizes, strides, strict=True)]
         if widths != list(self._widths.get(index, {}).values()):  # as when layers are unfrozen
-            names = {
-                id(p): plain_name(name) for name, p in trainer.lightning_module.named_parameters()
-            }
+            names = {id(p): x for x, p in ModuleIndex(trainer.lightning_module).parameters.items()}
             keys = (names.get(id(p), f"optimizer{index}.{i}") for i, p in enumerate(params))
             self._widths[index] = dict(zip(keys, widths, strict=True))
             self._rows.clear()

@@ -85,19 +85,14 @@ def inverse_loss_scale(trainer: Trainer) -> Tensor | float:
 class ModuleIndex:
     """The parameters and layers of a module. Listing them takes longer than recording a step, so it is done rarely.
 
-    Attributes:
-        parameters: All parameters, tied ones once.
-        sync_norms: The layers that normalize over the batches of all ranks.
-        fsdp_units: The modules that FSDP2 gathers, by the prefix of their parameters.
+    Tied parameters are listed once, and the modules that FSDP2 gathers by the prefix of their parameters.
     """
 
     def __init__(self, module: nn.Module) -> None:
         self.parameters = {plain_name(name): param for name, param in module.named_parameters()}
         parts = {f"{name}.".lstrip("."): part for name, part in module.named_modules()}
         self.sync_norms = [part for part in parts.values() if isinstance(part, nn.SyncBatchNorm)]
-        self.fsdp_units = {
-            plain_name(prefix): part for prefix, part in parts.items() if is_fsdp_unit(part)
-        }
+        self.fsdp_units = {plain_name(key): x for key, x in parts.items() if is_fsdp_unit(x)}
 
     def trainable(self) -> dict[str, nn.Parameter]:
         """Return the parameters that are trainable now."""
@@ -116,9 +111,8 @@ def flat_gradient(param: Tensor) -> Tensor | None:
     if type(gradient) is Tensor and gradient.is_floating_point() and gradient.is_contiguous():
         return gradient.view(-1)  # as below, in a third of the time
     gradient = local_part(gradient)
-    return flattened(
-        gradient.permute(sorted(range(gradient.ndim), key=gradient.stride, reverse=True))
-    )
+    order = sorted(range(gradient.ndim), key=gradient.stride, reverse=True)
+    return flattened(gradient.permute(order))
 
 
 def count_samples(batch: Any, loaders: Any) -> int:
