@@ -111,7 +111,9 @@ class Sweep:
         (lr, steps), monitor = self.best(size), CriticalBatchSizeMonitor(save_figure=False)
         sampler = RandomSampler(self.data, replacement=True, num_samples=size * MAX_STEPS)
         loader = DataLoader(self.data, size, sampler=sampler, collate_fn=lambda batch: batch)
-        quiet: Any = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar"), False)
+        quiet: Any = dict.fromkeys(
+            ("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False
+        )
         Trainer(max_steps=int(steps), callbacks=[monitor], **quiet).fit(self.model(lr, 0), loader)
         return monitor.describe_findings()
 
@@ -151,9 +153,9 @@ def main() -> None:
     digits = Rows(pixels.float() / 16, labels)
     sweeps = [
         Sweep("Digits", digits, 0.2, "SGD", 0.1, (4, 16, 64, 256, 4096)),
-        Sweep("Digits", digits, 0.2, "AdamW", 0.008, (4, 16, 64, 256, 4096)),
-        Sweep("Fashion-MNIST", fashion, 0.55, "SGD", 0.05, (8, 32, 128, 512, 4096)),
-        Sweep("Fashion-MNIST", fashion, 0.55, "AdamW", 0.002, (8, 32, 128, 512, 4096)),
+        Sweep("Digits", digits, 0.2, "AdamW", 0.008, (4, 16, 64, 256, 1024)),
+        Sweep("Fashion-MNIST", fashion, 0.55, "SGD", 0.05, (8, 32, 128, 512, 16384)),
+        Sweep("Fashion-MNIST", fashion, 0.55, "AdamW", 0.002, (8, 32, 128, 512, 2048)),
     ]
     lines = []
     for rows in ([[*COLUMNS, *RATIOS], ["---"] * 9], *(sweep.rows() for sweep in sweeps)):

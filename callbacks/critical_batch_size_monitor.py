@@ -416,7 +416,8 @@ def _advised(scale: NoiseScale, batch_size: int) -> tuple[int, float] | None:
         return batch_size * 2 ** int(math.log2(supported / batch_size)), supported
     if (largest := _MARGIN * max(scale.high, 0.1)) <= batch_size / 2:
         return batch_size // 2 ** int(math.log2(batch_size / largest)), largest
-    return (batch_size, supported) if is_tight or scale.high < 2 * batch_size else None
+    fits = (is_tight or scale.high < 2 * batch_size) and batch_size < 2 * _MARGIN * scale.low
+    return (batch_size, supported) if fits else None
 
 
 def draw_batch_sizes(

@@ -19,14 +19,14 @@ REQUIRED = {
 }
 IDLE = {"CurvatureMonitor", "ByzantineMonitor", "CommunicationMonitor"}
 """These need another optimizer or strategy."""
-NOISE = {"GaussianityMonitor", "CriticalBatchSizeMonitor"}
-"""These need extra passes; the second because the module has batch normalization and no momentum."""
 IDLE_WITH = {
     "plain": IDLE,
     "wrapping": {*IDLE, "HardSampleMonitor", "TangentKernelMonitor"},
     "graphs": {*IDLE, "TangentKernelMonitor"},
-    "stream": {*IDLE, *NOISE, "TangentKernelMonitor", "InputSpanMonitor", "HardSampleMonitor"},
+    "stream": {*IDLE, "TangentKernelMonitor", "InputSpanMonitor", "HardSampleMonitor"},
 }
+TOO_SHORT = {("GaussianityMonitor", "stream"): "takes 20 or more batches of a stream"}
+"""By callback and loader, why this run ends before the first measurement."""
 REJECTED = {
     ("AdversarialTraining", "graphs"): "Pad the samples",
     ("PrioritySampling", "wrapping"): "a plain DataLoader",
@@ -86,6 +86,9 @@ def test_a_good_guest(plugin, loader, tmp_path, caplog):
     is_idle = plugin.name in IDLE_WITH[loader]
     new = [text.partition(":")[0] for text in said - usually_said]
     assert new == [f"{plugin.name} is idle"] * is_idle
-    assert is_idle or run.callback_metrics.keys() > usual.callback_metrics.keys()
+    if reason := TOO_SHORT.get((plugin.name, loader)):
+        assert reason in caplog.text
+    else:
+        assert is_idle or run.callback_metrics.keys() > usual.callback_metrics.keys()
     if plugin.name == "CriticalBatchSizeMonitor" and not is_idle:
         assert callback.batch_of_step == habits.BATCH_SIZE

@@ -263,10 +263,10 @@ KEEP = f". {MEANING} Keep the batch size of {{}}."
             f"{SMALLER} 256 would take about 1.5 times the steps, at 0.67 times the learning rate.",
         ),
         ((0, 0, 0), 8, None, f"{SMALLER} 1 would take about 1.8 times the steps."),
-        ((64, 50, 80), 1024, "SGD", KEEP),
+        ((64, 55, 80), 1024, "SGD", KEEP),
         ((100, 50, 150), 100, "SGD", KEEP),
         ((36, 33, 40), 32, "SGD", KEEP),
-        ((191, 7, 700), 640, "SGD", KEEP),
+        ((191, 70, 700), 640, "SGD", KEEP),
     ],
 )
 def test_advice(scale, batch_size, rule, expected):
@@ -336,7 +336,7 @@ def test_it_looks_every_100_steps_by_default():
     assert CriticalBatchSizeMonitor(every_n_epochs=2).unit == "epoch"
 
 
-@pytest.mark.parametrize("batch_size", [8, 128])
+@pytest.mark.parametrize("batch_size", [8, 512 + 128])
 def test_a_wide_interval_does_not_make_a_noise_scale_close(batch_size):
     found = recommend_batch_size(NoiseScale(191.0, 7.31, 700.0), batch_size)
     assert found == ". That is too uncertain to recommend a batch size."

@@ -33,9 +33,9 @@ def _select(tensor: Tensor, index: Tensor) -> Tensor:
     """
     positions, values = _entries(tensor)
     places = torch.searchsorted(index, positions).clamp(max=len(index) - 1)
-    return values.new_zeros(len(index)).index_add(
-        0, places, values.where(index[places] == positions, 0)
-    )
+    sums = values.new_zeros(len(index))
+    sums.index_add_(0, places, values.where(index[places] == positions, 0))
+    return sums[torch.searchsorted(index, index)]  # the index may repeat, too
 
 
 def _sketch(tensor: Tensor, width: int, seed: int) -> Tensor:
