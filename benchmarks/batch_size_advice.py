@@ -71,6 +71,7 @@ class Sweep:
     optimizer: str
     lr: float
     sizes: tuple[int, ...]
+    num_monitored: int = 5
     found: dict[int, tuple[float, float]] = field(default_factory=dict)
 
     def model(self, lr: float, seed: int) -> Classifier:
@@ -122,7 +123,7 @@ class Sweep:
         sizes = torch.tensor(self.sizes).double()
         steps = torch.tensor([self.best(size)[1] for size in self.sizes]).log()
         fit = least_squares(lambda x: x[0] + (math.exp(x[1]) / sizes).log1p() - steps, [3, 3])
-        for size in self.sizes:
+        for size in self.sizes[: self.num_monitored]:
             text = self.finding(size)
             scale = re.search(r"scale (\S+) samples|(at least [^,]+?)[,.] ", text)
             row = [f"{self.name}, {self.optimizer}", f"{math.exp(fit.x[1]):.0f}", str(size)]
@@ -155,7 +156,9 @@ def main() -> None:
         Sweep("Digits", digits, 0.2, "SGD", 0.1, (4, 16, 64, 256, 4096)),
         Sweep("Digits", digits, 0.2, "AdamW", 0.008, (4, 16, 64, 256, 1024)),
         Sweep("Fashion-MNIST", fashion, 0.55, "SGD", 0.05, (8, 32, 128, 512, 16384)),
-        Sweep("Fashion-MNIST", fashion, 0.55, "AdamW", 0.002, (8, 32, 128, 512, 2048)),
+        Sweep(
+            "Fashion-MNIST", fashion, 0.55, "AdamW", 0.002, (8, 32, 128, 512, 2048), num_monitored=1
+        ),
     ]
     lines = []
     for rows in ([[*COLUMNS, *RATIOS], ["---"] * 9], *(sweep.rows() for sweep in sweeps)):

@@ -271,7 +271,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
         if not noises:
             return {}
         self.batch_of_step = samples_per_step(trainer, int(size))
-        loader = trainer.train_dataloader
+        loader: Any = trainer.train_dataloader
         if (
             can_draw(loader)
             and draws_from_all_rows(trainer, loader)
