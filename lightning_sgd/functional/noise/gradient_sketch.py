@@ -86,7 +86,7 @@ class CountSketch(Columns):
         """
         bags = self._bags[number]
         # A table with sparse gradients may be declared smaller than it is, which saves drawing its buckets.
-        if num_reals(tensor) > self._sizes[number] or (tensor.is_sparse and bags is not None):
+        if num_reals(tensor) > self._sizes[number]:
             width = self._sizes[number] if bags is None else len(bags[1]) // 2 * BLOCK
             return _sketch(tensor, width, self._seed)
         flat = flattened(tensor)
