@@ -7,8 +7,12 @@ from abc import abstractmethod
 from typing import Any, ClassVar
 
 from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch.strategies import DeepSpeedStrategy
 
+from lightning_sgd._lightning.loops import is_accumulating
+from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._tensors.shards import refuse_sharded_model
+from lightning_sgd.callbacks._monitoring.extra_batches import can_draw
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.gradient_collector import NUM_TIMED, GradientCollector
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
@@ -22,14 +26,6 @@ class GradientMonitor(Monitor):
     A subclass asks ``self.collector`` for the sample in :meth:`look`, and keeps results in ``self.history``. Extra
     passes run between steps, and their number shrinks to fit the budget. Gradients of training itself are recorded in
     the first step after a measurement is due and in the last step, and describe the weights before that step.
-
-    Args:
-        collector: Takes the gradients.
-        every_n_steps: As of :class:`Monitor`.
-        every_n_epochs: As of :class:`Monitor`.
-        max_overhead: As of :class:`Monitor`.
-        log_layers: Whether to log one value per parameter, too.
-        save_figure: Whether to publish a figure at the end.
     """
 
     has_history: ClassVar[bool] = True
@@ -61,12 +57,7 @@ class GradientMonitor(Monitor):
         log_layers: bool = False,
         save_figure: bool = False,
     ) -> None:
-        super().__init__(
-            every_n_steps,
-            every_n_epochs,
-            max_overhead,
-            default_every_n_steps=self.collector_interval,
-        )
+        super().__init__(every_n_steps, every_n_epochs, max_overhead, 1, self.collector_interval)
         self.collector, self.takes_passes = collector, collector.takes_passes
         if collector.takes_passes:
             self.schedule.sizes = self._sizes(num_ranks=1)
@@ -79,17 +70,26 @@ class GradientMonitor(Monitor):
 
     def describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return the start message, where gradients can be collected."""
-        return self.collector.describe(trainer, pl_module)
+        return self.collector.describe(trainer, pl_module, self.schedule.sizes.full)
 
     def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
         """Return the reason why a measurement cannot give a result; ``None`` if it can."""
+        if self.collector.kept.limit * trainer.world_size < self.min_gradients:
+            remedy = f"`source='microbatches'` with `accumulate_grad_batches={self.min_gradients}`"
+            return f"the batches of the stream are too large to keep; use {remedy}"
         return self.collector.obstacle(trainer, pl_module)
 
-    def idle_reason(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return why this run has nothing to measure, which may be that its batch size is in doubt."""
-        if (trouble := self.collector.trouble) is not None and trouble.is_permanent:
-            return f"nothing could be measured at step {trouble.step}, because {trouble.reason}."
-        return super().idle_reason(trainer, pl_module)
+    def can_measure(self, trainer: Trainer, pl_module: LightningModule) -> bool:
+        """Return whether a measurement could give a result now."""
+        num_kept = self.collector.kept.num_seen * trainer.world_size
+        is_ready = not self._keeps_batches(trainer) or num_kept >= self.min_gradients
+        return is_ready and super().can_measure(trainer, pl_module)
+
+    def is_due(self, trainer: Trainer, ahead: int = 0) -> bool:
+        """Return whether a measurement is due; on a stream, the first one is as soon as there are enough batches."""
+        num_kept = self.collector.kept.num_seen * trainer.world_size
+        is_first = self.schedule.begin is None and num_kept >= self.min_gradients and not ahead
+        return (is_first and not is_accumulating(trainer)) or super().is_due(trainer, ahead)
 
     def refuse_shards(self, pl_module: LightningModule) -> None:
         """Raise if parameters are sharded, which the collector does not support."""
@@ -100,7 +100,7 @@ class GradientMonitor(Monitor):
         """Return how many gradients to collect, given the time of one forward and backward pass."""
         if self.schedule.begin is not None:
             return self.size
-        num_passes = math.ceil(self.collector.num_gradients / trainer.world_size)
+        num_passes = math.ceil(self.schedule.sizes.full / trainer.world_size)
         num_bytes = self._peak_bytes(trainer, trainer.lightning_module)
         step_seconds = pass_seconds * trainer.accumulate_grad_batches
         return self.expect_cost(trainer, num_passes * pass_seconds, num_bytes, step_seconds)
@@ -109,11 +109,10 @@ class GradientMonitor(Monitor):
         """Return what to change for a larger sample than the last one."""
         if not self.collector.takes_passes:
             return "use `source='extra'`"
-        return (
-            "raise `max_overhead`"
-            if self.size < self.schedule.sizes.full
-            else "raise `num_batches`"
-        )
+        if self.size < self.schedule.sizes.full:
+            return "raise `max_overhead`"
+        is_short = 0 < self.collector.kept.num_seen < self.collector.kept.num_wanted
+        return "raise `every_n_steps`, or train for longer" if is_short else "raise `num_batches`"
 
     @property
     def times(self) -> list[int]:
@@ -150,6 +149,8 @@ class GradientMonitor(Monitor):
             if not all(p.isfinite().all() for p in pl_module.parameters() if p.requires_grad):
                 return f"training diverged.{lost} Try a lower learning rate."
         few = lost or self.too_few(trainer, len(self.history.times))
+        if few and not lost and self._keeps_batches(trainer):  # a shorter interval would not help
+            few = f" A measurement takes {self.min_gradients} or more batches of a stream; train for longer."
         if self.history.times:
             if not lost and self.times[-1] + 1 < trainer.global_step and self.collector.steps:
                 few += " The last step was not recorded; `source='extra'` always measures the final model."
@@ -172,6 +173,10 @@ class GradientMonitor(Monitor):
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Reject sharded parameters, and share the gradients with other monitors."""
         super().on_fit_start(trainer, pl_module)
+        if is_instance(
+            trainer.strategy, DeepSpeedStrategy
+        ):  # it scales and keeps the gradients itself
+            raise ValueError(f"Expected `ddp` or FSDP2 for {type(self).__name__}, got DeepSpeed.")
         self.refuse_shards(pl_module)
         if self.collector.steps is not None:
             self.collector.steps.refuse_single_gradients(trainer)
@@ -183,7 +188,7 @@ class GradientMonitor(Monitor):
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Estimate the memory for the start message, which may come before any measurement."""
-        if self.can_measure(trainer, pl_module):
+        if self.obstacle(trainer, pl_module) is None:
             self._num_bytes = self._peak_bytes(trainer, pl_module)
         super().on_train_start(trainer, pl_module)
 
@@ -191,18 +196,15 @@ class GradientMonitor(Monitor):
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
     ) -> None:
         """If a measurement is due, record the gradients of the step that begins."""
+        if self._keeps_batches(trainer):
+            self._before_step(trainer, self._keep, trainer, batch)
         if self.collector.steps is None:
             return
         count = self._count(trainer)
         is_last = trainer.global_step + 1 >= self._run_length
-        is_due = self._awaited is None and (
-            is_last or self.schedule.is_due(count) or self.is_due(trainer)
-        )
-        if (
-            is_due
-            and self.can_measure(trainer, pl_module)
-            and self.collector.begin_step(trainer, pl_module, batch_idx)
-        ):
+        is_due = is_last or self.schedule.is_due(count) or self.is_due(trainer)
+        is_wanted = is_due and self._awaited is None and self.can_measure(trainer, pl_module)
+        if is_wanted and self.collector.begin_step(trainer, pl_module, batch_idx):
             self._awaited = count, trainer.global_step
         if self._awaited is not None:
             self.collector.steps.begin_batch(trainer, batch, batch_idx)
@@ -240,6 +242,16 @@ class GradientMonitor(Monitor):
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Free the gradients."""
         self.collector.reset()
+
+    def _keeps_batches(self, trainer: Trainer) -> bool:
+        return self.takes_passes and not can_draw(trainer.train_dataloader)
+
+    def _keep(self, trainer: Trainer, batch: Any) -> None:
+        kept, num = self.collector.kept, math.ceil(self.schedule.sizes.full / trainer.world_size)
+        if kept.num_seen or self.obstacle(trainer, trainer.lightning_module) is None:
+            ahead = math.ceil(num / trainer.accumulate_grad_batches)
+            is_ending = trainer.global_step + ahead >= self._run_length
+            kept.add(trainer, batch, num, is_ending or self.is_due(trainer, ahead))
 
     def _peak_bytes(self, trainer: Trainer, pl_module: LightningModule) -> int:
         return self.collector.peak_bytes(trainer, pl_module, self.num_sample_copies)

@@ -28,6 +28,9 @@ Undo: TypeAlias = Callable[[], object]
 MAX_ENTRIES = 10_000
 """Entries of longer containers are kept, but what happens inside each of them is not."""
 
+SMALL_BYTES = 2**24
+"""Trainable parameters up to this total are copied outright, which is faster than watching them."""
+
 _ATOMS = (type(None), bool, int, float, complex, str, bytes, torch.dtype, torch.device, torch.Size)
 _NOT_STATE = (
     type,
@@ -51,6 +54,7 @@ _HOOKS = vars(nn.Module()).keys() - {"_parameters", "_buffers", "_modules"}
 _COMPILED = "_orig_mod", "_compiled_call_impl"
 """Attributes that ``torch.compile`` and ``Module.compile`` set on a compiled module."""
 _CONTAINERS = (list, dict, set, deque, bytearray)
+_COLLECTIONS = (list, tuple, set, deque, dict)
 _GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 
 
@@ -75,7 +79,8 @@ def module_state_kept(
     Open files and iterators cannot be restored, see :func:`iterator_in`; nor can state outside of Python objects.
 
     Memory: a copy of all these tensors and arrays, and of the entries of containers, until the end of the block.
-    Frozen parameters are copied only if the block writes to them, or if a module is compiled.
+    Frozen parameters, and trainable ones beyond 16 MB in all, are copied only if the block writes to them or a module
+    is compiled.
     """
     undo: list[Undo] = []
     seen: dict[int, Any] = {}
@@ -125,13 +130,7 @@ def iterator_in(module: nn.Module) -> str | None:
 
 
 def _reached(roots: Iterable[Any], seen: dict[int, Any]) -> Iterator[Any]:
-    """Yield each object that may hold state once, those that refer to others first.
-
-    Args:
-        roots: Where to begin.
-        seen: What was reached before, by identity; is added to. It keeps the objects alive, so that no identity is
-            used twice.
-    """
+    """Yield each object that may hold state once, referrers first; ``seen`` keeps them alive by ``id``."""
     waiting = list(roots)
     while waiting:
         value = waiting.pop()
@@ -145,10 +144,10 @@ def _reached(roots: Iterable[Any], seen: dict[int, Any]) -> Iterator[Any]:
             waiting += [nested.values()] if nested.layout == torch.jagged else nested.unbind()
         if isinstance(value, (Tensor, np.ndarray, *_GENERATORS)):
             continue
-        if isinstance(value, (list, tuple, set, deque)) and len(value) <= MAX_ENTRIES:
-            waiting += value
-        elif isinstance(value, dict) and len(value) <= MAX_ENTRIES:
-            waiting += value.values()
+        # By the methods of the built-in type, since those of a subclass may do anything.
+        kind: Any = next((x for x in type(value).__mro__ if x in _COLLECTIONS), None)
+        if kind is not None and kind.__len__(value) <= MAX_ENTRIES:
+            waiting += dict.values(value) if kind is dict else kind.__iter__(value)
         attributes = getattr(value, "__dict__", {})
         hooks = _HOOKS if isinstance(value, nn.Module) else ()
         waiting += [content for name, content in attributes.items() if name not in hooks]
@@ -205,12 +204,13 @@ def runs_compiled(module: nn.Module) -> bool:
 
 
 def _watched(state: list[Any]) -> dict[int, Tensor]:
-    """Return the frozen parameters that are copied on write, by identity; none if compiled code might write unseen."""
+    """Return the parameters that are copied on write, by identity; none if compiled code might write unseen."""
     modules = [value for value in state if isinstance(value, nn.Module)]
     if any(map(runs_compiled, modules)):
         return {}
-    params = (value for value in state if isinstance(value, nn.Parameter))
-    return {id(param): param for param in params if not param.requires_grad and _is_dense(param)}
+    params = [value for value in state if isinstance(value, nn.Parameter) and _is_dense(value)]
+    is_large = sum(param.nbytes for param in params if param.requires_grad) > SMALL_BYTES
+    return {id(param): param for param in params if is_large or not param.requires_grad}
 
 
 def _is_sharded(tensor: Tensor) -> bool:
@@ -289,7 +289,5 @@ def _is(first: object, second: object) -> bool:
 
 def training_devices(trainer: Trainer) -> set[torch.device]:
     """Return the devices on which this rank computes."""
-    return {
-        trainer.strategy.root_device,
-        *(p.device for p in trainer.lightning_module.parameters()),
-    }
+    params = trainer.lightning_module.parameters()
+    return {trainer.strategy.root_device, *(p.device for p in params)}

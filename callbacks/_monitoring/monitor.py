@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 import time
 from abc import abstractmethod
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
-from functools import partial
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 import torch
-from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import Timer
 from lightning.pytorch.utilities import rank_zero_info
 from torch.nn.parameter import is_lazy
@@ -26,9 +26,9 @@ from lightning_sgd._run.log import announce, keep_metrics, log_metrics, logger_n
 from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import ENOUGH_LOOKS, preflight
 from lightning_sgd._run.random_states import random_states_kept
-from lightning_sgd._tensors.batches import EXPECTED_MODEL
-from lightning_sgd._tensors.distributed import reduce_max
+from lightning_sgd._tensors.distributed import _BEFORE_COLLECTIVE, reduce_max
 from lightning_sgd.callbacks._monitoring import messages
+from lightning_sgd.callbacks._monitoring._guard import Guard, is_deliberate
 from lightning_sgd.callbacks._monitoring.figures import Logged, draw_logged
 from lightning_sgd.callbacks._monitoring.look_schedule import NUM_PARTS, LookKind, LookSchedule
 from lightning_sgd.callbacks._monitoring.module_state import training_devices
@@ -41,6 +41,32 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
+def _guard_hooks(cls: type[T]) -> type[T]:
+    """Run the hooks that a class defines through the monitor's guard."""
+
+    def guarded(name: str, hook: Callable[..., None]) -> Callable[..., None]:
+        @wraps(hook)
+        def call(self: Monitor, trainer: Trainer, *args: Any, **kwargs: Any) -> None:
+            if self._guard.is_active:  # through `super()`
+                return hook(self, trainer, *args, **kwargs)
+            if name == "setup":
+                self._guard = Guard(type(self).__name__, trainer.global_rank, trainer.world_size)
+                self._has_cleaned_up = False
+            elif name == "on_train_start":
+                preflight(trainer, self)  # all ranks take part, also one whose monitor has stopped
+            self._guard.call(hook, self, trainer, *args, **kwargs)
+            return self._after_stop(trainer, name) if self._guard.cause else None
+
+        return call
+
+    for name, hook in list(vars(cls).items()):
+        is_hook = name == "setup" or (name.startswith("on_") and hasattr(Callback, name))
+        if is_hook and name not in ("on_exception", "on_fit_end"):
+            setattr(cls, name, guarded(name, hook))
+    return cls
+
+
+@_guard_hooks
 class Monitor(TrainerCallback):
     """Measure training at intervals, without changing it.
 
@@ -52,15 +78,11 @@ class Monitor(TrainerCallback):
     and processing only ``self.size`` units in :meth:`look`. If training stops right after such a measurement,
     :meth:`look` is called again at the same step, and should replace its result.
 
-    Args:
-        every_n_steps: Interval in optimizer steps; give this or ``every_n_epochs``.
-        every_n_epochs: Interval in epochs.
-        max_overhead: Time budget as a fraction of the training time; ``None`` sets no limit.
-        full_every: Intervals between full measurements, if there is a cheap one.
-        default_every_n_steps: Interval if none is given; ``None`` measures after every epoch.
+    After an internal error in a hook, the monitor warns and stops on all ranks, and ``on_exception`` removes its
+    patches. Code that runs outside of its hooks goes through ``self._guard.call``.
 
-    Raises:
-        ValueError: If an argument is out of range, or both intervals are given.
+    ``full_every`` counts the intervals between full measurements, if there is a cheap one. Without an interval and
+    without ``default_every_n_steps``, it measures after every epoch.
     """
 
     metric_keys: ClassVar[tuple[str, ...]] = ()
@@ -71,6 +93,10 @@ class Monitor(TrainerCallback):
     """Whether the final measurement needs the model that training returns, such as the average of Local SGD."""
     takes_passes: bool = False
     """Whether it runs the module on extra batches, and so needs to observe the real steps."""
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        _guard_hooks(cls)
 
     def __init__(
         self,
@@ -112,6 +138,7 @@ class Monitor(TrainerCallback):
         self._is_waiting = False  # for the first step, whose hooks prepare batch and module
         self._logged: Logged = {}
         self._worker_results = WorkerResults()
+        self._guard, self._has_cleaned_up = Guard(), False
 
     # For subclasses.
 
@@ -145,8 +172,7 @@ class Monitor(TrainerCallback):
         try:
             yield
         except (ValueError, RuntimeError) as error:
-            is_rejection = isinstance(error, ValueError) or str(error).startswith(EXPECTED_MODEL)
-            if not is_rejection or any(each is not None for each in arguments):
+            if not is_deliberate(error) or any(each is not None for each in arguments):
                 raise
             self._unsupported = str(error).replace("Expected", "it expected", 1).removesuffix(".")
 
@@ -164,12 +190,7 @@ class Monitor(TrainerCallback):
         """Size and announce the first measurement, and return ``self.size``; later ones are left as they are.
 
         Call it on all ranks from :meth:`look`, before most of the work: for example after timing one unit.
-
-        Args:
-            trainer: The trainer.
-            seconds: Expected time of a measurement of full size; 0 if unknown.
-            num_bytes: Its peak memory on this rank.
-            step_seconds: Expected time of an optimizer step; 0 if unknown.
+        ``seconds`` and ``num_bytes`` are those of a measurement of full size on this rank; unknown values are 0.
         """
         schedule = self.schedule
         if schedule.begin is not None:
@@ -259,7 +280,6 @@ class Monitor(TrainerCallback):
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Make the first measurement, unless the run is resumed, and print the start message."""
-        preflight(trainer, self)
         self._run_length, self._decided_at = num_training_steps(trainer), trainer.global_step
         # After resuming, the next measurement may be far away, and EarlyStopping fails without a value.
         keep_metrics(trainer, self._last_values)
@@ -268,7 +288,7 @@ class Monitor(TrainerCallback):
         is_first = self.takes_passes and self._last_count is None
         self._is_waiting = is_first and any(map(observe(trainer).user_hooks, hooks))
         if self._is_waiting:
-            observe(trainer).requests.append(partial(self._start, trainer, pl_module))
+            self._before_step(trainer, self._start, trainer, pl_module)
         else:
             self._start(trainer, pl_module)
 
@@ -353,11 +373,7 @@ class Monitor(TrainerCallback):
     ) -> str:
         """Return a sentence on why there were so few measurements, and what to change; empty if there were enough.
 
-        Args:
-            trainer: The trainer, at the end of the training.
-            num_looks: Measurements that gave a result.
-            enough: How many there should have been.
-            at: Words that follow "measurements", if only some of them count.
+        ``at`` are words that follow "measurements", if only some of them count.
         """
         if num_looks >= enough:
             return ""
@@ -396,6 +412,19 @@ class Monitor(TrainerCallback):
         return f"every {self.unit}" if every == 1 else f"every {every} {self.unit}s"
 
     # Mechanism.
+
+    def _before_step(self, trainer: Trainer, function: Callable[..., None], *args: Any) -> None:
+        """Call a function once, when the hooks of the user have prepared the module and the next batch."""
+        observe(trainer).requests.append(partial(self._guard.call, function, *args))
+
+    def _after_stop(self, trainer: Trainer, hook: str) -> None:
+        if not self._has_cleaned_up:
+            self._has_cleaned_up, error = True, RuntimeError(self._guard.cause)
+            with suppress(Exception):  # the state may be inconsistent, and the cause is reported
+                self.on_exception(trainer, trainer.lightning_module, error)
+        if hook == "on_train_end":
+            sentence = f"stopped after an internal error: {self._guard.cause}."
+            announce(trainer, type(self).__name__, "end", sentence)
 
     def _start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Make the first measurement, unless there is one, and say what is measured, or warn that nothing is."""
@@ -449,13 +478,8 @@ class Monitor(TrainerCallback):
     ) -> None:
         """Let the schedule choose a measurement, then make it, log its values and charge its time.
 
-        Args:
-            trainer: The trainer.
-            pl_module: The module.
-            num_uncounted: Batches with a step that Lightning has not counted yet.
-            last: Whether training has ended.
-            count: Steps or epochs at which the measurement is charged; by default those that are done.
-            spent: Seconds already spent on preparing it.
+        ``num_uncounted`` batches have stepped that Lightning has not counted yet. The time, and ``spent`` seconds of
+        preparation, are charged at ``count`` steps or epochs.
         """
         count = self._count(trainer) if count is None else count
         self._decided_at = step = trainer.global_step
@@ -475,6 +499,8 @@ class Monitor(TrainerCallback):
         begin = time.perf_counter() - spent
         # The last batch's hooks still see each rank's own weights.
         merged = self._is_final and self.measures_weights
+        _BEFORE_COLLECTIVE.get()()  # the user's model and sharded tensors may communicate, too
+        self._guard.is_measuring = True
         with (
             random_states_kept(training_devices(trainer)),
             torch.no_grad(),
@@ -506,6 +532,7 @@ class Monitor(TrainerCallback):
         once = min(first_calls, seconds) if is_first else 0.0
         # The slowest rank counts: all schedules must stay equal, or one rank would measure without the others.
         cost, once = reduce_max(trainer, [seconds - once, once])
+        self._guard.is_measuring = False
         self.schedule.record(kind, count, cost, once, self.size)
 
     def _agreed_progress(self, trainer: Trainer) -> tuple[float, float]:
