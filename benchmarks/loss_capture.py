@@ -63,7 +63,8 @@ class Block(nn.Module):
         """Attend with four heads, and apply the MLP."""
         heads = self.qkv(self.norm(x)).unflatten(2, (3, 4, -1)).permute(2, 0, 3, 1, 4)
         x = x + functional.scaled_dot_product_attention(*heads).transpose(1, 2).flatten(2)
-        return x + self.mlp(x)
+        result: Tensor = x + self.mlp(x)
+        return result
 
 
 class Tagger(LightningModule):
@@ -91,7 +92,7 @@ class Tagger(LightningModule):
         if self.loss == "selected":
             return functional.cross_entropy(self.head(x[mask]), tags[mask])
         reduction = "none" if self.loss == "masked" else "mean"
-        loss = functional.cross_entropy(
+        loss: Tensor = functional.cross_entropy(
             self.head(x).flatten(0, 1), tags.flatten(), reduction=reduction
         )
         if self.loss == "masked":
@@ -129,7 +130,7 @@ def peak_bytes(workload: tuple[int, int, str, str], callback: Callback) -> int:
     with profile(activities=[ProfilerActivity.CPU], profile_memory=True) as profiler:
         fit(workload, callback)
     events = [x for x in profiler.profiler.kineto_results.events() if x.name() == "[memory]"]
-    return max(accumulate(x.nbytes() for x in sorted(events, key=lambda x: x.start_ns())))
+    return int(max(accumulate(x.nbytes() for x in sorted(events, key=lambda x: x.start_ns()))))
 
 
 def main() -> None:

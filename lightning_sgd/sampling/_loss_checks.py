@@ -141,7 +141,9 @@ class LossChecks:
         divisions = [x for x in parts if isinstance(x, Operation) and x.name in DIVISIONS]
         divisors = [x.arguments[1] for x in divisions if x.operands[0].summed()]
         now = [
-            _Divisor(getattr(each, "number", each), isinstance(each, Size), num_samples)
+            _Divisor(
+                each.number if isinstance(each, Size) else each, isinstance(each, Size), num_samples
+            )
             for each in divisors
             if isinstance(each, Size) or (isinstance(each, (int, float)) and each % 1 == 0)
         ]
