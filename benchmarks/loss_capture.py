@@ -97,7 +97,9 @@ class Tagger(LightningModule):
         )
         if self.loss == "masked":
             return loss.sum() / mask.sum()
-        return loss + 0.01 * x.square().mean() if self.loss == "penalty" else loss
+        if self.loss == "penalty":
+            loss = loss + 0.01 * x.square().mean()
+        return loss
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
         """Return SGD, which adds no state to the plain run's memory."""

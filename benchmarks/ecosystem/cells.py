@@ -65,6 +65,8 @@ class MeanOfIterates(TrainerCallback):
         self.iterates.append(parameters_to_vector(pl_module.parameters()).detach())
         if trainer.global_step == trainer.estimated_stepping_batches:
             vector_to_parameters(torch.stack(self.iterates).mean(0), pl_module.parameters())
+            for param in pl_module.parameters():  # safetensors rejects shared memory
+                param.data = param.data.clone()
 
 
 @dataclass(frozen=True)

@@ -14,6 +14,7 @@ from torch.nn import functional
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd._tensors.distributed import gather, reduce_max
 from lightning_sgd.callbacks.hard_sample_monitor.capture import Visits
+from lightning_sgd.sampling.priority_table import UNKNOWN
 
 
 @dataclass(slots=True)
@@ -69,7 +70,7 @@ class SampleTable:
         rows = rows[rows[:, 0].argsort(kind="stable")]
         losses = rows[:, 2].astype(np.int32).view(np.float32)
         is_finite = np.isfinite(losses)
-        self.num_not_finite += int((~is_finite).sum())
+        self.num_not_finite += int((~is_finite & (losses != UNKNOWN)).sum())
         _, indices, _, labels, predictions = rows[is_finite].T
         # In NumPy, which adds repeated indices in order, and assigns the last of them.
         np.add.at(self.sums.numpy(), indices, losses[is_finite])

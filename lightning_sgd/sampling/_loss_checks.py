@@ -285,8 +285,12 @@ class _Check:
             leaves[term] = torch.stack([x * _float(term) for x in (1, 1, 2, 1 + other, 2 + other)])
         for part in (parts[k] for k in verdict.left_out):
             leaves[part] = torch.stack([x * _float(part) for x in (1, 0, 1, 1, 1)])
-        values = evaluate(parts, leaves) if self.credited else None
+        try:
+            values = evaluate(parts, leaves) if self.credited else None
+        except RuntimeError:  # an operation that `vmap` does not support
+            values = None
         if values is None:
+            self._leave_out(list(self.credited), Problem.HIDDEN)
             verdict.fraction = 1.0
             verdict.problem = verdict.problem or Problem.HIDDEN
             return

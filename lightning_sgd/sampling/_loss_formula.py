@@ -257,8 +257,8 @@ def evaluate(
                     is_zero = each in zeros and part.name in ADDITIONS
                     value = torch.zeros_like(each.value) if is_zero else each.value
                     value = value.expand(len(like), *value.shape)
-                is_low = value.is_floating_point() and value.dtype != like.dtype
-                operands.append(upload(value.to(like.dtype) if is_low else value, like.device))
+                value = value if value.dtype == torch.bool else value.to(like.dtype)
+                operands.append(upload(value, like.device))
             result = part.apply(operands)
             values[part] = result * factors[part] if factors and part in factors else result
     loss = values.get(parts[-1])

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial, reduce
 from typing import Any, Generic, TypeAlias, TypeVar
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -196,11 +197,11 @@ class OwnerTracer:
             rules[0] = partial(_gathered, first, None, dims_of(name, args, kwargs)[0], results[1])
         if rules[0] is None and len(self.inputs) < _MAX_INPUTS and first is not None:
             self.inputs.append(first)
-        is_masked = name in ("getitem", "masked_select") and any(map(_is_mask, _as_tuple(args[1])))
+        is_ragged = name in ("getitem", "masked_select") and _selects(args[0], args[1])
         for each, rule in zip(results, rules, strict=False):
             if isinstance(each, Tensor) and not each.is_nested:
                 self.table.set(
-                    each, None if rule is None else Owners(each, rule, parents, is_masked)
+                    each, None if rule is None else Owners(each, rule, parents, is_ragged)
                 )
 
     def of_loss(self, operands: Sequence[Any], shape: torch.Size, dim: int | None) -> Tensor | None:
@@ -409,6 +410,15 @@ def _padded(source: Owners, widths: Sequence[int]) -> Tensor:
 
 def _as_tuple(index: Any) -> tuple[Any, ...]:
     return index if isinstance(index, tuple) else (index,)
+
+
+def _selects(source: Tensor, index: Any) -> bool:
+    """Return whether an index is a mask, or draws another number of rows than there are."""
+    first, *_ = parts = _as_tuple(index) or (None,)
+    draws = (
+        isinstance(first, (Tensor, np.ndarray)) and first.ndim == 1 and len(first) != len(source)
+    )
+    return draws or any(map(_is_mask, parts))
 
 
 def _is_mask(index: Any) -> bool:

@@ -25,6 +25,7 @@ from lightning_sgd.sampling._loss_formula import (
 from lightning_sgd.sampling.loss_graph import LossGraph
 from lightning_sgd.sampling.loss_recorder import LOSS_SCORES, LossRecorder, NeedsGraph
 from lightning_sgd.sampling.output_gradients import OutputGradients
+from lightning_sgd.sampling.priority_table import UNKNOWN
 
 
 class StepScores:
@@ -121,9 +122,14 @@ class CheckedLoss:
         if self.trained:
             left_out = {self.parts[k] for k in verdict.left_out}
             sums_positions = self.recorder.score != "loss_per_token"
-            self._add(
-                losses_alone(self.parts, self.terms, left_out, self.num_samples, sums_positions)
+            losses = losses_alone(
+                self.parts, self.terms, left_out, self.num_samples, sums_positions
             )
+            masses = [x.masses for x in self.trained if x.is_ragged and x.masses is not None]
+            if losses is not None and len(masses) == len(self.trained):
+                selected = torch.cat([each.reshape(len(each), -1) for each in masses], 1).any(1)
+                losses = losses.where(selected, UNKNOWN)
+            self._add(losses)
 
     def score_and_weight(self, params: Sequence[Tensor], is_trial: bool) -> None:
         """Prepare the backward pass of priority sampling."""

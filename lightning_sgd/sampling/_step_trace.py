@@ -42,6 +42,7 @@ _PAIRWISE = frozenset({"matmul", "mm", "einsum", "cdist"})
 _WATCHED = _SUMS | _PAIRWISE | {"embedding"}
 _SCALAR_SUMS = ADDITIONS - {"stack", "cat", "setitem"}
 """Of scalars of different samples, they make a formula; stacking such scalars makes elements instead."""
+_INDEXING = frozenset({"getitem", "setitem", "gather", "index_select"})
 _CONVERSIONS = frozenset({"item", "int", "float"})
 _MAX_ELEMENTS = 4096
 """Of a value of the batch, such as a loss per task or class. Larger ones are activations."""
@@ -259,7 +260,9 @@ class StepTrace:
         if len(owners) < 2 and not self.formulas.among(tensors):
             return None  # the sum still belongs to one sample
         flat, spec = pytree.tree_flatten((tuple(args), dict(kwargs)))
-        arguments = [self.formula(each) if self._is_value(each) else each for each in flat]
+        arguments = [
+            self._operand(each, k > 0 and name in _INDEXING) for k, each in enumerate(flat)
+        ]
         base = tensors[0]._base if function.__name__.endswith("_") else None
         if base is not None and base.numel() <= _MAX_ELEMENTS and not base.requires_grad:
             # `terms[k] += term` gives the buffer a graph through a view, before it assigns the sum.
@@ -287,14 +290,12 @@ class StepTrace:
         self.formulas.set(result, formula)
         self.owners.assign(result, None)
 
-    def _is_value(self, operand: Any) -> bool:
-        if not isinstance(operand, Tensor):
-            return False
-        return (
-            operand.is_floating_point()
-            or bool(self.formulas.get(operand))
-            or self._is_data(operand)
-        )
+    def _operand(self, value: Any, may_be_index: bool) -> Any:
+        """Return a formula for a tensor, or a copy of an index; evaluating must not touch the step's tensors."""
+        if not isinstance(value, Tensor):
+            return value
+        is_index = may_be_index and not value.is_floating_point()
+        return value.clone() if is_index else self.formula(value)
 
     def _divisor(self, number: Any, term: Term) -> Any:
         """Recognize a Python number that divides a sum as a count, which would differ for a sample alone."""

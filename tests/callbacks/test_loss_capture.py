@@ -135,6 +135,14 @@ def filled(m, x, y, mask):
     return total / ((targets > 0).sum(1) + 1).sum()
 
 
+def as_a_metric(m, x, y, mask):
+    """Accumulate in place, as a torchmetrics metric that serves as the loss does."""
+    total, count = torch.tensor(0.0), torch.tensor(0)
+    total += (tokens(m, x, y) * mask).sum()
+    count += mask.sum()
+    return total / count
+
+
 def with_empty_samples(m, x, y, mask):
     rows = zip(m.net(x), y, mask[:, 1:], strict=True)
     return sum(
@@ -144,6 +152,7 @@ def with_empty_samples(m, x, y, mask):
 
 SEPARABLE = {
     "targets filled by row": filled,
+    "a metric": as_a_metric,
     "samples without targets": with_empty_samples,
     "a count summed over steps": by_token,
     "ignored": lambda m, x, y, mask: functional.cross_entropy(m.net(x).mT, y.masked_fill(~mask, -100)),
@@ -232,6 +241,16 @@ COLLATES = {
 def test_the_layout_of_a_batch_comes_from_its_collate_function(tmp_path, collate, loss):
     found = scores(tmp_path, Model(loss), loader=DataLoader(samples(), B, collate_fn=collate))
     torch.testing.assert_close(found, alone(loss, collate))
+
+
+def test_a_visit_that_draws_no_row_of_a_sample_does_not_count(tmp_path):
+    def loss(m, x, y, mask):
+        rows = torch.arange(len(x))[m.current_epoch :: 2]
+        return plain(m, x[rows], y[rows], None)
+
+    torch.testing.assert_close(
+        scores(tmp_path, Model(loss), loader=DataLoader(samples(), 5)), alone(plain)
+    )
 
 
 class Fused(torch.autograd.Function):
