@@ -182,7 +182,7 @@ class LossCapture:
             )
         elif found.problem and (found.scores is None or found.fraction > _MAX_LEFT_OUT):
             found.scores, self.problem = None, f"its loss {found.problem.value}"
-        elif found.problem and found.fraction and not self.left_out:
+        elif found.problem and not self.left_out:
             self.left_out = f"{found.fraction:.1%} of the loss"
             warn_at_user_line(
                 f"HardSampleMonitor's scores leave out {self.left_out}, because a term {found.problem.value}."

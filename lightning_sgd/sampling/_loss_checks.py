@@ -129,12 +129,14 @@ class LossChecks:
     ) -> Verdict:
         """Return the verdict on a loss. Only a check waits for the device."""
         key = num_samples == 1, *(_structure(part, layouts) for part in parts)
-        if key not in self._verdicts:
-            graph = LossGraph(loss, num_samples)
-            probe = GradientProbe(graph, lookups) if self.can_probe and num_samples > 1 else None
-            with torch.no_grad():
-                self._verdicts[key] = _Check(loss, parts, layouts, graph, probe).run()
-        return self._verdicts[key]
+        if key in self._verdicts:
+            return self._verdicts[key]
+        graph = LossGraph(loss, num_samples)
+        probe = GradientProbe(graph, lookups) if self.can_probe and num_samples > 1 else None
+        with torch.no_grad():
+            is_finite = bool(loss.isfinite().all())  # or the values say nothing
+            verdict = _Check(loss, parts, layouts, graph, probe).run(is_finite)
+        return self._verdicts.setdefault(key, verdict) if is_finite else verdict
 
     def divisor_problem(self, parts: Sequence[Formula], num_samples: int) -> Problem | None:
         """Check that each integer that divides a sum has always been a size, or always the same constant."""
@@ -147,9 +149,8 @@ class LossChecks:
             for each in divisors
             if isinstance(each, Size) or (isinstance(each, (int, float)) and each % 1 == 0)
         ]
-        for k, (old, new) in enumerate(
-            zip(first := self._divisors.setdefault(len(now), now), now, strict=True)
-        ):
+        first = self._divisors.setdefault(len(now), now)
+        for k, (old, new) in enumerate(zip(first, now, strict=True)):
             if old.number != new.number and not (old.is_size and new.is_size):
                 first[k] = _Divisor(math.nan, False, 0)  # for good
                 return Problem.COUNT
@@ -181,16 +182,11 @@ class _Check:
         self.verdict = Verdict()
         self.credited: dict[Term, Tensor] = {}
 
-    def run(self) -> Verdict:
+    def run(self, checks_values: bool) -> Verdict:
         verdict, data = self.verdict, self.graph.data
-        hidden = [
-            k for k, part in enumerate(self.parts) if type(part) is Formula and part.node in data
-        ]
-        verdict.leave_out(hidden, Problem.HIDDEN)
-        statistics = [
-            k for k, part in enumerate(self.parts) if type(part) is Formula and part.is_data
-        ]
-        verdict.leave_out(statistics, Problem.COUPLED)
+        unknown = {k: part for k, part in enumerate(self.parts) if type(part) is Formula}
+        verdict.leave_out([k for k, part in unknown.items() if part.node in data], Problem.HIDDEN)
+        verdict.leave_out([k for k, part in unknown.items() if part.is_data], Problem.COUPLED)
         self._check_traced()
         untraced = [term for term in self.terms if term.traced is None and term.has_graph]
         for term in untraced:
@@ -201,7 +197,9 @@ class _Check:
             else:
                 verdict.constants.add(self.terms[term])
         self._lay_out_counts()
-        self._check_values()
+        verdict.fraction = float(bool(verdict.left_out))
+        if checks_values:
+            self._check_values()
         return verdict
 
     def _leave_out(self, terms: Sequence[Term], problem: Problem) -> None:
@@ -239,17 +237,14 @@ class _Check:
                 distinct[k] = ids
         # Other terms may share activations with this one anywhere in the model.
         depth = math.inf if self.credited else _NUM_LAYERS
-        valid: list[int] = []
-        for is_last_resort in (
-            False,
-            True,
-        ):  # a dimension that is merely a multiple of the batch size
-            group = [
-                k for k in distinct if (layouts[k].source in ("blocks", "cycles")) == is_last_resort
+        # A dimension that is merely a multiple of the batch size is a last resort.
+        multiples = [k for k in distinct if layouts[k].source in ("blocks", "cycles")]
+        for group in ([k for k in distinct if k not in multiples], multiples):
+            valid = [
+                k for k in group if self._separates(self.credited | {term: distinct[k]}, depth)
             ]
-            valid = valid or [
-                k for k in group if self._separates({**self.credited, term: distinct[k]}, depth)
-            ]
+            if valid:
+                break
         if len(valid) != 1:
             has_rows = term.shape[:1] == (self.graph.num_samples,)
             problem = Problem.COUPLED if has_rows else Problem.UNASSIGNED
@@ -275,8 +270,6 @@ class _Check:
 
     def _check_values(self) -> None:
         verdict, parts = self.verdict, self.parts
-        if not self.loss.isfinite().all():
-            return
         self._leave_out([term for term in self.credited if not _adds_up(term)], Problem.MISMATCH)
         # In the batch; without what is left out; and at four points that a linear function maps to a parallelogram.
         leaves: dict[Formula, Tensor] = {}

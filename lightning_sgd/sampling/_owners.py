@@ -170,6 +170,11 @@ class OwnerTracer:
         is_column = ids.shape[:1] == (ids.numel(),) == self.rows.shape
         return is_column and ids.is_cpu and torch.equal(ids.flatten(), self.rows)
 
+    def inputs_have_rows(self) -> bool:
+        """Return whether no input of the model is known to have its samples reordered or in another dimension."""
+        found = (ids.cpu() for each in self.inputs if (ids := each.ids()) is not None)
+        return all(self.are_rows(ids) for ids in found if ids.numel() == len(self.rows))
+
     def note(
         self,
         name: str,

@@ -115,9 +115,8 @@ class CheckedLoss:
         found, verdict = self.found, self.verdict
         found.report(verdict.problem)
         found.fraction = max(found.fraction, verdict.fraction)
-        if self.num_samples > 1 and (
-            problem := self.checks.divisor_problem(self.parts, self.num_samples)
-        ):
+        problem = self.num_samples > 1 and self.checks.divisor_problem(self.parts, self.num_samples)
+        if problem:
             found.problem, found.fraction = problem, 1.0
         if self.trained:
             left_out = {self.parts[k] for k in verdict.left_out}
@@ -253,12 +252,13 @@ class CheckedLoss:
         found.reached |= {k for k, term in enumerate(self.recorder.calls) if term in known}
         found.reads_graph = True
         if verdict.couples is None:
-            verdict.couples = (
-                bool(graph.border) and self.checks.can_probe and graph.couples_samples()
-            )
+            can_couple = bool(graph.border) and self.checks.can_probe
+            verdict.couples = can_couple and graph.couples_samples()
+            verdict.has_rows = not graph.border or self.recorder.trace.owners.inputs_have_rows()
         found.report(Problem.COUPLED if verdict.couples else None)
-        # A loss that is hidden is weighted exactly if it separates the rows.
-        found.report(None if verdict.problem is Problem.HIDDEN else verdict.problem)
+        # A hidden loss is weighted exactly if it separates the rows, and these are in order.
+        is_exact = verdict.problem is Problem.HIDDEN and verdict.has_rows
+        found.report(None if is_exact else verdict.problem)
         found.report(None if graph.is_complete else verdict.problem or Problem.UNWEIGHTED)
         found.report(Problem.AMBIGUOUS if graph.has_ambiguous_rows() else None)
         if score == "grad_norm_bound":

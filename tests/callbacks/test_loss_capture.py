@@ -316,6 +316,18 @@ def test_a_small_term_that_is_left_out_is_reported_with_its_size(tmp_path):
         torch.testing.assert_close(scores(tmp_path, model), alone(plain))
 
 
+def test_a_check_is_repeated_after_a_loss_that_is_not_finite(tmp_path):
+    def loss(m, x, y, mask):
+        return (
+            plain(m, x, y, mask)
+            + 0.01 * Fused.apply(m.net(x))
+            + (torch.inf if m.global_step < 2 else 0)
+        )
+
+    with pytest.warns(UserWarning, match="cannot be seen"):
+        torch.testing.assert_close(scores(tmp_path, Model(loss)), alone(plain))
+
+
 def test_a_count_that_cannot_be_traced_is_reported(tmp_path):
     def loss(m, x, y, mask):
         return (tokens(m, x, y) * mask).sum() / sum(mask.flatten().tolist())

@@ -320,6 +320,7 @@ def of_nodes(net, x, y):
         (lambda net, x, y: cross_entropy(net(x).logits, y) + of_nodes(net, x, y), "no dimension for its samples"),
         (lambda net, x, y: by_hand(net, x, y).mean() ** net.temperature, "not a sum over samples"),
         (lambda net, x, y: torch.dot(torch.stack([by_hand(net, x, y).mean()] * C), net.head.bias), "with a parameter"),
+        (lambda net, x, y: by_hand(net, x.flip(0), y.flip(0)) @ torch.ones(len(x)), "cannot be seen"),
         (lambda net, x, y: net(x.expand(B, -1, -1)).logits.square().mean(), "change the batch size"),
     ],
 )  # fmt: skip
