@@ -125,4 +125,5 @@ def _is_internal(error: Exception) -> bool:
 
 
 def _store() -> Any:
-    return dist.group.WORLD.get_group_store()  # type: ignore[union-attr]  # there are several ranks
+    # Not `get_group_store`, which a process group that is implemented in Python lacks.
+    return dist.distributed_c10d._get_default_store()

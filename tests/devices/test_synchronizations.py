@@ -26,6 +26,7 @@ LIMITS = {
     "CurvatureMonitor": (1, 3),  # those of MLBFGS
     "PrioritySampling": (1, 5),  # checks the loss, as once in 256 steps
     "HardSampleMonitor": (0, 4),  # the same check
+    "TailAveraging": (0, 1),  # begins to average, and looks for infinite entries once
     "AdversarialTraining": (2, 2),
     "BatchSizeDoubling": (0, 1),  # doubles, and logs that
     "LocalSGDStrategy": (0, 3),  # averages weights, and compares and averages buffers
