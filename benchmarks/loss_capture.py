@@ -96,7 +96,7 @@ class Tagger(LightningModule):
             self.head(x).flatten(0, 1), tags.flatten(), reduction=reduction
         )
         if self.loss == "masked":
-            return loss.sum() / mask.sum()
+            loss = loss.sum() / mask.sum()
         if self.loss == "penalty":
             loss = loss + 0.01 * x.square().mean()
         return loss
