@@ -91,7 +91,7 @@ def _forget(table: weakref.ref[TensorTable[Any]], key: int, _: object) -> None:
 class Owners:
     """The owners of a tensor, computed on demand: most traced tensors only enter the model."""
 
-    __slots__ = "_compute", "_ids", "depth", "device", "is_ragged", "shape"
+    __slots__ = "_ids", "_pending", "depth", "device", "is_ragged", "shape"
 
     def __init__(
         self,
@@ -100,7 +100,7 @@ class Owners:
         parents: Sequence[Owners] = (),
         is_ragged: bool = False,
     ) -> None:
-        self.shape, self.device, self._compute = tensor.shape, tensor.device, compute
+        self.shape, self.device, self._pending = tensor.shape, tensor.device, compute
         self._ids: Tensor | None = None
         self.is_ragged: bool = is_ragged or any(each.is_ragged for each in parents)
         """Whether the number of elements may differ between samples."""
@@ -110,7 +110,7 @@ class Owners:
 
     def ids(self) -> Tensor | None:
         """Return the owners, with as many dimensions as the tensor; ``None`` if they cannot be traced."""
-        compute, self._compute, self.depth = self._compute, None, 0
+        compute, self._pending, self.depth = self._pending, None, 0
         if compute is not None:
             try:
                 ids = compute()
