@@ -22,7 +22,7 @@ _LIBRARIES |= {"lightning_utilities", "numpy", "scipy", "matplotlib", *sys.stdli
 _FOREIGN = "torch.distributed.distributed_c10d", "lightning_sgd.strategies.", "torch.utils.data."
 _PASSES = "_call_impl", "_gradient_at_scale"
 """Modules and functions in which a collective, the user's data pipeline or the user's model has failed."""
-_INSPECTION = {f"__{x}__" for x in "len iter bool eq hash repr getattr getattribute".split()}  # noqa: SIM905
+_INSPECTION = {f"__{x}__" for x in "len iter bool eq hash repr getattr getattribute".split()}  # noqa: SIM905  # one line
 
 
 class _PeerStoppedError(Exception):

@@ -141,7 +141,7 @@ def main():
     parser.add_argument("--count", type=int, default=100, help="number of programs")
     parser.add_argument("--verbose", action="store_true", help="also print the right ones")
     options, counts = parser.parse_args(), Counter()
-    say = lambda text: print(text, flush=True)  # noqa: E731, T201
+    say = lambda text: print(text, flush=True)  # noqa: E731, T201  # the runner's output
     say(f"{options.count} seeds from {options.first}, with the package in {PACKAGE}")
     for seed in range(options.first, options.first + options.count):
         weights = "moving" if seed % 2 else "fixed"

@@ -204,7 +204,7 @@ def _squared_norm(params: list[Any], flats: list[Tensor | None], device: torch.d
         placements = enumerate(param.placements) if is_sharded(param) else ()
         groups = [param.device_mesh.get_group(dim) for dim, x in placements if not x.is_replicate()]
         if flat is not None and flat.is_sparse:
-            flat = flattened(flat.coalesce().values())  # noqa: PLW2901
+            flat = flattened(flat.coalesce().values())  # noqa: PLW2901  # same norm, dense
         by_groups[tuple(groups)] += [] if flat is None else [flat]
     total = torch.zeros((), device=device)
     for key, tensors in by_groups.items():
