@@ -17,6 +17,7 @@ from lightning_sgd._inputs.validation import (
     expect_whole,
     warn_no_effect,
 )
+from lightning_sgd._tensors.devices import chunks
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
 from lightning_sgd.functional.distributed.gossip_pga import (
     AdaptivePeriod,
@@ -218,6 +219,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         assert isinstance(peers, FiniteMeans)
         for replica in self.replicas:
             self._mixers.append(Mixer(peers, self.mixing, replica, self.wire_dtype))
+            self._mixers[-1]._sends_copy |= self.in_background
             self._losses.append(Smoothed(self.loss_smoothing))
             if self.adaptive:
                 self._periods.append(self._adaptive_period())
@@ -334,6 +336,7 @@ class Mixer:
         self.exchange, self.mixing, self.replica = exchange, mixing, replica
         self.wire_dtype = wire_dtype
         self.num_rounds = 0
+        self._sends_copy = wire_dtype is not None
         self._flat: FlatBuffers | None = None
         self._pending: PendingSendRecv | None = None
         self._weights: list[float] = []
@@ -361,8 +364,11 @@ class Mixer:
         self._flat.pack()
         receive = self.mixing.receive(rank, number)
         self._allocate(self._flat.buffers, len(receive))
-        # Not the buffers themselves: an evaluation may average in them while messages are pending.
-        copy_all_(self._outgoing, self._flat.buffers)
+        # In the background, an evaluation may average in the buffers while messages are pending.
+        if self._sends_copy:
+            copy_all_(self._outgoing, self._flat.buffers)
+        else:
+            self._outgoing = self._flat.buffers
         # They reach the host while it waits for the messages.
         self._maxima = [x.amax().to("cpu", non_blocking=True) for x in self._flat.buffers]
         self._weights = list(receive.values())
@@ -382,10 +388,15 @@ class Mixer:
         if any(x.isnan() for x in self._maxima):
             raise self.exchange.error([self.exchange.rank], Purpose.GOSSIP, self._pending.step)
         incoming, self._pending = self._pending.receive.values(), None
-        self._change = [  # without the NaNs of a neighbour, which raises
-            weighted_differences(sent, got, self._weights, own.dtype).nan_to_num_(0, 0, 0)
-            for own, sent, *got in zip(self._flat.buffers, self._outgoing, *incoming, strict=True)
-        ]
+        self._change = []
+        for own, sent, *got in zip(self._flat.buffers, self._outgoing, *incoming, strict=True):
+            # Over the first message, which is free until the change has been applied.
+            change = got[0] if got and got[0].dtype == own.dtype else torch.empty_like(own)
+            for out, mine, *theirs in chunks(change, sent, *got):
+                mixed = weighted_differences(mine, theirs, self._weights, own.dtype)
+                # Without the NaNs of a neighbor, which raises.
+                torch.nan_to_num(mixed, 0, 0, 0, out=out)
+            self._change.append(change)
 
     def apply(self) -> None:
         """Wait for the pending round, if there is one, and add its change to the parameters."""
@@ -412,7 +423,8 @@ class Mixer:
     def _allocate(self, buffers: Sequence[Tensor], num_peers: int) -> None:
         shapes = [(buffer.shape, buffer.device) for buffer in buffers]
         if shapes != [(each.shape, each.device) for each in self._outgoing]:
-            self._outgoing = [torch.empty_like(x, dtype=self.wire_dtype) for x in buffers]
+            copies = (torch.empty_like(x, dtype=self.wire_dtype) for x in buffers)
+            self._outgoing = list(copies if self._sends_copy else buffers)
             self._incoming = []
         while len(self._incoming) < num_peers:
             self._incoming.append([torch.empty_like(each) for each in self._outgoing])

@@ -23,14 +23,19 @@ def hidden_name(path: Path) -> str:
     return f".{path.name.replace('ckpt_', 'ckpt-')}"
 
 
+def temporary_beside(path: Path) -> Path:
+    """Return a new hidden name in the folder of a path."""
+    # Random, so that no symlink can be planted there. `tempfile` would ignore the umask and make the file private.
+    return path.with_name(f"{hidden_name(path)}.{secrets.token_hex(8)}.part")
+
+
 @contextmanager
 def atomic_path(path: Path) -> Iterator[Path]:
     """Yield a temporary path that replaces ``path`` when the block succeeds.
 
     Readers never see a partial file, and a full disk leaves the old one. A symlink is replaced, not followed.
     """
-    # Random, so that no symlink can be planted there. `tempfile` would ignore the umask and make the file private.
-    part = path.with_name(f"{hidden_name(path)}.{secrets.token_hex(8)}.part")
+    part = temporary_beside(path)
     try:
         yield part
         part.replace(path)

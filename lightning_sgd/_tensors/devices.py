@@ -12,6 +12,9 @@ from torch import Tensor
 CHUNK = 2**24
 """Elements at a time on an accelerator: little of its memory, and enough to hide the launch of a kernel."""
 
+CPU_CHUNK = 2**18
+"""Elements at a time on a CPU, whose cache holds them."""
+
 
 def block_size(like: Tensor, num_rows: int, on_cpu: int) -> int:
     """Return how many columns to process at a time: on an accelerator a power of two, at least 64.
@@ -26,6 +29,21 @@ def block_size(like: Tensor, num_rows: int, on_cpu: int) -> int:
         (1024, 2097152)
     """
     return on_cpu if like.is_cpu else 1 << (max(64, CHUNK // num_rows).bit_length() - 1)
+
+
+def chunks(*tensors: Tensor) -> Iterator[tuple[Tensor, ...]]:
+    """Yield views of the same rows of equally long tensors, so that the temporaries of an operation stay small.
+
+    Example:
+        >>> [len(a) for a, b in chunks(torch.empty(600, 1024), torch.empty(600))]
+        [256, 256, 88]
+    """
+    first = tensors[0]
+    limit = CPU_CHUNK if first.is_cpu else CHUNK
+    if first.numel() <= limit:
+        return iter([tensors])
+    num_rows = max(1, limit * len(first) // first.numel())
+    return zip(*(tensor.split(num_rows) for tensor in tensors), strict=True)
 
 
 def upload(tensor: Tensor, device: torch.device) -> Tensor:

@@ -349,6 +349,11 @@ class MeanModel(CommonModel):
         """Put the mean in place, once all ranks have reached the end."""
         if self._own is None and not self.is_closed and not self._weights_differ:
             self._compare_places()
+        elif self._own is None and not self.is_closed:
+            # As before a validation: this rank's own weights take the memory of their gradients.
+            for replica in self.replicas:
+                for tensor in replica.tensors:
+                    tensor.grad = None
         super().swap_in_finally()
 
     def _weights(self) -> list[Tensor]:
@@ -358,14 +363,14 @@ class MeanModel(CommonModel):
         """Find out a rank that ends with equal weights while others go on; the mean itself is not used."""
         if self.exchange is not None:
             self.exchange.peers.expect_same_place(
-                self.replicas[0].flat, Purpose.CONSENSUS, self._step
+                self.replicas[0].scratch(), Purpose.CONSENSUS, self._step
             )
 
     def _load(self) -> None:
         for replica in self.replicas:
             if (source := self.model_to_average(replica)) is None and replica.is_shared:
                 continue
-            flat = replica.flat
+            flat = replica.scratch()
             self._back_up(flat.tensors, flat.views)
             flat.pack(None if source is None else [*source, *replica.extra_tensors])
             # A source must not hide a NaN in the weights, and a running mean of infinities is NaN.

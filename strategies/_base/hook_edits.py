@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._lightning.namespaces import KNOWN_PACKAGES
 from lightning_sgd._tensors.batches import tensors_in
+from lightning_sgd._tensors.devices import chunks
 from lightning_sgd.functional.distributed.flat_buffers import elements
 
 
@@ -72,8 +73,9 @@ def add_edit_(own: Tensor, tensor: Tensor, placed: Tensor) -> Tensor:
         >>> add_edit_(torch.tensor([1.0, 2.0]), torch.tensor([3.0, 0.0]), placed=torch.tensor([3.0, 3.0]))
         tensor([ 1., -1.])
     """
-    mine, now = elements(own), elements(tensor)
-    if now.is_floating_point():
-        now = now + (mine - elements(placed).to(now)).nan_to_num_(0.0, 0.0, 0.0)
-    mine.copy_(mine.where(is_unedited(tensor, placed), now))
+    for mine, now, before in chunks(*map(elements, (own, tensor, placed))):
+        edited = now
+        if now.is_floating_point():
+            edited = now + (mine - before.to(now)).nan_to_num_(0.0, 0.0, 0.0)
+        mine.copy_(mine.where(is_unedited(now, before), edited))
     return own

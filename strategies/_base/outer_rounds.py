@@ -84,11 +84,11 @@ class OuterRounds:
         return flat
 
     def apply(self, mean: FlatBuffers, fragment: int) -> None:
-        """Continue from the result of :meth:`exchange`, or from the outer optimizer's step along it."""
+        """Continue from the result of :meth:`exchange`, or from the outer optimizer's step, which overwrites it."""
         if self.outer is None:
             mean.unpack()
         else:
-            weights = self.outer.step(self.replica.tensors, mean.views, fragment)
+            weights = self.outer._step(self.replica.tensors, mean.views, fragment, overwrites=True)
             copy_all_([real(part) for part in self._parts(fragment)], weights)
         if self.num_fragments == 1:
             self.replica.share()

@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 from lightning_sgd.functional.distributed.flat_buffers import (
     FlatBuffers,
     distance,
+    elements,
     same_tensors,
     unique,
 )
@@ -42,6 +43,7 @@ class Replica:
         tensors: The trainable parameters as of the last step, tied ones once.
         on_change: Called with the replica and its previous parameters after these have changed.
         on_step: Called with the replica after each step of its optimizer.
+        finish_exchange: Waits for an exchange in the background that uses :attr:`flat`.
     """
 
     def __init__(self, index: int, optimizer: Optimizer) -> None:
@@ -53,7 +55,10 @@ class Replica:
         self.tensors = [param for param in self.listed if param.requires_grad]
         self.on_change: list[Callable[[Replica, list[Tensor]], None]] = []
         self.on_step: list[Callable[[Replica], None]] = []
+        self.finish_exchange: Callable[[], None] | None = None
         self._flat: FlatBuffers | None = None
+        self._sized: list[Tensor] = []
+        self._num_bytes = 0
 
     @property
     def listed(self) -> list[Tensor]:
@@ -72,16 +77,27 @@ class Replica:
 
     @property
     def flat(self) -> FlatBuffers:
-        """The buffers in which parameters and extra tensors are exchanged."""
+        """The buffers in which parameters and extra tensors are exchanged; kept, and free when returned."""
+        if self.finish_exchange is not None:
+            self.finish_exchange()
         tensors = [*self.tensors, *self.extra_tensors]
         if self._flat is None or not self._flat.holds(tensors):
             self._flat = FlatBuffers(tensors)
         return self._flat
 
+    def scratch(self) -> FlatBuffers:
+        """Return :attr:`flat` if rounds have allocated it, else buffers that are freed after their use."""
+        is_kept = self._flat is not None
+        return self.flat if is_kept else FlatBuffers([*self.tensors, *self.extra_tensors])
+
     @property
     def num_bytes(self) -> int:
         """Size of one exchange."""
-        return self.flat.num_bytes
+        tensors = [*self.tensors, *self.extra_tensors]
+        if not same_tensors(tensors, self._sized):
+            shapes = [torch.empty_like(elements(x), device="meta") for x in tensors]
+            self._sized, self._num_bytes = tensors, FlatBuffers(shapes).num_bytes
+        return self._num_bytes
 
     def step(self) -> None:
         """Count an optimizer step of this rank."""
@@ -153,7 +169,6 @@ class GradientReplica(Replica):
         self._resolved: list[Tensor] = []
         self.layout = 0
         self._columns: Tensor | None = None
-        self._result: Tensor | None = None
 
     @property
     def gradients(self) -> FlatGradients:
@@ -176,7 +191,7 @@ class GradientReplica(Replica):
         if self._gradients is None or tensors is not self._resolved:
             self._gradients = FlatGradients(tensors, self.num_shards, 1, self.count_buckets)
             self._resolved = tensors
-            self._columns = self._result = None
+            self._columns = None
             self.layout = layout((self.names.get(id(tensor), "?"), tensor) for tensor in tensors)
         return self._gradients
 
@@ -192,8 +207,10 @@ class GradientReplica(Replica):
 
     def clear(self) -> None:
         """Start the next step without rows."""
-        self._is_absent = []
-        self.gradients.clear()
+        self._is_absent, gradients = [], self.gradients
+        gradients.clear()
+        if gradients.num_buckets > 1:  # the first row has received what other ranks sent
+            gradients.rows[0, gradients.numel :].zero_()
 
     @property
     def num_absent(self) -> int:
@@ -229,10 +246,12 @@ class GradientReplica(Replica):
     def release(self) -> None:
         """Free the rows until they are needed again."""
         super().release()
-        self._gradients, self._columns, self._result = None, None, None
+        self._gradients, self._columns = None, None
 
     def scatter(self, exchange: AllToAll, rows: Tensor) -> tuple[Tensor, list[list[int]]]:
         """Send to each rank its shard of this rank's rows; on a device, :meth:`AllToAll.read` must follow.
+
+        With several buckets, this and :meth:`gather` overwrite the first packed row.
 
         Args:
             exchange: Connects all ranks, which must call this together.
@@ -243,18 +262,26 @@ class GradientReplica(Replica):
             of which parameters have a gradient, and the number of its rows that are no gradients.
         """
         parts = self.own_slice(self.gradients.pieces(rows).movedim(2, 0), 0)
+        into = None
         if len(rows) == 1 and not parts.is_contiguous():
-            # The memory of the result is free until `gather`.
-            self._result = _like(rows[0], self._result)
-            parts = self._result.view(parts.shape).copy_(parts)
+            # The two buffers trade their roles.
+            parts = self.columns.view(parts.shape).copy_(parts)
+            into = self.gradients.rows[0].view_as(self.columns)
         parts = parts.contiguous().flatten(2)
         columns, metadata = self.exchange_parts(
-            exchange, parts, len(rows), self.num_absent, block=False
+            exchange, parts, len(rows), self.num_absent, block=False, into=into
         )
         return columns.flatten(0, 1), metadata
 
     def exchange_parts(
-        self, exchange: AllToAll, parts: Tensor, num_rows: int, note: int, *, block: bool = True
+        self,
+        exchange: AllToAll,
+        parts: Tensor,
+        num_rows: int,
+        note: int,
+        *,
+        block: bool = True,
+        into: Tensor | None = None,
     ) -> tuple[Tensor, list[list[int]]]:
         """Send one part of a tensor to each rank.
 
@@ -264,13 +291,15 @@ class GradientReplica(Replica):
             num_rows: Number of this rank's workers.
             note: A number for all ranks.
             block: As in :meth:`AllToAll.all_to_all`.
+            into: Receives the parts.
 
         Returns:
             The parts from all ranks for this one, and for each rank a hash of which parameters have a gradient, and its
             note.
         """
-        # Reused, because fresh memory of this size would cost as much as copying it.
-        columns = self._columns = _like(parts, self._columns)
+        if (columns := into) is None:
+            # Reused, because fresh memory of this size would cost as much as copying it.
+            columns = self._columns = _like(parts, self._columns)
         metadata = exchange.all_to_all(
             dict(enumerate(parts)),
             dict(enumerate(columns)),
@@ -308,11 +337,14 @@ class GradientReplica(Replica):
 
     def gather(self, exchange: AllToAll, shard: Tensor) -> Tensor:
         """Put the shards of all ranks, each of shape (s,), together to this rank's slice of a row."""
-        whole = self._result = _like(self.own_slice(self.gradients.rows[0]), self._result)
+        # The columns have been combined by now.
+        free = self.columns if self._columns is None else self._columns
+        shards = free.view(-1)[: exchange.num_ranks * len(shard)]
+        exchange.all_gather(shard, Purpose.GRADIENTS, self.num_steps, shards)
         if self.gradients.num_buckets == 1:
-            return exchange.all_gather(shard, Purpose.GRADIENTS, self.num_steps, whole).flatten()
-        # One message per rank and a copy cost less than one message per piece. The columns have been combined by now.
-        shards = exchange.all_gather(shard, Purpose.GRADIENTS, self.num_steps, self.columns)
+            return shards
+        # One message per rank and a copy cost less than one message per piece.
+        whole = self.gradients.rows[0]
         by_shard = self.gradients.pieces(whole).transpose(0, 1)
         by_shard.copy_(shards.view(by_shard.shape))
         return whole

@@ -25,6 +25,7 @@ from lightning_sgd._run.preflight import preflight
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.optimizers._frozen import drop_stale_gradients, note_applied_gradients
 from lightning_sgd.strategies._base import agreement, failure_handling, replica_layout, requirements
+from lightning_sgd.strategies._base.checkpoints._single_file import is_streamed
 from lightning_sgd.strategies._base.checkpoints.contents import Layout
 from lightning_sgd.strategies._base.checkpoints.memory import warn_unless_it_fits
 from lightning_sgd.strategies._base.checkpoints.placement import sharded_for
@@ -296,10 +297,12 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
     # Checkpoints.
 
     def setup_optimizers(self, trainer: Trainer) -> None:
-        """Create the optimizers, and warn if their states will not fit into a single checkpoint file."""
+        """Create the optimizers, and warn if their states will not fit into the memory that saving takes."""
         super().setup_optimizers(trainer)
         is_gathered = self._has_checkpoint_formats and not self.save_distributed_checkpoint
-        if is_gathered and trainer.checkpoint_callbacks and self.world_size > 1:
+        folders = [getattr(each, "dirpath", None) for each in trainer.checkpoint_callbacks]
+        is_buffered = not all(is_streamed(self.checkpoint_io, folder) for folder in folders)
+        if is_gathered and is_buffered and self.world_size > 1:
             warn_unless_it_fits(self._module, self.optimizers, *self._saved_copies)
 
     def save_checkpoint(

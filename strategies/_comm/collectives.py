@@ -5,11 +5,12 @@ from __future__ import annotations
 import logging
 import time
 import traceback
-from collections.abc import Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from enum import IntEnum
 from threading import Thread
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 
 import torch
 import torch.distributed as dist
@@ -30,6 +31,7 @@ from lightning_sgd.functional.distributed.traffic import (
     broadcast_traffic,
     send_traffic,
 )
+from lightning_sgd.strategies._comm._frames import receive_frames, send_frames
 from lightning_sgd.strategies._comm.device_queue import DeviceQueue
 from lightning_sgd.strategies._comm.failures import (
     ExchangeError,
@@ -48,9 +50,8 @@ from lightning_sgd.strategies._comm.in_flight import (
 )
 from lightning_sgd.strategies._comm.objects import (
     UnreadableError,
-    from_bytes,
+    from_frames,
     tensor_bytes,
-    to_bytes,
 )
 from lightning_sgd.strategies._comm.roll_call import RollCall
 
@@ -84,6 +85,9 @@ OUT_OF_SYNC = "is out of sync with the others"
 
 PART_FACTOR, PART_BYTES = 4, 2**26
 """A rank's part of a checkpoint is read up to this multiple of rank 0's, and this many bytes more."""
+
+Reader: TypeAlias = Callable[[Iterable[memoryview], int], Any]
+"""Turns the frames of a part, and its limit in bytes, into its content."""
 
 
 class Collectives:
@@ -369,35 +373,28 @@ class Collectives:
         contents = gather_bytes(content, self.num_ranks, cpu, group=self.objects, limit=limit)
         return [each.decode(errors="replace") for each in contents]
 
-    def gather_parts(self, part: Any, step: int) -> list[Any] | None:
-        """Gather containers of CPU tensors on rank 0, in order of rank; other ranks get ``None``.
+    def gather_parts(self, part: Any, step: int, read: Reader = from_frames) -> list[Any] | None:
+        """Gather containers of tensors on the CPU of rank 0, in order of rank; other ranks get ``None``.
 
-        Rank 0 gets an :class:`UnreadableError` in place of a part that it refuses to read; its own is not copied.
-        The parts are checkpoint contents, so they do not count as training traffic.
+        Rank 0 gets an :class:`UnreadableError` in place of a part that it refuses to read, and the ``OSError`` in
+        place of one that ``read`` cannot store. Its own part is not copied. The parts are checkpoint contents, so they
+        do not count as training traffic.
         """
-        # Rank 0 sends nothing: of its part the size is enough, without a second copy in memory.
-        mine = torch.empty(0) if self.rank == 0 else to_bytes(part)
-        size = tensor_bytes(part) if self.rank == 0 else len(mine)
         with self._timed(Purpose.STATE, step):
-            # All ranks see all sizes, so that a rank whose part is refused does not wait for its receiver.
-            sizes = [size for (size,) in self.gather_numbers([size])]
             # Parts are alike: what one rank keeps beside its weights, such as priorities, does not change their order.
-            limit = PART_FACTOR * sizes[0] + PART_BYTES
+            limit = PART_FACTOR * self.gather_numbers([tensor_bytes(part)])[0][0] + PART_BYTES
             if self.rank:
-                if size <= limit:
-                    dist.send(mine, group_dst=0, group=self.objects)
+                send_frames(part, lambda x: dist.send(x, group_dst=0, group=self.objects), limit)
                 return None
-            others = list(enumerate(sizes))[1:]
-            return [part, *(self._receive_part(peer, size, limit) for peer, size in others)]
+            return [part, *(self._receive_part(r, read, limit) for r in range(1, self.num_ranks))]
 
-    def _receive_part(self, peer: int, length: int, limit: int) -> Any:
-        if not 0 <= length <= limit:
-            return UnreadableError(f"it has {length} bytes, above the limit of {limit}")
-        content = torch.empty(length, dtype=torch.uint8)
-        dist.recv(content, group_src=peer, group=self.objects)
+    def _receive_part(self, peer: int, read: Reader, limit: int) -> Any:
+        frames = receive_frames(lambda x: dist.recv(x, group_src=peer, group=self.objects), limit)
         try:
-            return from_bytes(content, limit)
-        except UnreadableError as error:
+            return read(frames, limit)
+        except (UnreadableError, OSError) as error:
+            with suppress(UnreadableError):
+                deque(frames, maxlen=0)  # or the sender would hang
             return error
 
     # What `Counterparts` overrides to send slices.

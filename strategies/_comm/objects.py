@@ -7,9 +7,12 @@ those that make tensors, numbers and plain containers. A general pickle may call
 from __future__ import annotations
 
 import io
-from pathlib import PosixPath, PurePosixPath, PureWindowsPath, WindowsPath
+from collections import Counter
+from collections.abc import Callable, Iterable
+from pathlib import Path, PosixPath, PurePosixPath, PureWindowsPath, WindowsPath
 from pickle import UnpicklingError  # noqa: TID251  # what torch's restricted reader raises
 from pickletools import genops
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -43,6 +46,23 @@ def to_bytes(thing: Any) -> Tensor:
     return torch.frombuffer(buffer.getbuffer(), dtype=torch.uint8)
 
 
+def write_to(write: Callable[[memoryview], object], thing: Any) -> None:
+    """Pass the bytes of ``torch.save`` to a function, whose errors torch would replace by "unexpected pos"."""
+    errors: list[Exception] = []
+
+    def attempt(content: memoryview) -> int:
+        try:
+            if not errors:
+                write(memoryview(content).cast("B"))
+        except Exception as error:  # raised below
+            errors.append(error)
+        return len(content)
+
+    torch.save(thing, SimpleNamespace(write=attempt, flush=lambda: None))
+    if errors:
+        raise errors.pop()
+
+
 def from_bytes(content: Tensor, limit: int) -> Any:
     """Read what :func:`to_bytes` wrote on another rank.
 
@@ -54,10 +74,21 @@ def from_bytes(content: Tensor, limit: int) -> Any:
         UnreadableError: If the content is damaged, unpacks to more than ``limit`` bytes, or holds other objects than
             tensors, numbers, texts and plain containers.
     """
-    stream = io.BytesIO(content.numpy().tobytes())
+    return from_file(io.BytesIO(content.numpy().tobytes()), limit)
+
+
+def from_frames(frames: Iterable[memoryview], limit: int) -> Any:
+    """Do what :func:`from_bytes` does with the concatenated frames."""
+    stream = io.BytesIO()
+    stream.writelines(frames)
+    return from_file(stream, limit)
+
+
+def from_file(file: Path | io.BytesIO, limit: int, *, mmap: bool = False) -> Any:
+    """Do what :func:`from_bytes` does with a file, which backs the tensors if it is mapped."""
     try:
         # The reader of torch unpacks compressed records, so that few bytes could fill the memory.
-        with Archive(stream) as archive:
+        with Archive(file) as archive:
             size = archive.unpacked_size
             if size > limit:
                 raise UnreadableError(f"it unpacks to {size} bytes, above the limit of {limit}")
@@ -65,9 +96,13 @@ def from_bytes(content: Tensor, limit: int) -> Any:
             if archive.first_damaged() is not None:
                 raise UnreadableError("it is damaged (its checksum is wrong)")
             _refuse_large_allocations(archive)
-        stream.seek(0)
+            if mmap and archive.is_compressed:
+                raise UnreadableError("it is compressed")
+            on_cpu = _bounded_by(archive)
+        if isinstance(file, io.BytesIO):
+            file.seek(0)
         with torch.serialization.safe_globals(HARMLESS):
-            thing = torch.load(stream, map_location="cpu", weights_only=True)
+            thing = torch.load(file, on_cpu, weights_only=True, mmap=mmap)
         if any(map(_is_larger_than_its_memory, tree_leaves(thing))):
             raise UnreadableError("it holds a tensor that is larger than its content")
         return thing
@@ -78,6 +113,19 @@ def from_bytes(content: Tensor, limit: int) -> Any:
     # Damaged bytes raise whatever the parser stumbles over: KeyError, EOFError, RuntimeError, UnicodeDecodeError.
     except Exception as error:
         raise UnreadableError(f"it is damaged ({type(error).__name__})") from None
+
+
+def _bounded_by(archive: Archive) -> Callable[[Any, str], Any]:
+    """Return a ``map_location`` that accepts one storage per record; torch maps as many bytes as the pickle claims."""
+    unused = Counter(record.file_size for record in archive.infolist())
+
+    def keep(storage: Any, _: str) -> Any:
+        unused[size := storage.nbytes()] -= 1
+        if size and unused[size] < 0:
+            raise UnreadableError("it holds a tensor that is larger than its content")
+        return storage
+
+    return keep
 
 
 def _refuse_large_allocations(archive: Archive) -> None:

@@ -9,10 +9,12 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
+from lightning_sgd._tensors.devices import chunks
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, difference
 from lightning_sgd.functional.distributed.quantization import (
     BLOCK,
     Compression,
+    _unpack_into_,
     add_unpacked_,
     pack_with_feedback_,
 )
@@ -118,7 +120,8 @@ class CompressedMean(ExactMean):
     def start(self, flat: FlatBuffers, origin: Sequence[Tensor], step: int) -> None:
         """Quantize the displacement, and start averaging it."""
         for view, begin in zip(flat.views, origin, strict=True):
-            view.copy_(difference(view, begin))
+            for now, then in chunks(view, begin):
+                now.copy_(difference(now, then))
         peers, pending = self.peers, []
         for index, buffer in enumerate(flat.buffers):
             per_rank = -(-peers.slices.length(buffer) // (peers.num_ranks * BLOCK))
@@ -145,13 +148,14 @@ class CompressedMean(ExactMean):
         """Wait for the mean displacement, and add the origin to it."""
         assert self._round is not None
         (flat, origin, pending), self._round = self._round, None
+        slices = self.peers.slices
         for buffer, each in zip(flat.buffers, pending, strict=True):
             packed = self.peers.wait_packed(each).flatten(0, 1).to(buffer.device)
-            mean = buffer.new_zeros(len(packed), BLOCK)
-            add_unpacked_(mean, packed, self.compression)
-            self.peers.slices.put(
-                mean.view(-1)[: self.peers.slices.length(buffer)], buffer, each.purpose, each.step
-            )
+            is_whole = slices.ranks is None
+            mean = slices.take(buffer) if is_whole else buffer.new_empty(slices.length(buffer))
+            _unpack_into_(mean, packed, self.compression)
+            if not is_whole:
+                slices.put(mean, buffer, each.purpose, each.step)
         if flat.views:
             torch._foreach_add_(flat.views, list(origin))
         if pending and isinstance(self.peers, FiniteMeans):

@@ -420,7 +420,9 @@ class ByzantineStrategy(GradientAggregationStrategy):
 
     def _combine(self, replica: GradientReplica, rows: Tensor) -> tuple[Tensor | None, list[bool]]:
         if not isinstance(self.exchange, AgreedRows):
-            return super()._combine(replica, rows)
+            # An audit reads the rows again, after the exchange may have overwritten them.
+            is_kept = self._is_audited(replica) and replica.gradients.num_buckets > 1
+            return super()._combine(replica, rows.clone() if is_kept else rows)
         columns, masks, absent = replica.gather_whole(self.exchange, rows[0])
         used = (masks.sum(dim=0) >= self.min_users).tolist()
         return self.aggregate(replica, columns, absent), used
@@ -495,10 +497,13 @@ class ByzantineStrategy(GradientAggregationStrategy):
             squares = self._sums.all_reduce_sum(squares, Purpose.GRADIENTS, step)
         sharded.report = replace(sharded.report, distances=squares.sqrt())
 
+    def _is_audited(self, replica: GradientReplica) -> bool:
+        return self.audit_every > 0 and (replica.num_steps + 1) % self.audit_every == 0
+
     def inspect(self, replica: GradientReplica, rows: Tensor, result: Tensor) -> Tensor:
         """Audit the result if a period has ended."""
         step, sharded = replica.num_steps, self._sharded[replica.index]
-        if self.audit_every and self.audit is not None and (step + 1) % self.audit_every == 0:
+        if self.audit is not None and self._is_audited(replica):
             # By the step and not by a counter: a resumed run audits the same pairs.
             number = (step + 1) // self.audit_every - 1
             again = partial(self._recompute, replica)

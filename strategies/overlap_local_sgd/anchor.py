@@ -8,7 +8,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, distance, same_tensors
+from lightning_sgd._tensors.devices import chunks
+from lightning_sgd.functional.distributed.flat_buffers import (
+    HEADER,
+    FlatBuffers,
+    distance,
+    same_tensors,
+)
 from lightning_sgd.functional.distributed.outer_optimizer import fragment_of
 from lightning_sgd.functional.distributed.overlap_local_sgd import (
     move_anchor_,
@@ -58,6 +64,8 @@ class Anchor:
         self._lr, self._scale = 0.0, 1.0
         self._is_pending = False
         self._owners: list[Tensor] = []  # the parameters of which the buffers hold a part
+        if fragment[1] == 1:  # one buffer serves the rounds and the evaluation
+            replica.finish_exchange = self.finish_round
 
     def initialize(self) -> None:
         """Let the anchor of parameters that have none yet start from their present values."""
@@ -68,7 +76,8 @@ class Anchor:
         self.mean.reset()
         old = (self.anchor, self.velocity) if self.anchor is not None else ()
         parts = self._parts()
-        self.anchor, self.velocity, self.in_flight = (FlatBuffers(parts) for _ in range(3))
+        self.anchor, self.velocity = FlatBuffers(parts), FlatBuffers(parts)
+        self.in_flight = self.replica.flat if self.fragment[1] == 1 else FlatBuffers(parts)
         self.anchor.pack()
         for before, after in zip(old, (self.anchor, self.velocity), strict=False):
             copy_matching_(owners, after.views, self._owners, before.views)
@@ -88,7 +97,9 @@ class Anchor:
         self.moved = distance(parts, self.anchor.views)
         self.in_flight.pack(parts)
         for model, anchor in zip(self.in_flight.buffers, self.anchor.buffers, strict=True):
-            pull_back_(model, anchor, self.pullback)
+            model[:HEADER].zero_()  # the tag of an evaluation must not reach the anchor
+            for weights, target in chunks(model, anchor):
+                pull_back_(weights, target, self.pullback)
         self.in_flight.unpack(parts)
         self._update_scale()
         self.mean.start(self.in_flight, self.anchor.views, self.replica.num_steps)
@@ -101,8 +112,9 @@ class Anchor:
         self._is_pending = False
         self.mean.finish()
         parts = (self.anchor.buffers, self.velocity.buffers, self.in_flight.buffers)
-        for anchor, velocity, mean in zip(*parts, strict=True):
-            move_anchor_(anchor, velocity, mean, self.momentum * self._scale)
+        for buffers in zip(*parts, strict=True):
+            for anchor, velocity, mean in chunks(*buffers):
+                move_anchor_(anchor, velocity, mean, self.momentum * self._scale)
 
     def _update_scale(self) -> None:
         # The step size at the start of a round: when it is finished depends on validation and checkpoints.

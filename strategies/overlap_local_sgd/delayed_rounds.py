@@ -112,7 +112,9 @@ class DelayedRounds:
         arrived, self.travelling = self.travelling, None
         if arrived is None:
             return
-        weights = self.outer.step(arrived.tensors, arrived.mean.views, arrived.fragment)
+        weights = self.outer._step(
+            arrived.tensors, arrived.mean.views, arrived.fragment, overwrites=True
+        )
         parts = self._parts(arrived.tensors, arrived.fragment)
         for part, begun, new in zip(parts, arrived.begun.views, weights, strict=True):
             continue_from_(real(part), begun, new)

@@ -22,7 +22,7 @@ import lightning_sgd
 from lightning_sgd._run.checkpoint_checks import check_checkpoint
 from lightning_sgd._run.checks import about_folder
 from lightning_sgd.catalogue import plugins
-from lightning_sgd.strategies._base.checkpoints.files import load_verified, written_beside
+from lightning_sgd.strategies._base.checkpoints.files import load_verified
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
@@ -137,6 +137,5 @@ def test_the_legacy_format_still_loads():
 
 def test_saving_removes_the_partial_file_of_a_killed_run(tmp_path):
     Path(".last.ckpt.0123.part").touch()
-    with written_beside("last.ckpt") as part:
-        part.touch()
+    lightning_sgd.LocalSGDStrategy().save_checkpoint({"global_step": 1}, "last.ckpt")
     assert [file.name for file in tmp_path.iterdir()] == ["last.ckpt"]

@@ -305,12 +305,13 @@ def test_unsupported_targets_and_too_little_memory_are_reported_before_the_first
             patch.setattr(os, "access", lambda *_: rank == 0)
             with pytest.raises(ValueError, match=r"shared by all ranks.*rank 1 cannot"):
                 start(FOLDER)
-        said = [start(FILE)]
+        said = [start(FILE, "memory://bucket")]
         memory.available_bytes = lambda: 1000
         said += [start(FILE), start(FILE, None), start(FOLDER)]
-        return ["Pass `save_distributed_checkpoint=True`" in each for each in said]
+        said += [start(FILE, "memory://other"), start(FILE, plugins=[AsyncCheckpointIO()])]
+        return ["Save to a local path" in each for each in said]
 
-    assert on_ranks(tmp_path, 2, work)[0] == [False, True, False, False]
+    assert on_ranks(tmp_path, 2, work)[0] == [False, False, False, False, True, True]
 
 
 def test_a_container_limits_the_available_memory(tmp_path):

@@ -19,7 +19,8 @@ from support.processes import run_ranks
 from lightning_sgd._tensors.distributed import gather_bytes, gather_texts
 from lightning_sgd.strategies import LocalSGDStrategy
 from lightning_sgd.strategies._base import agreement
-from lightning_sgd.strategies._comm import collectives, objects
+from lightning_sgd.strategies._base.checkpoints._spool import Spool
+from lightning_sgd.strategies._comm import _frames, collectives, objects
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.objects import UnreadableError, from_bytes, to_bytes
@@ -84,6 +85,46 @@ def test_bytes_are_refused(tmp_path, kind):
     assert not (tmp_path / "ran").exists()
 
 
+def overreaching():
+    """A record of 4 bytes, for which the pickle claims 200: as many of the file would be mapped."""
+    stream = io.BytesIO()
+    source = zipfile.ZipFile(io.BytesIO(to_bytes(torch.ones(50)).numpy().tobytes()))
+    with zipfile.ZipFile(stream, "w") as archive:
+        for name in source.namelist():
+            archive.writestr(name, source.read(name)[: 4 if name.endswith("data/0") else None])
+    return torch.frombuffer(bytearray(stream.getvalue()), dtype=torch.uint8)
+
+
+def deflated():
+    """A valid archive whose mapped bytes would not be the tensor's."""
+    stream = io.BytesIO()
+    source = zipfile.ZipFile(io.BytesIO(to_bytes(torch.ones(50)).numpy().tobytes()))
+    with zipfile.ZipFile(stream, "w", zipfile.ZIP_DEFLATED) as archive:
+        for name in source.namelist():
+            archive.writestr(name, source.read(name))
+    return torch.frombuffer(bytearray(stream.getvalue()), dtype=torch.uint8)
+
+
+MAPPED = HOSTILE | {"overreaching": lambda _: overreaching(), "deflated": lambda _: deflated()}
+
+
+@pytest.mark.parametrize("kind", MAPPED)
+def test_spooled_bytes_are_refused(tmp_path, kind):
+    with pytest.raises(UnreadableError):
+        Spool(tmp_path / "a.ckpt").read([MAPPED[kind](tmp_path / "ran").numpy().data], LIMIT)
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("totals", [[-1], [LIMIT * 8 + 1], [5, 4], [_frames.FRAME_BYTES + 1]])
+def test_frames_of_impossible_lengths_are_refused(totals):
+    def receive(tensor):
+        if tensor.dtype == torch.int64:
+            tensor.fill_(totals.pop(0))
+
+    with pytest.raises(UnreadableError):
+        list(_frames.receive_frames(receive, LIMIT * 8))
+
+
 def test_the_bomb_of_these_tests_works(tmp_path):
     pickle.loads(pickle.dumps(Bomb(tmp_path / "ran")))
     assert (tmp_path / "ran").exists()
@@ -110,8 +151,8 @@ def test_what_ranks_keep_is_read(thing):
 def lie(rank, liar, monkeypatch, content):
     """Let one rank send other bytes than it should, wherever containers are written as bytes."""
     if rank == liar:
-        for module in (objects, collectives):
-            monkeypatch.setattr(module, "to_bytes", lambda _: content)
+        monkeypatch.setattr(objects, "to_bytes", lambda _: content)
+        monkeypatch.setattr(_frames, "write_to", lambda write, _: write(content.numpy().data))
 
 
 @pytest.mark.ranks

@@ -23,6 +23,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_sgd._inputs.validation import Words, expect, expect_one_of, is_finite_at_least
+from lightning_sgd._tensors.devices import chunks
 from lightning_sgd._tensors.shards import LocalRows, first_row, is_sharded, rows_of
 from lightning_sgd.functional.distributed.flat_buffers import (
     difference,
@@ -209,7 +210,6 @@ class OuterOptimizer:
         if self.optimizer is not None:
             self.optimizer.state.update({part: state[part] for part in weights if part in state})
 
-    @torch.no_grad()
     def step(
         self, tensors: Sequence[Tensor], means: Sequence[Tensor], fragment: int = 0
     ) -> list[Tensor]:
@@ -220,14 +220,25 @@ class OuterOptimizer:
             means: Means over the ranks of the fragment's rows of each.
             fragment: Index of the fragment.
         """
+        return self._step(tensors, means, fragment, overwrites=False)
+
+    @torch.no_grad()
+    def _step(
+        self, tensors: Sequence[Tensor], means: Sequence[Tensor], fragment: int, *, overwrites: bool
+    ) -> list[Tensor]:
+        """Take the step; if it ``overwrites``, the gradients may take the memory of the means."""
         if not tensors:
             return []
         assert self.optimizer is not None
+        # Other optimizers may keep a gradient without cloning it.
+        overwrites &= type(self.optimizer).__module__.startswith("torch.optim.")
         weights = [self.weights[tensor][fragment] for tensor in tensors]
         for tensor, weight, mean in zip(tensors, weights, means, strict=True):
-            # Parameters of 16 bits began at rounded weights; what rounding did to them is no displacement.
-            begin = weight.to(elements(tensor).dtype).to(weight.dtype)
-            weight.grad = difference(begin, mean)
+            is_reused = overwrites and mean.stride() == weight.stride()
+            weight.grad = mean if is_reused else torch.empty_like(weight)
+            for begin, end, gradient in chunks(weight, mean, weight.grad):
+                # Parameters of 16 bits began at rounded weights; what rounding did to them is no displacement.
+                gradient.copy_(difference(begin.to(elements(tensor).dtype).to(weight.dtype), end))
         # Optimizers skip weights without a gradient, which are those of the other fragments.
         self.optimizer.step()
         self.optimizer.zero_grad()

@@ -11,13 +11,12 @@ of the sum of all inputs.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Literal, TypeAlias
 
 import torch
 from torch import Tensor
 
-from lightning_sgd._tensors.devices import block_size
+from lightning_sgd._tensors.devices import chunks
 
 Compression: TypeAlias = Literal["bf16", "int8", "int4"]
 
@@ -68,7 +67,7 @@ def pack_with_feedback_(residual: Tensor, compression: Compression) -> Tensor:
         tensor([ 0.0000, -0.2500])
     """
     packed = residual.new_empty(len(residual), BLOCK_BYTES[compression], dtype=torch.uint8)
-    for blocks, out in _chunks(residual, packed):
+    for blocks, out in chunks(residual, packed):
         out.copy_(pack_blocks(blocks, compression))
         blocks.sub_(unpack_blocks(out, compression))
     return packed
@@ -78,12 +77,14 @@ def add_unpacked_(
     total: Tensor, packed: Tensor, compression: Compression, factor: float = 1.0
 ) -> None:
     """Add a multiple of packed blocks to a tensor of shape (m, 256)."""
-    for blocks, part in _chunks(total, packed):
+    for blocks, part in chunks(total, packed):
         blocks.add_(unpack_blocks(part, compression), alpha=factor)
 
 
-def _chunks(blocks: Tensor, packed: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-    """Pair the rows of both, a few at a time, to bound temporary memory."""
-    size = block_size(blocks, BLOCK, on_cpu=1024)
-    for begin in range(0, len(blocks), size):
-        yield blocks[begin : begin + size], packed[begin : begin + size]
+def _unpack_into_(values: Tensor, packed: Tensor, compression: Compression) -> None:
+    """Overwrite a vector with packed blocks; those beyond its end are padding."""
+    num_whole, rest = divmod(len(values), BLOCK)
+    whole, last = values.zero_().split([num_whole * BLOCK, rest])
+    add_unpacked_(whole.view(num_whole, BLOCK), packed[:num_whole], compression)
+    if rest:
+        last.add_(unpack_blocks(packed[num_whole:][:1], compression)[0, :rest])

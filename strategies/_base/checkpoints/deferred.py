@@ -63,7 +63,7 @@ class Joined(Deferred):
         for begin, shard in self.shards:
             inner = slice(max(start - begin, 0), min(stop - begin, shard.shape[0]))
             if inner.start < inner.stop:
-                found.append(shard[inner] if isinstance(shard, Tensor) else shard.read(inner))
+                found.append(shard[inner].cpu() if isinstance(shard, Tensor) else shard.read(inner))
         empty = torch.empty(0, *self.shape[1:], dtype=self.dtype, device="cpu")
         return torch.cat(found) if found else empty
 

@@ -7,7 +7,7 @@ import shutil
 import zipfile
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -36,18 +36,20 @@ BUCKET = 2**23  # elements of a mean that are on the device at a time
 
 
 @contextmanager
-def written_beside(path: CheckpointPath) -> Iterator[CheckpointPath]:
-    """Yield the path to write to: a temporary one that replaces a local file once complete, or the URL itself."""
-    if is_remote(str(path)):
-        yield path
-        return
+def written_beside(path: CheckpointPath) -> Iterator[Path]:
+    """Yield a temporary path that replaces a local file once it is complete."""
     file = Path(path)
-    for leftover in file.parent.glob(f"{glob.escape(hidden_name(file))}.*.part"):  # of a killed run
-        leftover.unlink(missing_ok=True)
     with atomic_path(file) as part:
         yield part
         if is_distributed(file) and not file.is_symlink():  # no rename replaces a folder
             shutil.rmtree(file)
+
+
+def remove_leftovers(file: Path) -> None:
+    """Remove the temporary files of a run that was killed while it saved."""
+    with suppress(OSError):
+        for leftover in file.parent.glob(f"{glob.escape(hidden_name(file))}.*.part"):
+            leftover.unlink(missing_ok=True)
 
 
 def is_there(path: CheckpointPath) -> bool:

@@ -8,8 +8,8 @@ from typing import Any
 import torch
 from lightning.fabric.utilities.apply_func import move_data_to_device
 from lightning.pytorch.utilities import rank_zero_warn
-from torch import Tensor
 
+from lightning_sgd.strategies._base.checkpoints._spool import Spool
 from lightning_sgd.strategies._base.checkpoints.contents import KEY, Checkpoint, Layout, with_ranks
 from lightning_sgd.strategies._base.checkpoints.foreign_objects import with_objects
 from lightning_sgd.strategies._base.checkpoints.pieces import (
@@ -20,34 +20,43 @@ from lightning_sgd.strategies._base.checkpoints.pieces import (
     sharded_places,
 )
 from lightning_sgd.strategies._base.checkpoints.placement import in_memory
+from lightning_sgd.strategies._base.checkpoints.trees import Place, map_leaves
 from lightning_sgd.strategies._comm.collectives import Collectives
-from lightning_sgd.strategies._comm.objects import UnreadableError
+from lightning_sgd.strategies._comm.objects import UnreadableError, from_frames
 
 CPU = torch.device("cpu")
 
 
-def gathered(
-    piece: Piece, exchange: Collectives | None, layout: Layout, num_ranks: int, step: int
-) -> Checkpoint | None:
-    """Return the checkpoint, with full tensors, on rank 0 and ``None`` on the others.
+def gather_pieces(
+    piece: Piece, exchange: Collectives | None, step: int, spool: Spool | None
+) -> list[Any] | None:
+    """Return the pieces of all ranks on rank 0, and ``None`` on the others. This is a collective."""
+    if exchange is None:
+        return [piece]
+    sent = {key: value for key, value in piece.items() if key != COMMON}
+    pieces = exchange.gather_parts(sent, step, from_frames if spool is None else spool.read)
+    return pieces and [piece, *pieces[1:]]
+
+
+def gathered(pieces: list[Any], layout: Layout, num_ranks: int, spool: Spool | None) -> Checkpoint:
+    """Return the checkpoint, with full tensors.
 
     Args:
-        piece: That of this rank.
-        exchange: Connects the ranks, which call this together; ``None`` if rank 0 saves alone.
+        pieces: From :func:`gather_pieces`.
         layout: How the ranks form replicas.
         num_ranks: Number of ranks in the training.
-        step: Optimizer steps so far.
+        spool: Holds joined shards and copies from the device; ``None`` keeps them in memory.
 
     Raises:
+        OSError: If a piece could not be stored.
         RuntimeError: If a shard of the mean model cannot be read.
     """
-    sent = _on_cpu(piece)
-    pieces = [sent] if exchange is None else exchange.gather_parts(sent, step)
-    if pieces is None:
-        return None
-    pieces[0] = {**sent, COMMON: piece[COMMON]}
+    for piece in pieces:
+        if isinstance(piece, OSError):
+            raise piece
     size = layout.ranks_per_replica
     common: Checkpoint = {}
+    shared: Checkpoint = {}
     parts: list[Checkpoint] = []
     good: list[Piece] = []
     for first in range(0, len(pieces), size):
@@ -62,24 +71,38 @@ def gathered(
                 continue
             members = members[:1]
             of_mean, of_ranks = assemble(members)
-        common = common or of_mean
+        if first == 0:
+            common, shared, of_ranks = _on_cpu(of_mean, of_ranks, layout, spool)
+        elif layout.is_sharded:
+            of_ranks = _joined(of_ranks, spool)
         parts += of_ranks
         good += members
-    if piece[PART] is not None:
-        shared = move_data_to_device(common[KEY]["shared"], CPU)
-        parts = [with_objects(part, parts[0]) for part in parts]
-        common = with_ranks(common, parts, num_ranks, shared, layout, sharded_places(good))
-    checkpoint: Checkpoint = in_memory(common) if layout.is_sharded else common
-    return checkpoint
+    if pieces[0][PART] is None:
+        return common
+    parts = [with_objects(part, parts[0]) for part in parts]
+    return with_ranks(common, parts, num_ranks, shared, layout, sharded_places(good))
 
 
-def _on_cpu(piece: Piece) -> Piece:
-    """Return a piece without its common checkpoint, on the CPU; tied shards stay one object."""
-    shards: dict[int, Tensor] = {id(local): local for local, _, _ in piece["rows"].values()}
-    shards = {key: local.cpu() for key, local in shards.items()}
-    rows = {place: (shards[id(local)], *rest) for place, (local, *rest) in piece["rows"].items()}
-    part = move_data_to_device(piece[PART], CPU)
-    return {PART: part, "rows": rows, "borrowed": piece["borrowed"]}
+def _on_cpu(common: Checkpoint, parts: list[Any], layout: Layout, spool: Spool | None) -> Any:
+    """Return the common checkpoint, the shared state and the parts of the first replica, the latter two on the CPU."""
+    moved: dict[int, Any] = {}  # the ranks of a replica share objects
+
+    def move(_: Place, leaf: Any) -> Any:
+        if id(leaf) not in moved:
+            moved[id(leaf)] = (
+                leaf if getattr(leaf, "is_meta", False) else move_data_to_device(leaf, CPU)
+            )
+        return moved[id(leaf)]
+
+    if layout.is_sharded:
+        common, parts = _joined((common, parts), spool)
+    shared = {} if parts[0] is None else common[KEY]["shared"]
+    shared, parts = _joined((shared, parts), spool)
+    return common, *map_leaves(move, (shared, parts))
+
+
+def _joined(tree: Any, spool: Spool | None) -> Any:
+    return in_memory(tree if spool is None else spool.store(tree))
 
 
 def _assemble(members: Sequence[Any]) -> tuple[Any, list[Any]]:

@@ -1,4 +1,4 @@
-"""Warn if a single checkpoint file will not fit in the memory of rank 0."""
+"""Warn if a checkpoint for a URL or a custom ``CheckpointIO`` will not fit in the memory of rank 0."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ def warn_unless_it_fits(
     available = available_bytes()
     if available is not None and COPIES * size > available:
         rank_zero_warn(
-            f"Saving a checkpoint gathers the state of all ranks on rank 0, which takes about "
-            f"{COPIES * size / 1e9:.3g} GB of memory or more, but {available / 1e9:.3g} GB are available. Pass "
-            "`save_distributed_checkpoint=True` to the strategy, so that each rank writes its own part."
+            "Saving to a URL or with a custom or asynchronous `CheckpointIO` gathers the state of all ranks in the "
+            f"memory of rank 0: about {COPIES * size / 1e9:.3g} GB or more, but {available / 1e9:.3g} GB are "
+            "available. Save to a local path with the default `CheckpointIO`, which streams the file."
         )
 
 

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
-from contextlib import nullcontext
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
-from lightning.fabric.plugins import CheckpointIO, TorchCheckpointIO
+from lightning.fabric.plugins import CheckpointIO
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities import rank_zero_warn
@@ -19,12 +19,17 @@ from lightning_sgd._inputs.validation import expect
 from lightning_sgd._lightning.checkpoints import CheckpointPath, default_weights_only
 from lightning_sgd._lightning.model_parallel import materialize
 from lightning_sgd._lightning.modules import attached_trainer
-from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run.checkpoint_checks import is_download
 from lightning_sgd._run.checks import expect_distributed_target
 from lightning_sgd._run.manifest import Manifest, is_distributed
 from lightning_sgd._run.random_states import PendingRandomStates, random_states
 from lightning_sgd.strategies._base.checkpoints import contents
+from lightning_sgd.strategies._base.checkpoints._single_file import (
+    failing_together,
+    is_streamed,
+    write_file,
+)
+from lightning_sgd.strategies._base.checkpoints._spool import Spool
 from lightning_sgd.strategies._base.checkpoints.contents import KEY, Checkpoint, Layout
 from lightning_sgd.strategies._base.checkpoints.deferred import ALONE, Readers
 from lightning_sgd.strategies._base.checkpoints.files import (
@@ -33,16 +38,17 @@ from lightning_sgd.strategies._base.checkpoints.files import (
     is_there,
     load_on_all_ranks,
     load_verified,
-    written_beside,
+    remove_leftovers,
 )
 from lightning_sgd.strategies._base.checkpoints.folders import FolderReader, FolderWriter
 from lightning_sgd.strategies._base.checkpoints.foreign_objects import without_objects
-from lightning_sgd.strategies._base.checkpoints.gathering import gathered
+from lightning_sgd.strategies._base.checkpoints.gathering import gather_pieces, gathered
 from lightning_sgd.strategies._base.checkpoints.pieces import COMMON, Piece, make_piece
 from lightning_sgd.strategies._base.checkpoints.placement import placed
 from lightning_sgd.strategies._base.checkpoints.saved_weights import SavedWeights
 from lightning_sgd.strategies._base.method import Method
 from lightning_sgd.strategies._comm.collectives import Collectives
+from lightning_sgd.strategies._comm.objects import tensor_bytes
 
 
 class Rank(NamedTuple):
@@ -114,7 +120,7 @@ class RankCheckpoints:
         part = None
         if "optimizer_states" in checkpoint and self.method.replicas:
             checkpoint, part = self._with_own_part(rank, checkpoint)
-        self.written = SavedWeights({})
+        is_dumped, self.written = bool(self.written.state), SavedWeights({})
         if exchange is None and rank.global_rank:
             return
         step = self.method._num_steps
@@ -131,14 +137,17 @@ class RankCheckpoints:
             writer = FolderWriter(Path(filepath).expanduser(), exchange, step)
             writer.save(partial(_piece, rank, checkpoint, part), manifest, self._started)
             return
-        content: Checkpoint | None = checkpoint
-        if part is not None or layout.is_sharded:
-            piece = _piece(rank, checkpoint, part)
-            content = gathered(piece, exchange, layout, self.method.num_ranks, step)
-        if content is not None and rank.global_rank == 0:
-            is_ours = is_instance(rank.io, TorchCheckpointIO, exact=True)
-            with written_beside(filepath) if is_ours else nullcontext(filepath) as target:
-                rank.io.save_checkpoint(content, target, storage_options=options)
+        piece = _piece(rank, checkpoint, part) if part is not None or layout.is_sharded else None
+        # A dictionary that the user has made may be saved by rank 0 alone.
+        is_together = exchange is not None and exchange.is_valid and (is_dumped or piece)
+        with _spool_for(rank, filepath, piece) as spool:
+            pieces = piece and gather_pieces(piece, exchange, step, spool)
+            with failing_together(exchange if is_together else None, step, filepath):
+                if pieces:
+                    checkpoint = gathered(pieces, layout, self.method.num_ranks, spool)
+                if rank.global_rank == 0:
+                    write_file(rank.io, checkpoint, filepath, options)
+            del pieces, checkpoint  # unmaps the files
 
     def _warn_of_missing_parameters(self, module: LightningModule, checkpoint: Checkpoint) -> None:
         if self._has_warned_of_missing:
@@ -242,6 +251,19 @@ class RankCheckpoints:
         if self._random_states is not None:
             self._random_states.on_first_batch()
             self._random_states = None
+
+
+@contextmanager
+def _spool_for(rank: Rank, path: CheckpointPath, piece: Piece | None) -> Iterator[Spool | None]:
+    """Yield where rank 0 keeps the pieces of a single file; ``None`` for its memory."""
+    if rank.global_rank or not is_streamed(rank.io, path):
+        yield None
+        return
+    remove_leftovers(file := Path(path).expanduser())
+    # Shards take space twice: as they arrive, and joined.
+    size, num_copies = rank.world_size * tensor_bytes(piece), 1 + rank.layout.is_sharded
+    with closing(Spool(file)) as spool:
+        yield spool if spool.is_worthwhile(size, num_copies) else None
 
 
 def _piece(rank: Rank, common: Checkpoint, part: Checkpoint | None) -> Piece:

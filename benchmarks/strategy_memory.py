@@ -1,0 +1,224 @@
+"""Measure the peak memory of rank 0 in training and in saving one file, beside DDP. Requires Linux and glibc.
+
+python benchmarks/strategy_memory.py --output docs/results/strategy_memory.md
+"""
+
+from __future__ import annotations
+
+import argparse
+import ctypes
+import gc
+import logging
+import multiprocessing
+import os
+import sys
+import tempfile
+import time
+import warnings
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from textwrap import fill
+from threading import Event, Thread
+from typing import Any, NamedTuple
+
+os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+import torch
+import torch._dynamo  # optimizers import it, which is not to be measured
+from checkpoint_memory import M_MMAP_THRESHOLD, reset_peak, resident
+from lightning.fabric.plugins.environments.lightning import find_free_network_port
+from lightning.pytorch import Callback, LightningModule, Trainer
+from lightning.pytorch.strategies import DDPStrategy
+from torch.distributed.fsdp import fully_shard
+from torch.utils.data import DataLoader
+
+from lightning_sgd import (
+    ByzantineStrategy,
+    GossipPGAStrategy,
+    LocalSGDStrategy,
+    OverlapLocalSGDStrategy,
+)
+from lightning_sgd._system.terminal import speak_to_any_terminal
+
+DEPTH, PERIOD, NUM_STEPS = 12, 2, 5
+STRATEGIES: dict[str, Callable[[], Any]] = {
+    "DDP": DDPStrategy,
+    "Local SGD": lambda: LocalSGDStrategy(period=PERIOD),
+    "DiLoCo, int4": lambda: LocalSGDStrategy(
+        period=PERIOD, outer_optimizer="nesterov", compression="int4"
+    ),
+    "Overlap": lambda: OverlapLocalSGDStrategy(period=PERIOD),
+    "Gossip-PGA": lambda: GossipPGAStrategy(period=PERIOD),
+    "Byzantine": ByzantineStrategy,
+    "Local SGD, FSDP2": lambda: LocalSGDStrategy(period=PERIOD, ranks_per_replica=2),
+}
+
+
+class Peaks(NamedTuple):
+    """Anonymous memory of rank 0 in copies of the weights, and the time of the slowest save."""
+
+    training: float
+    saving: float
+    seconds: float
+
+
+class MLP(LightningModule):
+    """Square layers, trained with fused AdamW."""
+
+    def __init__(self, width: int, is_sharded: bool) -> None:
+        super().__init__()
+        self.net = torch.nn.Sequential(*(torch.nn.Linear(width, width) for _ in range(DEPTH)))
+        self.is_sharded = is_sharded
+
+    def configure_model(self) -> None:
+        """Shard each layer."""
+        for part in (*self.net, self.net) if self.is_sharded else ():
+            assert self.device_mesh is not None
+            fully_shard(part, mesh=self.device_mesh["data_parallel"])
+
+    def training_step(self, batch: torch.Tensor) -> torch.Tensor:
+        """Return the mean square of the output."""
+        loss: torch.Tensor = self.net(batch).square().mean()
+        return loss
+
+    def validation_step(self, batch: torch.Tensor) -> None:
+        """Run the model."""
+        self.net(batch)
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        """Return AdamW."""
+        return torch.optim.AdamW(self.parameters(), fused=True)
+
+
+class Measure(Callback):
+    """Saves between two rounds, and keeps the peaks of training and of saving apart."""
+
+    def __init__(self, path: Path | None) -> None:
+        self.path, self.training, self.saving, self.seconds = path, 0, 0, 0.0
+
+    def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
+        """Save while there are gradients."""
+        if trainer.global_step == NUM_STEPS:
+            self.save(trainer)
+
+    def on_validation_end(self, trainer: Trainer, *_: Any) -> None:
+        """Save while the mean model is in place, as ``ModelCheckpoint`` does."""
+        if trainer.global_step == NUM_STEPS:
+            self.save(trainer)
+
+    def save(self, trainer: Trainer) -> None:
+        """Save under a thread that polls: the system's peak would count the mapped files too."""
+        self.training = max(self.training, resident("VmHWM") - resident("RssFile"))
+        if self.path is None:
+            return
+        is_done = Event()
+
+        def poll() -> None:
+            while trainer.is_global_zero and not is_done.wait(0.001):
+                self.saving = max(self.saving, resident("RssAnon"))
+
+        (thread := Thread(target=poll)).start()
+        begin = time.perf_counter()
+        trainer.save_checkpoint(self.path)
+        self.seconds = max(self.seconds, time.perf_counter() - begin)
+        is_done.set()
+        thread.join()
+        reset_peak()
+
+
+def run_rank(
+    rank: int, name: str, width: int, validates: bool, path: Path | None, results: Any
+) -> None:
+    """Train, and save if there is a path."""
+    os.environ["LOCAL_RANK"] = str(rank)
+    reset_peak()
+    base, peaks = resident("RssAnon"), Measure(path)
+    trainer = Trainer(
+        accelerator="cpu",
+        devices=int(os.environ["WORLD_SIZE"]),
+        strategy=STRATEGIES[name](),
+        max_steps=NUM_STEPS,
+        val_check_interval=NUM_STEPS,
+        limit_val_batches=int(validates),
+        callbacks=[peaks],
+        barebones=True,
+    )
+    torch.manual_seed(0)
+    data = DataLoader(torch.randn(64, width))  # type: ignore[arg-type,var-annotated]  # a tensor is a data set
+    trainer.fit(MLP(width, is_sharded="FSDP2" in name), data, data)
+    peaks.save(trainer)
+    if rank == 0:
+        copy = 4 * DEPTH * width * (width + 1)
+        training, saving = (peaks.training - base) / copy, (peaks.saving - base) / copy
+        results.put(Peaks(training, saving, peaks.seconds))
+
+
+def measure(
+    name: str, num_ranks: int, *, width: int, validates: bool = True, saves: bool = False
+) -> Peaks:
+    """Run a strategy in new processes."""
+    context = multiprocessing.get_context("fork")
+    results = context.SimpleQueue()
+    os.environ.update(WORLD_SIZE=str(num_ranks), MASTER_PORT=str(find_free_network_port()))
+    with tempfile.TemporaryDirectory() as folder:
+        args = name, width, validates, Path(folder, "saved.ckpt") if saves else None, results
+        ranks = [context.Process(target=run_rank, args=(r, *args)) for r in range(num_ranks)]
+        for process in ranks:
+            process.start()
+        for process in ranks:
+            process.join()
+    if any(process.exitcode for process in ranks):
+        raise RuntimeError(f"{name} failed on {num_ranks} ranks.")
+    peaks: Peaks = results.get()
+    print(name, num_ranks, peaks, file=sys.stderr)
+    return peaks
+
+
+def main() -> None:
+    """Measure, and print the page."""
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
+    parser.add_argument("--width", type=int, default=1024)
+    parser.add_argument("--num-ranks", type=int, default=4)
+    parser.add_argument("--saving-ranks", type=int, nargs="+", default=[2, 8])
+    parser.add_argument("--output", type=Path, help="Markdown file for the results")
+    args = parser.parse_args()
+    logging.disable(logging.WARNING)
+    warnings.simplefilter("ignore")
+    # Freed tensors then return to the system, and cannot hide later allocations.
+    ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 2**16)
+    gc.freeze()  # or every rank's collections would copy the pages of the imported modules
+    run = partial(measure, width=args.width)
+    saves = " | ".join(f"saving, {n} ranks" for n in args.saving_ranks)
+    rows = [
+        f"| strategy | training | above DDP | above DDP, no validation | {saves} | time to save |",
+        "| --- |" + " ---: |" * (4 + len(args.saving_ranks)),
+    ]
+    ddp: list[Peaks] = []
+    for name in STRATEGIES:
+        peaks = [run(name, args.num_ranks, validates=each) for each in (True, False)]
+        peaks += [run(name, n, saves=True) for n in args.saving_ranks]
+        ddp = ddp or peaks
+        above = [peaks[i].training - ddp[i].training for i in (0, 1)]
+        above += [each.saving - each.training for each in peaks[2:]]
+        cells = " | ".join(f"{round(each, 1) + 0.0:+.1f}" for each in above)
+        ratio = peaks[-1].seconds / ddp[-1].seconds
+        rows.append(f"| {name} | {peaks[0].training:.1f} | {cells} | {ratio:.1f}× |")
+    conditions = (
+        f"Peak anonymous memory of rank 0, in copies of the weights: {4e-6 * DEPTH * args.width**2:.0f} MB in {DEPTH} "
+        f"layers, with fused AdamW, on {args.num_ranks} gloo ranks unless noted. Weights, gradients and moments take 4 "
+        "copies, and DDP's buckets 1. Runs end between two rounds. *Saving* is the peak above that of training, polled "
+        "every millisecond, of three single-file checkpoints: between two rounds, in validation and after `fit`. Its "
+        f"time, on {args.saving_ranks[-1]} ranks and {os.cpu_count()} cores, is a multiple of DDP's, whose file holds "
+        f"one replica. FSDP2 shards over 2 ranks. One run each, on CPUs with torch {torch.__version__}."
+    )
+    command = " ".join(["python benchmarks/strategy_memory.py", *sys.argv[1:]])
+    page = "\n".join([f"`{command}`", "", *rows, "", fill(conditions, 120), ""])
+    print(page)
+    if args.output:
+        args.output.write_text(page, encoding="utf-8")
+
+
+if __name__ == "__main__":
+    speak_to_any_terminal()
+    main()
