@@ -176,14 +176,17 @@ def main() -> None:
         for num_ranks in (each for each in args.num_ranks if each > num_shards):
             own = 3 * model / num_shards
             extra = measure(args.width, num_ranks, num_shards, is_folder)
-            cells = " | ".join(f"{each / own:.2f}" for each in extra)
+            # Resident memory would count the mapped files of a save; see strategy_memory.py.
+            shown = [f"{each / own:.2f}" for each in extra]
+            cells = " | ".join(shown if is_folder else ["–", "–", *shown[2:]])
             rows.append(f"| {name} | {num_ranks} | {own / 1e6:.0f} | {cells} |")
             print(rows[-1], file=sys.stderr)
     conditions = (
         "Peak resident memory above that of training, on the rank where it is largest, as a multiple of the rank's "
         f"own state: its weights and Adam's two moments. LocalSGDStrategy, a model of {model / 1e6:.0f} MB in "
         f"{DEPTH} layers, saved between two rounds. Resident memory includes the mapped pages of a single file, "
-        f"which the system can reclaim. One run each, on CPUs with torch {torch.__version__}."
+        f"which the system can reclaim; `benchmarks/strategy_memory.py` measures saving one. One run each, on CPUs "
+        f"with torch {torch.__version__}."
     )
     command = " ".join(["python benchmarks/checkpoint_memory.py", *sys.argv[1:]])
     page = "\n".join([f"`{command}`", "", *rows, "", fill(conditions, 120), ""])

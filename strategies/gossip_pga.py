@@ -65,8 +65,8 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
     :math:`H = \lceil (F_0/F)^{1/4} H_0 \rceil`; the loss is averaged together with the models, so that all ranks agree.
 
     Cost per rank and step: as many messages as the graph has neighbours, each of the bytes of the parameters (32 bits
-    or more, or 16), and every H steps an all-reduce instead; a copy of the parameters in memory, one more for what is
-    sent and one for each neighbour.
+    or more, or 16), and every H steps an all-reduce instead; one copy of the parameters in memory, as DDP has, one for
+    each neighbor, and one more with ``order="overlap"`` or ``bfloat16``. Saving between averages adds two.
 
     Logged every ``log_every_n_steps`` steps, where a step is a batch that ends with an optimizer update:
 

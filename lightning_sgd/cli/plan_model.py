@@ -25,6 +25,9 @@ NUM_BYTES = 4
 """Bytes per parameter (float32)."""
 TRAINING_COPIES = 4
 """Weights, gradients and Adam's two moments."""
+
+_SAVING_COPIES = 2
+"""The mean and the rank's own weights, while an averaging strategy saves between two rounds."""
 LATENCY = 5e-5
 """Seconds per message between hosts of a data centre."""
 INTRA_NODE_BANDWIDTH = 200e9
@@ -103,16 +106,16 @@ class Method(NamedTuple):
 
 METHODS: Mapping[StrategyName, Method] = {
     "ddp": Method("DDP", "", "last bucket + max(0, others − ⅔c)", "Li et al. 2020", 1),
-    "local_sgd": Method("LocalSGDStrategy", "period: {}", "R/H", "Stich 2019", 2),
+    "local_sgd": Method("LocalSGDStrategy", "period: {}", "R/H", "Stich 2019", 1),
     "gossip_pga": Method(
         *("GossipPGAStrategy", "topology: one_peer_exponential, period: {}"),
         *("S + (R − S)/H", "Chen et al. 2021"),
-        copies=3,
+        copies=2,
     ),
     "overlap_local_sgd": Method(
         *("OverlapLocalSGDStrategy", "period: {}, lr_compensation: true"),
         *("max(0, R/H − c)", "Wang et al. 2020"),
-        copies=4,
+        copies=3,
     ),
 }
 FSDP2 = Method("FSDP2", "", "max(0, 1.5R per batch − c)", "", 0)
@@ -196,13 +199,23 @@ class Plan:
             copies += self.choice.strategy == "local_sgd"
             feedback = run.parameters / k * (1 + 1 / run.num_nodes)
         values = run.frozen_parameters + copies * run.parameters
+        if k > 1 and not (self.is_exact or self.is_sharded):
+            values += run.parameters * (1 + 1 / k)  # a round's slice, and the joined slices
         return round(NUM_BYTES * (values / (k if self.is_sharded else 1) + feedback))
 
     @property
+    def _saving_memory(self) -> int:
+        """Further bytes per rank while it saves a checkpoint."""
+        num_shards = self.ranks_per_replica if self.is_sharded else 1
+        copies = 0 if self.is_exact else _SAVING_COPIES
+        return round(NUM_BYTES * copies * self.training.parameters / num_shards)
+
+    @property
     def fits(self) -> bool:
-        """Whether model and state leave room for activations; true if the memory is not known."""
-        limit = self.training.gpu_memory
-        return limit is None or self.memory <= USABLE_MEMORY * limit
+        """Whether model and state leave room for activations, and for saving; true if the memory is not known."""
+        if (limit := self.training.gpu_memory) is None:
+            return True
+        return self.memory <= min(USABLE_MEMORY * limit, limit - self._saving_memory)
 
     @property
     def traffic(self) -> float:

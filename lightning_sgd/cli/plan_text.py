@@ -113,12 +113,13 @@ def describe(plan: Plan, today: Plan) -> str:
     nodes = f" on m = {run.num_nodes} node{'s' * (run.num_nodes > 1)}" * (run.gpus_per_node > 1)
     rate = run.bandwidth if run.num_nodes > 1 else run.intra_node_bandwidth
     size = BYTES_PER_ELEMENT[plan.compression] * run.parameters
+    saving = f" Saving adds {decimal(plan._saving_memory)}." * (not plan.is_exact)
     lines = [
         f"Training time: {_time(plan.seconds)}{before * (plan is not today)} (cost model, {checked}).",
         (
             f"Memory per rank: {decimal(plan.memory)}, with {baseline} {decimal(today.memory)}, for "
             f"{run.parameters:,.0f} trainable and {run.frozen_parameters:,.0f} frozen parameters "
-            "(float32, Adam, without activations)."
+            f"(float32, Adam, without activations).{saving}"
         ),
         f"Traffic per node and step: {decimal(round(plan.traffic))}, with {baseline} {decimal(round(today.traffic))}.",
         (

@@ -73,8 +73,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
     about n^(f + 1) digests per step; settings that need more than a million are rejected.
 
     Cost per rank and step: as many bytes as a ring all-reduce, one pass over the gradients for norms, one for
-    n × n inner products; three copies of the gradient in memory, whatever n is, and one momentum per worker. With
-    ``gathered`` (n − 1)·4d bytes for d parameters, n/2 times as many, n passes, and n copies.
+    n × n inner products; 2 + 1/n copies of the gradient in memory, where DDP has one, and one momentum per worker.
+    With ``gathered`` (n − 1)·4d bytes for d parameters, n/2 times as many, n passes, and n copies.
 
     Logged every ``log_every_n_steps`` steps, where a step is a batch that ends with an optimizer update:
 

@@ -77,8 +77,8 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
     each exchange overlaps with ``period / fragments`` steps.
 
     Cost per rank: 2(n − 1)/n times the bytes of the parameters (32 bits or more) every τ steps, in the background;
-    three copies of the parameters in memory, and one more during evaluation. An outer optimizer needs one copy, its
-    state, and two copies of the weights in flight.
+    three copies of the parameters in memory, two more than DDP; with ``fragments``, a fourth during validation. An
+    outer optimizer needs one copy, its state, and two copies of the weights in flight. Saving adds two.
 
     Logged every ``log_every_n_steps`` steps, where a step is a batch that ends with an optimizer update:
 

@@ -63,8 +63,8 @@ def test_frozen_parameters_take_memory_but_no_time(planned):
     plain = planned(*SLOW, "--samples", "4M")
     adapted = planned(*SLOW, "--samples", "4M", "--frozen-parameters", "1B")
     # A megabyte each: weights, gradients, two moments, the send buffer, the copy during validation.
-    assert plain["memory_bytes_per_rank"] == 6e6
-    assert adapted["memory_bytes_per_rank"] == 6e6 + 4e9
+    assert plain["memory_bytes_per_rank"] == 5e6
+    assert adapted["memory_bytes_per_rank"] == 5e6 + 4e9
     assert adapted["seconds"] == plain["seconds"]
 
 
@@ -141,7 +141,7 @@ def test_the_ranks_of_one_elastic_replica_are_not_taken_for_the_cluster(command,
 def test_a_node_is_a_replica(planned):
     found = planned(*CLUSTER)
     assert found["seconds"] == pytest.approx(40_000 * (0.9 + 0.07 + 6.035 / 61))
-    assert found["memory_bytes_per_rank"] == 24e9
+    assert found["memory_bytes_per_rank"] == 4e9 * (5 + 1 + 1 / 8)  # a round joins slices
     assert found["traffic_bytes_per_node_and_step"] == pytest.approx(6e9 / 61)
     trainer = yaml.safe_load(found["yaml"])["trainer"]
     assert (trainer["num_nodes"], trainer["devices"]) == (4, 8)
@@ -166,7 +166,7 @@ def test_the_most_exact_format_within_the_limit_wins(
     found = planned(*CLUSTER, "--samples", 32 * 4 * longest**2)
     choice = found["strategy"], found["compression"], found["period"]
     assert choice == (strategy, compression, period)
-    assert found["memory_bytes_per_rank"] == 4e9 * (copies + 1 / 8 + 1 / 32)
+    assert found["memory_bytes_per_rank"] == 4e9 * (copies + 2 / 8 + 1 / 32)
 
 
 def test_compression_can_be_forced_or_forbidden(planned):
@@ -179,9 +179,9 @@ def test_compression_can_be_forced_or_forbidden(planned):
 @pytest.mark.parametrize(
     ("words", "strategy", "is_sharded", "memory"),
     [
-        ("--gpu-memory 32GB", "local_sgd", False, 24e9),
-        ("--gpu-memory 31GB", "local_sgd", True, 3e9),
-        ("--gpu-memory 31GB --compression int4", "local_sgd", True, 3.5e9 + 0.5e9 + 0.125e9),
+        ("--gpu-memory 33GB", "local_sgd", False, 24.5e9),
+        ("--gpu-memory 31GB", "local_sgd", True, 2.5e9),
+        ("--gpu-memory 31GB --compression int4", "local_sgd", True, 3e9 + 0.5e9 + 0.125e9),
         ("--gpu-memory 3GB", "fsdp2", True, 0.5e9),
         ("--gpu-memory 31GB --ranks 8", "ddp", False, 20e9),
         ("--gpu-memory 24GB --ranks 8", "fsdp2", True, 2e9),
@@ -191,6 +191,15 @@ def test_what_does_not_fit_is_sharded(planned, words, strategy, is_sharded, memo
     found = planned(*CLUSTER, *words.split())
     assert (found["strategy"], found["fsdp2"]) == (strategy, is_sharded)
     assert (found["memory_bytes_per_rank"], found["fits_in_memory"]) == (memory, True)
+
+
+def test_a_replica_must_have_the_memory_to_save(planned):
+    # Training takes 5 MB of the usable 75%, and saving 7 MB of all.
+    strategies = [
+        planned(*SLOW, "--samples", "4M", "--gpu-memory", size)["strategy"]
+        for size in ("7MB", "6.9MB")
+    ]
+    assert strategies == ["local_sgd", "ddp"]
 
 
 def test_a_model_that_fits_nowhere_warns(command, planned, capsys):
