@@ -41,7 +41,7 @@ def chunks(*tensors: Tensor) -> Iterator[tuple[Tensor, ...]]:
     first = tensors[0]
     limit = CPU_CHUNK if first.is_cpu else CHUNK
     if first.numel() <= limit:
-        return iter([tensors])
+        return iter([tensors] if first.numel() else [])
     num_rows = max(1, limit * len(first) // first.numel())
     return zip(*(tensor.split(num_rows) for tensor in tensors), strict=True)
 

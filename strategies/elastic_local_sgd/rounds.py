@@ -39,8 +39,8 @@ class LastMean(OuterOptimizer):
     def __init__(self, num_fragments: int) -> None:
         super().__init__(partial(torch.optim.SGD, lr=1.0), num_fragments)
 
-    def step(
-        self, tensors: Sequence[Tensor], means: Sequence[Tensor], fragment: int = 0
+    def _step(
+        self, tensors: Sequence[Tensor], means: Sequence[Tensor], fragment: int, *, overwrites: bool
     ) -> list[Tensor]:
         """Copy the mean, which a step of SGD would round."""
         weights = self.fragment(tensors, fragment)

@@ -276,7 +276,7 @@ def test_chunks_cover_every_element_once(monkeypatch, shape):
     monkeypatch.setattr(devices, "CPU_CHUNK", 64)
     counts, values = torch.zeros(shape), torch.rand(shape)
     for count, value in devices.chunks(counts, values):
-        assert count.numel() <= max(64, counts.shape[1:].numel())
+        assert 0 < count.numel() <= max(64, counts.shape[1:].numel())
         count += value
     assert counts.equal(values)
 

@@ -138,7 +138,8 @@ def test_a_wrong_part_is_found_out_and_put_right_and_the_liar_is_named(tmp_path,
     def work(rank):
         ours = exchange()
         mine = replica(row(rank, d), n, num_buckets)
-        columns, _ = mine.scatter(ours, mine.gradients.rows)
+        sent = mine.gradients.rows.clone()  # as the strategy does: the exchange reuses the row
+        columns, _ = mine.scatter(ours, sent)
         shard = columns.mean(dim=0)
         if rank == wrong and liar == "owner":
             shard = shard + 1
@@ -146,7 +147,7 @@ def test_a_wrong_part_is_found_out_and_put_right_and_the_liar_is_named(tmp_path,
         audit = ShardAudit(ours)
         lies = rank == wrong and liar == "auditor"
         recompute = (lambda index, cols: cols.mean(dim=0) + 2) if lies else mean_of
-        audit(1, mine.gradients.rows, result, recompute, 0, num_buckets)
+        audit(1, sent, result, recompute, 0, num_buckets)
         return result[:d], list(audit.num_wrong)
 
     expected = torch.stack([row(rank, d) for rank in range(n)]).mean(dim=0)
