@@ -26,7 +26,11 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import torch
 import torch._dynamo  # optimizers import it, which is not to be measured
-from checkpoint_memory import M_MMAP_THRESHOLD, reset_peak, resident
+from checkpoint_memory import (  # type: ignore[import-not-found]  # beside this script
+    M_MMAP_THRESHOLD,
+    reset_peak,
+    resident,
+)
 from lightning.fabric.plugins.environments.lightning import find_free_network_port
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.strategies import DDPStrategy

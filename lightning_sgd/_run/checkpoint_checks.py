@@ -116,16 +116,18 @@ def _crc(storage: torch.UntypedStorage) -> int:
 
 
 class _Storages(Pickler):
-    """Finds the addresses of the storages in objects of any class, as ``torch.save`` does."""
+    """Finds the storages, and their addresses, in objects of any class, as ``torch.save`` does."""
 
     def __init__(self, root: object) -> None:
         super().__init__(io.BytesIO())
-        self.found: set[int] = set()
+        self.storages: dict[int, torch.UntypedStorage] = {}
         self.dump(root)
+        self.found = {storage.data_ptr() for storage in self.storages.values()}
 
     def persistent_id(self, thing: Any) -> int | None:
         if is_storage := torch.is_storage(thing):
-            self.found.add(getattr(thing, "_untyped_storage", thing).data_ptr())
+            storage = getattr(thing, "_untyped_storage", thing)
+            self.storages[id(storage)] = storage
         return 0 if is_storage or isinstance(thing, FunctionType) else None
 
 

@@ -20,6 +20,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
+from lightning_sgd._run.checkpoint_checks import _Storages
 from lightning_sgd._system.files import Archive
 
 MAX_BROADCAST_BYTES = 2**36
@@ -98,12 +99,15 @@ def from_file(file: Path | io.BytesIO, limit: int, *, mmap: bool = False) -> Any
             _refuse_large_allocations(archive)
             if mmap and archive.is_compressed:
                 raise UnreadableError("it is compressed")
-            on_cpu = _bounded_by(archive)
+            records = Counter(record.file_size for record in archive.infolist())
         if isinstance(file, io.BytesIO):
             file.seek(0)
         with torch.serialization.safe_globals(HARMLESS):
-            thing = torch.load(file, on_cpu, weights_only=True, mmap=mmap)
-        if any(map(_is_larger_than_its_memory, tree_leaves(thing))):
+            thing = torch.load(file, map_location="cpu", weights_only=True, mmap=mmap)
+        # torch maps as many bytes as the pickle claims, whatever the record holds.
+        mapped = _Storages(thing).storages.values() if mmap else ()
+        is_beyond = Counter(x.nbytes() for x in mapped if x.nbytes()) - records
+        if is_beyond or any(map(_is_larger_than_its_memory, tree_leaves(thing))):
             raise UnreadableError("it holds a tensor that is larger than its content")
         return thing
     except UnreadableError:
@@ -113,19 +117,6 @@ def from_file(file: Path | io.BytesIO, limit: int, *, mmap: bool = False) -> Any
     # Damaged bytes raise whatever the parser stumbles over: KeyError, EOFError, RuntimeError, UnicodeDecodeError.
     except Exception as error:
         raise UnreadableError(f"it is damaged ({type(error).__name__})") from None
-
-
-def _bounded_by(archive: Archive) -> Callable[[Any, str], Any]:
-    """Return a ``map_location`` that accepts one storage per record; torch maps as many bytes as the pickle claims."""
-    unused = Counter(record.file_size for record in archive.infolist())
-
-    def keep(storage: Any, _: str) -> Any:
-        unused[size := storage.nbytes()] -= 1
-        if size and unused[size] < 0:
-            raise UnreadableError("it holds a tensor that is larger than its content")
-        return storage
-
-    return keep
 
 
 def _refuse_large_allocations(archive: Archive) -> None:

@@ -15,6 +15,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from support.processes import run_ranks
+from torch.testing._internal.two_tensor import TwoTensor
 
 from lightning_sgd._tensors.distributed import gather_bytes, gather_texts
 from lightning_sgd.strategies import LocalSGDStrategy
@@ -113,6 +114,14 @@ def test_spooled_bytes_are_refused(tmp_path, kind):
     with pytest.raises(UnreadableError):
         Spool(tmp_path / "a.ckpt").read([MAPPED[kind](tmp_path / "ran").numpy().data], LIMIT)
     assert not list(tmp_path.iterdir())
+
+
+def test_a_spooled_part_may_hold_an_allowed_wrapper_subclass(tmp_path):
+    # As the states of 8-bit optimizers are.
+    content = to_bytes({"state": TwoTensor(torch.ones(3), torch.zeros(3)), "none": torch.ones(0)})
+    with torch.serialization.safe_globals([TwoTensor]):
+        found = Spool(tmp_path / "a.ckpt").read([content.numpy().data], LIMIT)
+    assert (found["state"].a.tolist(), found["state"].b.tolist()) == ([1, 1, 1], [0, 0, 0])
 
 
 @pytest.mark.parametrize("totals", [[-1], [LIMIT * 8 + 1], [5, 4], [_frames.FRAME_BYTES + 1]])
