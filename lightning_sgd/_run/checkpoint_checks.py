@@ -126,7 +126,7 @@ class _Storages(Pickler):
 
     def persistent_id(self, thing: Any) -> int | None:
         if is_storage := torch.is_storage(thing):
-            storage = getattr(thing, "_untyped_storage", thing)
+            storage: Any = getattr(thing, "_untyped_storage", thing)
             self.storages[id(storage)] = storage
         return 0 if is_storage or isinstance(thing, FunctionType) else None
 
