@@ -12,14 +12,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_sgd.strategies._comm.objects import UnreadableError, write_to
+from lightning_sgd.strategies._comm.objects import UnreadableError, tensor_bytes, write_to
 
 FRAME_BYTES = 2**22
 
 
 def send_frames(thing: Any, send: Callable[[Tensor], object], limit: int) -> None:
     """Send a container; of one above the limit, only its beginning and its size."""
-    frame = torch.empty(FRAME_BYTES, dtype=torch.uint8, device="cpu")
+    size = min(FRAME_BYTES, tensor_bytes(thing) + 2**16)
+    frame = torch.empty(size, dtype=torch.uint8, device="cpu")
     view, num_filled, total = frame.numpy().data, 0, 0
 
     def flush() -> None:
@@ -32,10 +33,10 @@ def send_frames(thing: Any, send: Callable[[Tensor], object], limit: int) -> Non
 
     def write(content: memoryview) -> None:
         nonlocal num_filled
-        while length := min(len(content), FRAME_BYTES - num_filled):
+        while length := min(len(content), size - num_filled):
             view[num_filled : num_filled + length], content = content[:length], content[length:]
             num_filled += length
-            if num_filled == FRAME_BYTES:
+            if num_filled == size:
                 flush()
 
     write_to(write, thing)
@@ -49,7 +50,7 @@ def receive_frames(receive: Callable[[Tensor], object], limit: int) -> Iterator[
     Raises:
         UnreadableError: If the sender announces more than the limit.
     """
-    frame = torch.empty(FRAME_BYTES, dtype=torch.uint8, device="cpu")
+    frame = torch.empty(0, dtype=torch.uint8, device="cpu")
     total, num_received = torch.tensor([0]), 0
     while True:
         receive(total)
@@ -59,6 +60,8 @@ def receive_frames(receive: Callable[[Tensor], object], limit: int) -> Iterator[
             return
         if not 0 < length <= FRAME_BYTES:
             raise UnreadableError(f"it has a frame of {length} bytes")
+        if length > len(frame):
+            frame = frame.new_empty(length)
         receive(frame[:length])
         num_received += length
         yield frame[:length].numpy().data
