@@ -43,6 +43,7 @@ from lightning_sgd import (
     LocalSGDStrategy,
     OverlapLocalSGDStrategy,
 )
+from lightning_sgd._system.processes import START_METHOD
 from lightning_sgd._system.terminal import speak_to_any_terminal
 
 DEPTH, PERIOD, NUM_STEPS = 12, 2, 5
@@ -162,7 +163,7 @@ def measure(
     name: str, num_ranks: int, *, width: int, validates: bool = True, saves: bool = False
 ) -> Peaks:
     """Run a strategy in new processes."""
-    context = multiprocessing.get_context("fork")
+    context: Any = multiprocessing.get_context(START_METHOD)
     results = context.SimpleQueue()
     os.environ.update(WORLD_SIZE=str(num_ranks), MASTER_PORT=str(find_free_network_port()))
     with tempfile.TemporaryDirectory() as folder:

@@ -28,7 +28,7 @@ def uses_locale(call):
         values = [*call.args, *(keyword.value for keyword in call.keywords)]
         constants = {value.value for value in values if isinstance(value, ast.Constant)}
         is_binary = name == "open" and owner in OPEN_BINARY
-        is_text = not (is_binary or constants & {"rb", "wb", "ab", "xb", "r+b"})
+        is_text = not (is_binary or constants & {"rb", "wb", "ab", "xb", "r+b", "x+b"})
     elif owner == "subprocess":
         is_text = bool(keywords & {"text", "universal_newlines", "errors"})
     else:
