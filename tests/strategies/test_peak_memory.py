@@ -93,6 +93,7 @@ def fit_wide(folder, strategy, module=Wide, **settings):
 def test_training_holds_only_the_state_of_the_method(tmp_path):
     def peak(strategy, num_val_batches=1):
         gc.collect()
+        ctypes.CDLL(None).malloc_trim(0)  # or free pages of the heap would hide allocations
         Path("/proc/self/clear_refs").write_text("5", encoding="utf-8")
         before = copies("RssAnon")
         fit_wide(tmp_path, strategy, limit_val_batches=num_val_batches)
