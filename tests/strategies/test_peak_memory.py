@@ -1,6 +1,5 @@
 """Strategies hold only the state of their method, and saving a file holds no state of other ranks."""
 
-import ctypes
 import errno
 import gc
 import mmap
@@ -14,13 +13,12 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from lightning.pytorch import Callback, LightningModule
+from lightning.pytorch import Callback
 from lightning.pytorch.strategies import DDPStrategy
+from support.peak_memory import COPY, ShardedWide, Wide, copies, fit_wide, peaks
 from support.replica_checkpoints import ShardedTied, Tied, loader, make_trainer
 from support.replica_training import flat, on_ranks
-from torch.distributed.fsdp import fully_shard
 from torch.utils._pytree import tree_leaves
-from torch.utils.data import DataLoader
 
 from lightning_sgd import (
     ByzantineStrategy,
@@ -37,8 +35,6 @@ from lightning_sgd.strategies._comm import _frames
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 on_linux = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="reads /proc, sets limits")
 
-DEPTH, WIDTH = 24, 362
-COPY = 4 * DEPTH * WIDTH * (WIDTH + 1)
 LOCAL = partial(LocalSGDStrategy, period=2)
 DILOCO = partial(LOCAL, outer_optimizer="nesterov", compression="int4")
 SHARDED = partial(LOCAL, ranks_per_replica=2)
@@ -51,61 +47,13 @@ ABOVE_DDP = {
 }
 
 
-class Wide(LightningModule):
-    def __init__(self):
-        super().__init__()
-        self.net = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH) for _ in range(DEPTH)))
-
-    def training_step(self, batch):
-        return self.net(batch).square().mean()
-
-    def validation_step(self, batch):
-        self.net(batch)
-
-    def configure_optimizers(self):
-        return torch.optim.AdamW(self.parameters(), fused=True)
-
-
-class ShardedWide(Wide):
-    def configure_model(self):
-        for part in (*self.net, self.net):
-            fully_shard(part, mesh=self.device_mesh["data_parallel"])
-
-
-def copies(name):
-    lines = Path("/proc/self/status").read_text(encoding="utf-8").splitlines()
-    return 1024 * next(int(line.split()[1]) for line in lines if line.startswith(name)) / COPY
-
-
-def fit_wide(folder, strategy, module=Wide, **settings):
-    """Train until between two rounds; chunks and frames are as small beside this model as beside a large one."""
-    ctypes.CDLL(None).mallopt(-3, 2**16)  # M_MMAP_THRESHOLD: freed tensors return to the system
-    devices.CPU_CHUNK, _frames.FRAME_BYTES = 2**15, 2**18
-    torch.manual_seed(0)
-    run = make_trainer(folder, 4, strategy, max_steps=5, val_check_interval=3, **settings)
-    data = DataLoader(torch.randn(32, WIDTH))
-    run.fit(module(), data, data)
-    return run
-
-
 @on_linux
 @pytest.mark.ranks
 def test_training_holds_only_the_state_of_the_method(tmp_path):
-    def peak(strategy, num_val_batches=1):
-        gc.collect()
-        ctypes.CDLL(None).malloc_trim(0)  # or free pages of the heap would hide allocations
-        Path("/proc/self/clear_refs").write_text("5", encoding="utf-8")
-        before = copies("RssAnon")
-        fit_wide(tmp_path, strategy, limit_val_batches=num_val_batches)
-        return copies("VmHWM") - copies("RssFile") - before
-
-    def work(rank):
-        gc.freeze()
-        peak(DILOCO)  # imports and caches
-        found = {name: peak(strategy) for name, (strategy, _) in ABOVE_DDP.items()}
-        return found | {"unvalidated": peak(LOCAL, 0), "ddp": peak(DDPStrategy)}
-
-    found = on_ranks(tmp_path, 4, work)[0]
+    runs = {name: (strategy, 1) for name, (strategy, _) in ABOVE_DDP.items()}
+    runs |= {"unvalidated": (LOCAL, 0), "ddp": (DDPStrategy, 1)}
+    # A forked or reused rank has the free heap of earlier tests, which would hide its allocations.
+    found = on_ranks(tmp_path, 4, partial(peaks, tmp_path, DILOCO, runs), start_method="spawn")[0]
     assert 5 <= found["ddp"] < 5.5  # weights, gradients, two moments and buckets
     assert found["unvalidated"] <= found["ddp"] + ABOVE_DDP["local"][1]
     for name, (_, limit) in ABOVE_DDP.items():

@@ -106,10 +106,10 @@ def fit(folder, rank, num_ranks, strategy, module=Whole, *, resume=None, callbac
     }
 
 
-def on_ranks(folder, num_ranks, function):
+def on_ranks(folder, num_ranks, function, **settings):
     """Return what ``function(rank)`` returns on each rank."""
     folder.mkdir(parents=True, exist_ok=True)
-    outcomes = run_as_torchrun(function, num_ranks, folder)
+    outcomes = run_as_torchrun(function, num_ranks, folder, **settings)
     ends = [(each.error, each.exit_code) for each in outcomes]
     assert ends == [("", 0)] * num_ranks, ends
     return [each.result for each in outcomes]
