@@ -14,6 +14,7 @@ from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
+from lightning_sgd._run._message import detail
 from lightning_sgd._run.protocols import ReportsAggregation, StepReport
 from lightning_sgd._tensors._rendezvous import meet
 from lightning_sgd._tensors.distributed import gather_texts
@@ -199,7 +200,8 @@ class ByzantineMonitor(Monitor):
             alarm = (
                 f", naming those rejected in {_percent(self.alarm_share)} of {self.horizon} steps"
             )
-        return f"weight, distance and rejections of each {self._unit.replace('_', '-')}{alarm}"
+        unit = self._unit.replace("_", "-")
+        return f"weight, distance and rejections of each {unit}" + detail(alarm)
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return which workers were rejected, and how often."""
@@ -207,20 +209,19 @@ class ByzantineMonitor(Monitor):
         if not shares:
             return "no step showed whether a worker was rejected."
         if named := tally.outliers():
-            said = [
-                f"{self._name(w)} was rejected in {_percent(shares[w])} of steps" for w in named
-            ]
-            return f"{', '.join(said)} ({tally.num_steps} steps measured). {ADVICE}"
+            said = {self._name(w): f"rejected in {_percent(shares[w])} of steps" for w in named}
+            return _listed(said) + f" ({tally.num_steps} steps measured). {ADVICE}"
         if far := tally.far_away():
-            said = [
-                f"{self._name(w)} was farther from the aggregate than {_percent(far[w])} of the others"
+            said = {
+                self._name(w): f"farther from the aggregate than {_percent(far[w])} of the others"
                 for w in far
-            ]
-            return f"{', '.join(said)} (mean of {tally.num_measured} measurements). {ADVICE}"
+            }
+            basis = detail(f" (mean of {tally.num_measured} measurements)")
+            return _listed(said) + basis + f". {ADVICE}"
         found = f"in {tally.num_steps} steps no worker was rejected in more than {_percent(max(shares))}."
         if tally.num_steps < ENOUGH_STEPS:
             found = "no worker stands out."
-        return f"{found}{self.too_few(trainer, tally.num_steps, ENOUGH_STEPS)}"
+        return found + self.too_few(trainer, tally.num_steps, ENOUGH_STEPS)
 
     def _name(self, worker: int) -> str:
         if self._unit == "micro_batch":
@@ -265,6 +266,14 @@ def _per_unit(report: StepReport | None, num_units: int) -> float:
 
 def _of_units(values: Tensor | None, num_units: int) -> list[float]:
     return [math.nan] * num_units if values is None else by_rank(values.tolist(), num_units)
+
+
+def _listed(findings: dict[str, str]) -> str:
+    """Join the findings by worker; the terminal shows the first, and only names the next few."""
+    first, *others = (f"{name} was {text}" for name, text in findings.items())
+    names = [*list(findings)[1:4], *[f"{len(findings) - 4} more"] * (len(findings) > 4)]
+    rest = detail(f", {', '.join(others)}", f", and also {', '.join(names)}")
+    return first + rest if others else first
 
 
 def _percent(share: float) -> str:

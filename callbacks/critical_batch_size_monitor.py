@@ -13,6 +13,7 @@ from torch.optim import SGD, Adam, AdamW
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
+from lightning_sgd._run._message import action, detail
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._tensors.batches import has_plain_batches, loader_batch_size
 from lightning_sgd._tensors.distributed import reduce_max
@@ -216,7 +217,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
 
     def describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return how many gradients are collected."""
-        return f"noise scale from {super().describe_sample(trainer, pl_module)}"
+        return "noise scale from " + super().describe_sample(trainer, pl_module)
 
     def describe_findings(self) -> str:
         """Return the noise scale, and the batch size that follows from it."""
@@ -229,8 +230,8 @@ class CriticalBatchSizeMonitor(StepMonitor):
             return f"{found}."
         advice = recommend_batch_size(scale, self.batch_of_step, self._rule)
         if self.batch_of_step is not None and _advised(scale, self.batch_of_step) is None:
-            advice += f" For a narrower interval, {self.more_gradients()}."
-        return f"{found}{advice}"
+            advice += action(f" For a narrower interval, {self.more_gradients()}.")
+        return found + advice
 
     def plot(self) -> Figure:
         """Draw the noise scale over time, and the cost of a batch size in steps and in samples.
@@ -370,12 +371,13 @@ def describe_noise_scale(scale: NoiseScale, times: Sequence[int]) -> str:
     when = f"at step {times[-1]}" if len(times) == 1 else f"over steps {times[0]} to {times[-1]}"
     if math.isinf(scale.high):
         bound = (
-            f"at least {scale.low:.3g}"
+            f"at least {scale.low:.3g} samples"
             if scale.low > 0
             else "with an unbounded confidence interval"
         )
         return f"noise scale {when}, {bound}"
-    return f"noise scale {scale.value:.3g} samples (between {scale.low:.3g} and {scale.high:.3g}) {when}"
+    interval = f"between {scale.low:.3g} and {scale.high:.3g}"
+    return f"noise scale {scale.value:.3g} samples ({interval})" + detail(f" {when}")
 
 
 def recommend_batch_size(scale: NoiseScale, batch_size: int | None, rule: _Rule = None) -> str:
@@ -396,16 +398,17 @@ def recommend_batch_size(scale: NoiseScale, batch_size: int | None, rule: _Rule 
         return ". That is too uncertain to recommend a batch size."
     other, critical = advised
     if other == batch_size:
-        return f". {_MEANING} Keep the batch size of {batch_size}."
+        return "." + detail(f" {_MEANING}") + action(f" Keep the batch size of {batch_size}.")
     steps = steps_ratio(critical, batch_size, other)
     lr = {
         "SGD": f", at {'up to ' * (other > batch_size)}{1 / steps:.2g} times the learning rate",
-        "Adam": f", at {math.sqrt(other / batch_size):.2g} times the learning rate (square-root rule for Adam)",
+        "Adam": f", at {math.sqrt(other / batch_size):.2g} times the learning rate",
         None: "",
     }[rule]
     side = "above" if other > batch_size else "far below"
-    price = f"Batch size {other} would take about {steps:.2g} times the steps{lr}."
-    return f", {side} the batch size of {batch_size}. {_MEANING} {price}"
+    price = action(f" Batch size {other} would take about {steps:.2g} times the steps{lr}")
+    price += detail(" (square-root rule for Adam)" * (rule == "Adam")) + "."
+    return f", {side} the batch size of {batch_size}." + detail(f" {_MEANING}") + price
 
 
 def _advised(scale: NoiseScale, batch_size: int) -> tuple[int, float] | None:

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
+from lightning_sgd._run._message import action, detail
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector, GradientSource
 from lightning_sgd.callbacks._monitoring.gradient_monitor import GradientMonitor
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
@@ -222,15 +223,18 @@ class GaussianityMonitor(GradientMonitor):
         tests = self.settings.num_directions
         num = min(tests, self.collector.coordinates(pl_module).num_coordinates)
         collected = super().describe_sample(trainer, pl_module)
-        return f"{collected}, {tests} random directions and {num} coordinates tested"
+        tested = detail(f", {tests} random directions and {num} coordinates tested")
+        return detail("", "tests ") + collected + tested
 
     def describe_findings(self) -> str:
         """Return the verdict with its reason, and since when it holds."""
         found = self.history.describe(self.settings)
         if self.history.verdicts[-1] == "not Gaussian":
-            return f"{found} TailIndexMonitor shows whether it is heavy-tailed."
+            return found + action(" TailIndexMonitor shows whether it is heavy-tailed.")
         if self.size < self.schedule.sizes.full:
-            return f"{found} The test used {self.size} gradients; for more power, {self.more_gradients()}."
+            advice = f"more power, {self.more_gradients()}."
+            full = f" The test used {self.size} gradients; for {advice}"
+            return found + action(full, f" For {advice}")
         return found
 
     def plot(self) -> Figure:
@@ -291,9 +295,10 @@ class GaussianityHistory(TimeSeries):
 
     def describe(self, settings: GaussianitySettings) -> str:
         """Return the last verdict with its reason, and when noise was not Gaussian."""
-        begin = f"{VERDICTS[self.verdicts[-1]]} (step {self.times[-1]}, batch size {self.tested['batch_size']})"
+        when = f" (step {self.times[-1]}, batch size {self.tested['batch_size']})"
+        begin = VERDICTS[self.verdicts[-1]] + detail(when)
         if math.isnan(self.values["rejected"][-1]):
-            return f"{begin}.{self._past()}"
+            return begin + "." + detail(self._past())
         random = self._share("random", "random directions", "")
         single = self._share("coordinate", "coordinates", "coordinate_")
         sparse = ""
@@ -303,7 +308,14 @@ class GaussianityHistory(TimeSeries):
                 "which alone fails the test by coordinate."
             )
         rejected = f"normality is rejected at the {settings.level:.2g} level"
-        return f"{begin}: {rejected} for {random} and {single}.{sparse}{self._past()}"
+        cause = (
+            " (sparse gradients)"
+            if sparse and self.verdicts[-1] == "Gaussian on random directions only"
+            else ""
+        )
+        return begin + detail(
+            f": {rejected} for {random} and {single}.{sparse}{self._past()}", f"{cause}."
+        )
 
     def _share(self, family: str, what: str, prefix: str) -> str:
         names = (f"{prefix}{name}" for name in ("rejected", "limit", "p_value"))

@@ -14,6 +14,7 @@ from torch.nn.parameter import is_lazy
 from lightning_sgd._inputs._errors import foreign_code
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, warn_outside_intended_use
+from lightning_sgd._run._message import detail
 from lightning_sgd._run.protocols import GivesVotes, refuse_cut_gradients
 from lightning_sgd._tensors.distributed import reduce_mean
 from lightning_sgd._tensors.shards import full_tensor, refuse_flattened_model
@@ -190,7 +191,9 @@ class GradientErrorMonitor(Monitor):
         params = [param for param in pl_module.parameters() if param.requires_grad]
         what = f"error of {self._name} on the gradients of"
         if any(map(is_lazy, params)):
-            return f"{what} {len(params)} tensors, some without a shape before the first batch"
+            return f"{what} {len(params)} tensors" + detail(
+                ", some without a shape before the first batch"
+            )
         return f"{what} {sum(param.numel() for param in params)} parameters"
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
@@ -201,19 +204,19 @@ class GradientErrorMonitor(Monitor):
         )
         few = "" if len(self.grad_sq) == self.window else self.too_few(trainer, len(self.grad_sq))
         if model is None:
-            return f"no gradient was measured.{overflows or few}"
+            return "no gradient was measured." + (overflows or few)
         kinds = zip(("a relative", "an absolute"), model, strict=True)
         errors = [f"{kind} error of {error:.4g}" for kind, error in kinds if error]
         num = len(self.grad_sq)
         gradients = f"last {num} gradients" if num > 1 else "only gradient"
         found = (
-            f"{self._name} leaves {' and '.join(errors) or 'no error'} on the {gradients} measured, "
-            f"cosine {self.last_cosine:.6f} on the last one.{few}{overflows}"
+            f"{self._name} leaves {' and '.join(errors) or 'no error'} on the {gradients} measured"
         )
+        found += detail(f", cosine {self.last_cosine:.6f} on the last one") + "." + few + overflows
         if self.problem is None or few:
             return found
         floor = biased_sgd_floor(self.problem, *model)
-        return f"{found} Plain SGD is guaranteed to come within a squared distance of {floor:.4g}."
+        return found + f" Plain SGD is guaranteed to come within a squared distance of {floor:.4g}."
 
     def state_dict(self) -> dict[str, Any]:
         """Return the last measurements, and the state of the schedule."""

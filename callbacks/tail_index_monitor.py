@@ -13,6 +13,7 @@ from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
+from lightning_sgd._run._message import action, detail
 from lightning_sgd._tensors.distributed import gather_texts
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
@@ -204,14 +205,19 @@ class TailIndexMonitor(StepMonitor):
         last = self.history.latest()
         alpha, error, zeros = last["coordinate"], last["coordinate_error"], last["zero_fraction"]
         finding, tails = self._interpret(alpha, error)
-        advice = ADVICE[tails] if tails else f"For more gradients, {self.more_gradients()}."
+        advice: str = action(
+            f" {ADVICE[tails]}" if tails else f" For more gradients, {self.more_gradients()}."
+        )
         sparse = ""
         if zeros >= MANY_ZEROS:
             sparse = f" Gradients are sparse ({zeros:.0%} zeros), which biases `tail_index/pooled*` but not this index."
         index = describe_index(alpha, error)
         if clipping := self._describe_clipping(is_heavy=tails == "heavy"):
-            advice = f"{advice} {clipping}" if tails is None else clipping
-        return f"{finding}: {index} at step {self.times[-1]} (Gaussian: 2, Cauchy: 1).{sparse} {advice}"
+            has_spikes = any(norms.spikes for norms in self.gradient_norms.values())
+            more = detail(advice) if has_spikes else advice
+            advice = more + clipping if tails is None else clipping
+        when = detail(f" at step {self.times[-1]}")
+        return f"{finding}: {index}" + when + " (Gaussian: 2, Cauchy: 1)." + detail(sparse) + advice
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return what was found, given how the run clips."""
@@ -224,25 +230,26 @@ class TailIndexMonitor(StepMonitor):
 
     def _describe_clipping(self, is_heavy: bool) -> str:
         """Return the spikes of each optimizer, and the threshold against them or against heavy tails."""
-        sentences = []
+        said = ""
         for index, norms in sorted(self.gradient_norms.items()):
             value = norms.clip_value
             if value is None or not (norms.spikes or is_heavy):
                 continue
             of = f" of optimizer {index}" if len(self.gradient_norms) > 1 else ""
-            sentences.append(f"The gradient norm{of} {describe_spikes(norms)}.")
+            count = "once" if norms.num_spikes == 1 else f"{norms.num_spikes} times"
+            spikes = f" The gradient norm{of} spiked {count}." if norms.spikes else ""
+            said += detail(f" The gradient norm{of} {describe_spikes(norms)}.", spikes)
             if self._clipped_at and self._clipped_at <= value:
-                sentences.append(f"Keep `gradient_clip_val={self._clipped_at:g}`.")
+                said += action(f" Keep `gradient_clip_val={self._clipped_at:g}`.")
             elif self._can_clip:
                 verb = "Set" if norms.spikes else "If the loss spikes, set"
                 where = "" if self._is_automatic else " in `self.clip_gradients`"
                 spared = f"{SPARED:.0%} of the {'other ' if norms.spikes else ''}steps"
-                sentences.append(
-                    f"{verb} `gradient_clip_val={value:g}`{where}, which leaves {spared} unclipped."
-                )
-        if sentences and (recorder := self.recorder) and recorder.num_recorded < recorder.num_steps:
-            sentences.append("Some steps were not read; `max_overhead=None` reads all.")
-        return " ".join(sentences)
+                clip = f" {verb} `gradient_clip_val={value:g}`{where}"
+                said += action(f"{clip}, which leaves {spared} unclipped.", f"{clip}.")
+        if said and (recorder := self.recorder) and recorder.num_recorded < recorder.num_steps:
+            said += detail(" Some steps were not read; `max_overhead=None` reads all.")
+        return said
 
     def _interpret(
         self, alpha: float, error: float

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd._run._message import detail
 from lightning_sgd._tensors.distributed import reduce_sum
 from lightning_sgd._tensors.shards import free_gathered_weights, full_tensor, refuse_flattened_model
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
@@ -198,8 +199,8 @@ class TeacherAlignmentMonitor(Monitor):
         return (
             f"the largest angle to {self._source} went from {angles[0]:.3g} to {angles[-1]:.3g} rad at step "
             f"{self.summary.times[-1]}; {100 * covered:.0f}% of its {len(self._reference)} neurons are matched "
-            f"within {self.angle_threshold:g} rad.{self.too_few(trainer, len(angles))}"
-        )
+            f"within {self.angle_threshold:g} rad."
+        ) + detail(self.too_few(trainer, len(angles)))
 
     def publish(self, trainer: Trainer) -> str:
         """Publish the figure of the angles."""

@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import Words, expect, expect_one_of, expect_whole
+from lightning_sgd._run._message import action, detail
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors._rendezvous import collective
 from lightning_sgd._tensors.batches import ModelCall, find_continuous_inputs, value_at
@@ -257,31 +258,32 @@ class TitrationMonitor(Monitor):
         """Return what gets how much noise."""
         what = "validation samples" if self.probes == "validation" else "noise images"
         low, high = min(self.settings.sigmas), max(self.settings.sigmas)
-        return (
-            f"predictions for {self.num_probes} {what} at most, with {self.settings.repeats} draws of noise at each of "
+        return f"predictions for {self.num_probes} {what} at most" + detail(
+            f", with {self.settings.repeats} draws of noise at each of "
             f"{len(self.settings.sigmas)} levels from {low:g} to {high:g} standard deviations"
         )
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Describe the top class under strong noise, and the model's sensitivity to noise."""
         if self.curve is None:
-            return f"no response to noise was measured.{self.too_few(trainer, 0)}"
+            return "no response to noise was measured." + self.too_few(trainer, 0)
         curve, few = self.curve, self.too_few(trainer, len(self.history.times))
         begin = f"at step {self.history.times[-1]}"
         sensitive = f"Noise sensitivity: mean score {curve.area:.3f}, the fraction of confidently changed predictions."
         if math.isnan(curve.area):
-            return f"{begin} the predictions of the model were not finite.{few}"
+            return f"{begin} the predictions of the model were not finite." + detail(few)
         if math.isnan(curve.low):
             return (
                 f"{begin}, {curve.num_confident} predictions under strong noise are confident, too few to name a "
-                f"class. {sensitive}{few}"
-            )
-        return (
-            f"{begin} under strong noise {curve.concentration:.0%} of the confident predictions are class "
-            f"{curve.top_class} (95 % interval {curve.low:.0%} to {curve.high:.0%}), {curve.lift:.2f} times its "
-            f"frequency among all predictions. {sensitive} Clean models also favor a class: to screen for a backdoor, "
-            f"run `lightning-sgd scan`.{few}"
+                f"class. {sensitive}"
+            ) + detail(few)
+        found = f"under strong noise {curve.concentration:.0%} of the confident predictions are class {curve.top_class}"
+        interval = f" (95 % interval {curve.low:.0%} to {curve.high:.0%})"
+        lift = f", {curve.lift:.2f} times its frequency among all predictions. {sensitive}"
+        advice = (
+            " Clean models also favor a class: to screen for a backdoor, run `lightning-sgd scan`."
         )
+        return detail(f"{begin} ") + found + interval + detail(lift, ".") + action(advice) + few
 
     def publish(self, trainer: Trainer) -> str:
         """Publish the figure, if there is something to draw."""

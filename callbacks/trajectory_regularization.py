@@ -17,6 +17,7 @@ from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, is_finite_at_least
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
+from lightning_sgd._run._message import detail
 from lightning_sgd._run.log import announce
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import refuse_cut_gradients
@@ -228,9 +229,11 @@ class TrajectoryRegularization(TrainerCallback):
         if not any(map(is_lazy, params)):
             memory = f"{sum(p.numel() * p.element_size() for p in params) / 2**20:.1f} MiB"
         decay = "falling as 1/(k + 1)" if self.inner_lr_decay == "harmonic" else "constant"
+        how = f" with a learning rate {decay} and a pull of strength {', '.join(strengths)}"
         return (
-            f"stages of {self.inner_steps} optimizer steps with a learning rate {decay} and a pull of strength "
-            f"{', '.join(strengths)}; {memory} for the anchors."
+            f"stages of {self.inner_steps} optimizer steps"
+            + detail(how)
+            + f"; {memory} for the anchors."
         )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import importlib.util
 import json
+import logging
 import os
 import signal
 from contextlib import contextmanager, nullcontext, suppress
@@ -223,6 +224,12 @@ def _unwrap_loaders():
                     setattr(cls, name, vars(cls)[name].__wrapped__)
                 if f"__old{name}" in vars(cls):
                     delattr(cls, f"__old{name}")
+
+
+@pytest.fixture
+def verbose(caplog):
+    """Plug-ins print their full messages, as they are stored in ``findings.json``."""
+    caplog.set_level(logging.DEBUG, "lightning_sgd")
 
 
 @pytest.fixture(scope="session")

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, TypeAlias
 from lightning.pytorch import Trainer
 from lightning.pytorch.loggers import Logger
 
+from lightning_sgd._run._message import action, detail, path
 from lightning_sgd._run.log import is_remote, log_folder, record_figure, reporting, save_file
 from lightning_sgd.callbacks._monitoring.layer_names import shorten_names
 
@@ -62,11 +63,11 @@ def publish_if_possible(
     if not trainer.is_global_zero:
         return ""
     if find_spec("matplotlib") is None:
-        return f" No {word}: pip install 'lightning-sgd[report]'."
-    said = f" No {word}: see the warning."
+        return action(f" No {word}: pip install 'lightning-sgd[report]'.")
+    said: str = detail(f" No {word}: see the warning.")
     with reporting(trainer, f"The {word} {key} was not drawn"):
-        path = publish(draw(), folder, trainer, stem, key)
-        said = f" {word.capitalize()}: {path}" if path else said
+        file = publish(draw(), folder, trainer, stem, key)
+        said = path(word.capitalize(), file) if file else said
     return said  # noqa: RET504  # the block before may end early
 
 

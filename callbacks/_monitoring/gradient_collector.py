@@ -19,6 +19,7 @@ from torch.nn.parameter import is_lazy
 
 from lightning_sgd._inputs.validation import expect, expect_one_of, warn_no_effect
 from lightning_sgd._lightning.namespaces import is_instance
+from lightning_sgd._run._message import detail
 from lightning_sgd._tensors.batches import batch_size_of, has_plain_batches, loader_batch_size
 from lightning_sgd._tensors.devices import seed_torch
 from lightning_sgd._tensors.shards import is_sharded
@@ -142,7 +143,9 @@ class GradientCollector:
             "microbatches": f"gradients of the {trainer.accumulate_grad_batches} micro-batches of a step{of_ranks}",
             "ranks": f"the gradients of a step on {ranks} ranks",
         }
-        return f"{what[self.source]}, {num} {'sketch dimensions' if self.sketch else 'coordinates'}"
+        size = f"{num} {'sketch dimensions' if self.sketch else 'coordinates'}"
+        printed = f"{kind} batches" if self.source == "extra" else what[self.source]
+        return detail(f"{what[self.source]}, {size}", printed)
 
     def peak_bytes(self, trainer: Trainer, pl_module: LightningModule, num_copies: int) -> int:
         """Estimate the memory per rank besides activations, if the analysis takes ``num_copies`` of the sample."""

@@ -11,6 +11,7 @@ from lightning.pytorch.strategies import DeepSpeedStrategy
 
 from lightning_sgd._lightning.loops import is_accumulating
 from lightning_sgd._lightning.namespaces import is_instance
+from lightning_sgd._run._message import action, detail
 from lightning_sgd._tensors.shards import full_tensor, refuse_sharded_model
 from lightning_sgd.callbacks._monitoring.extra_batches import can_draw
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
@@ -139,7 +140,7 @@ class GradientMonitor(Monitor):
         """Return how many gradients are collected, and why the first ones gave no result."""
         sample, trouble = self.describe_sample(trainer, pl_module), self.collector.trouble
         lost = ", of which nothing could be measured at step {}, because {}"
-        return sample + lost.format(*trouble) if trouble else sample
+        return sample + detail(lost.format(*trouble)) if trouble else sample
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return what was found, and what was not."""
@@ -150,16 +151,20 @@ class GradientMonitor(Monitor):
             # Advice from earlier measurements still holds after a float16 overflow, but not after divergence.
             trained = (p for p in pl_module.parameters() if p.requires_grad)
             if not all(full_tensor(p.isfinite().all()) for p in trained):
-                return f"training diverged.{lost} Try a lower learning rate."
+                return "training diverged." + detail(lost) + " Try a lower learning rate."
         few = lost or self.too_few(trainer, len(self.history.times))
         if few and not lost and self._keeps_batches(trainer):  # a shorter interval would not help
-            few = f" A measurement takes {self.min_gradients} or more batches of a stream; train for longer."
+            needs = f"{self.min_gradients} or more batches of a stream"
+            few = action(f" A measurement takes {needs}; train for longer.")
         if self.history.times:
             if not lost and self.times[-1] + 1 < trainer.global_step and self.collector.steps:
-                few += " The last step was not recorded; `source='extra'` always measures the final model."
-            return f"{self.describe_findings()}{few}"
+                stale = " The last step was not recorded; `source='extra'` always measures the final model."
+                few += detail(stale, f" Last measured at step {self.times[-1]}.")
+            return self.describe_findings() + (
+                detail(lost, f" Step {step} gave no result.") if lost else few
+            )
         # After a measurement without a result, more would not help.
-        return f"no gradient noise was measured.{few if self.schedule.begin is None else lost}"
+        return "no gradient noise was measured." + (few if self.schedule.begin is None else lost)
 
     def publish(self, trainer: Trainer) -> str:
         """Publish the figure, if there is something to draw."""

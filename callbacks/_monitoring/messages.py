@@ -8,6 +8,7 @@ from typing import NamedTuple, TypeVar
 
 from lightning.pytorch.utilities import rank_zero_info
 
+from lightning_sgd._run._message import detail
 from lightning_sgd.callbacks._monitoring.look_schedule import LookSchedule
 
 T = TypeVar("T")
@@ -43,14 +44,10 @@ def describe_cost(seconds: float, num_bytes: float) -> str:
     )
 
 
-def describe_budget(schedule: LookSchedule, num_bytes: float) -> str:
-    """Return the clauses of the start message about cost and budget."""
-    parts = [""]
-    if cost := describe_cost(schedule.look_cost, num_bytes):
-        parts.append(f"{cost} per full measurement")
-    if schedule.max_overhead is not None:
-        parts.append(f"with a budget of {schedule.max_overhead:.1%} of the training time")
-    return ", ".join(parts)
+def describe_idle(reason: str, was_warned: bool) -> str:
+    """Return the end message of a monitor without results, which does not repeat its warning."""
+    message = f"nothing was measured, because {reason}."
+    return detail(message, "nothing was measured; see the warning.") if was_warned else message
 
 
 def describe_overhead(schedule: LookSchedule, training_seconds: float) -> str:

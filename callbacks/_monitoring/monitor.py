@@ -22,6 +22,7 @@ from lightning_sgd._inputs.validation import expect, warn_no_effect
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._lightning.namespaces import is_instance
+from lightning_sgd._run._message import action, detail
 from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._run.log import announce, keep_metrics, log_metrics, logger_names
 from lightning_sgd._run.observer import observe
@@ -151,6 +152,8 @@ class Monitor(TrainerCallback):
         self._restored = False
         self._preprocessing: set[str] = set()  # shared with the observer
         self._unsupported: str | None = None  # why this run cannot be measured
+        self._warning = ""  # the reason that the user was given for an idle monitor
+        self._has_spoken = False  # whether its one line at the start is printed
         self._is_waiting = False  # for the first step, whose hooks prepare batch and module
         self._logged: Logged = {}
         self._worker_results = WorkerResults()
@@ -219,6 +222,7 @@ class Monitor(TrainerCallback):
         if seconds >= messages.NOTICEABLE_SECONDS or self._num_bytes >= messages.NOTICEABLE_BYTES:
             cost = messages.describe_cost(seconds, self._num_bytes)
             rank_zero_info(f"{type(self).__name__}: expect {cost} for the first measurement.")
+            self._has_spoken = True
         return self.size
 
     def progress(self, items: Iterable[T], total: int, unit: str = "batches") -> Iterator[T]:
@@ -243,9 +247,9 @@ class Monitor(TrainerCallback):
     def conclude(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Save the figure or table, and return the whole end message; called on all ranks."""
         if not self._last_values and (obstacle := self.obstacle(trainer, pl_module)):
-            return f"nothing was measured, because {obstacle}."
+            return messages.describe_idle(obstacle, was_warned=obstacle in self._warning)
         found = self.describe_end(trainer, pl_module)
-        return f"{found}{self._describe_overhead()}{self.publish(trainer)}"
+        return found + detail(self._describe_overhead()) + self.publish(trainer)
 
     def take_first_calls(self) -> float:
         """Return the seconds of the last measurement that were one-time work, such as compilation."""
@@ -290,7 +294,7 @@ class Monitor(TrainerCallback):
             self._logged, self._last_values, self._measured_at = {}, {}, None
             self._preprocessing = set()
             self.reset()
-        self._unsupported = None
+        self._unsupported, self._warning, self._has_spoken = None, "", False
         if self.takes_passes:
             self._preprocessing = observe(trainer, self._preprocessing).preprocessing
 
@@ -344,9 +348,7 @@ class Monitor(TrainerCallback):
         """Measure the final model, and print the end message."""
         self._look_if_affordable(trainer, pl_module, last=True)
         self._seconds_before, self._clock_start = self._seconds(), None
-        sentence = self.conclude(trainer, pl_module)
-        brief = sentence.replace(self._describe_overhead(), "")
-        announce(trainer, type(self).__name__, "end", sentence, brief=brief)
+        announce(trainer, type(self).__name__, "end", self.conclude(trainer, pl_module))
 
     def state_dict(self) -> dict[str, Any]:
         """Return what the next measurement depends on."""
@@ -399,8 +401,9 @@ class Monitor(TrainerCallback):
         done = steps if self.unit == "step" else self._count(trainer)
         short = f"{looks} too few to show a trend" if num_looks else f"There was no measurement{at}"
         said = f" {short}: the run had {steps} step{'' if steps == 1 else 's'}"
+        plain = f"{said}."
         if steps < enough:
-            return f"{said}."
+            return action(plain)
         remedies = []
         if self.schedule.every * enough > done and not self._is_short(trainer):
             said += f", with a measurement {self._describe_interval(trainer)}"
@@ -408,10 +411,11 @@ class Monitor(TrainerCallback):
         share = self.schedule.share_for(enough, self._seconds_before)
         if share is not None:
             if share > 1:
-                return f"{said}, which took less time than {enough} measurements."
+                return action(f"{said}, which took less time than {enough} measurements.", plain)
             unit = 10.0 ** math.floor(math.log10(share))
             remedies.append(f"`max_overhead` to {math.ceil(share / unit) * unit:g}")
-        return f"{said}; set {' and '.join(remedies)}." if remedies else f"{said}."
+        remedy = f"; set {' and '.join(remedies)}." if remedies else "."
+        return action(f"{said}{remedy}", f" {short}{remedy}" if remedies else plain)
 
     def _num_steps_watched(self, trainer: Trainer) -> int:
         return trainer.global_step - ((self.schedule.begin or 0) if self.unit == "step" else 0)
@@ -445,7 +449,8 @@ class Monitor(TrainerCallback):
             with suppress(Exception):  # the state may be inconsistent, and the cause is reported
                 self.on_exception(trainer, trainer.lightning_module, error)
         if hook == "on_train_end":
-            sentence = f"stopped after an internal error: {self._guard.cause}."
+            cause = detail(f": {self._guard.cause}.", "; see the warning.")
+            sentence = "stopped after an internal error" + cause
             announce(trainer, type(self).__name__, "end", sentence)
 
     def _start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -453,16 +458,18 @@ class Monitor(TrainerCallback):
         self._is_waiting = False
         if self._last_count is None:
             self._look_if_affordable(trainer, pl_module)
-        sentence = brief = reason = self.idle_reason(trainer, pl_module)
-        if not reason:
-            what = f"{self.describe_start(trainer, pl_module)}, {self._describe_interval(trainer)}"
-            cost = messages.describe_budget(self.schedule, self._num_bytes)
-            sentence = f"{what}{cost}; values go to {logger_names(trainer)}."
-            brief = f"{what}."
-        announce(trainer, type(self).__name__, "start", sentence, brief=brief)
+        name, sentence = type(self).__name__, self.idle_reason(trainer, pl_module)
         # Lazy modules only delay the measurements.
-        if reason and trainer.is_global_zero and not any(map(is_lazy, pl_module.parameters())):
-            warn_no_effect(f"{type(self).__name__} is idle: {reason}")
+        self._warning = "" if any(map(is_lazy, pl_module.parameters())) else sentence
+        if not sentence:
+            cost = messages.describe_cost(self.schedule.look_cost, self._num_bytes)
+            how = f", {self._describe_interval(trainer)}{cost and f', {cost} per full measurement'}"
+            where = f"; values go to {logger_names(trainer)}"
+            sentence = self.describe_start(trainer, pl_module) + detail(how + where) + "."
+        is_quiet, self._has_spoken = self._warning or self._has_spoken, True
+        announce(trainer, name, "start", detail(sentence) if is_quiet else sentence)
+        if self._warning and trainer.is_global_zero:
+            warn_no_effect(f"{name} is idle: {self._warning}")
 
     def _interval_in_steps(self, trainer: Trainer) -> float:
         if self.unit == "step":

@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 
 from lightning_sgd._inputs.validation import expect_one_of
 from lightning_sgd._lightning.loops import is_accumulating
+from lightning_sgd._run._message import detail
 from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd._tensors.shards import refuse_flattened_model
@@ -95,7 +96,7 @@ class StepMonitor(GradientMonitor):
         if self.recorder is not None:
             return self.recorder.describe()
         sample = super().describe_sample(trainer, pl_module)
-        return f"{sample} (because {self._rejection})" if self._rejection else sample
+        return sample + detail(f" (because {self._rejection})") if self._rejection else sample
 
     def more_gradients(self) -> str:
         """Return what to change for a larger sample than the last one."""
@@ -248,6 +249,7 @@ class StepMonitor(GradientMonitor):
         self.schedule.reset()
         if not self._is_waiting:
             rank_zero_info(f"{type(self).__name__}: changing to extra passes, because {reason}.")
+            self._has_spoken = True
         self._is_waiting = False
         has_stepped = not is_accumulating(trainer)
         self._look_if_affordable(trainer, pl_module, num_uncounted=int(has_stepped))

@@ -17,6 +17,7 @@ from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._run._message import detail
 from lightning_sgd._run.log import announce, logger_names
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
@@ -299,7 +300,7 @@ class AdversarialTraining(TrainerCallback):
                 )
             if self.save_figure:
                 figure = publish_if_possible(trainer, self.plot, STEM, "robust/curve")
-        announce(trainer, "AdversarialTraining", "end", f"{self._conclusion()}{figure}")
+        announce(trainer, "AdversarialTraining", "end", self._conclusion() + figure)
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
@@ -366,10 +367,11 @@ class AdversarialTraining(TrainerCallback):
         }[self.objective]
         if not self.ratio:
             cost = "no sample is perturbed in training"
-        return (
-            f"objective {self.objective}, {attack}{part}{self.schedule}; {cost}; other callbacks see the clean "
-            f"batches; robust/... goes to {logger_names(trainer)}."
+        settings = f"objective {self.objective}" + detail(f", {attack}{part}{self.schedule}")
+        notes = (
+            f"; other callbacks see the clean batches; robust/... goes to {logger_names(trainer)}"
         )
+        return settings + f"; {cost}" + detail(notes) + "."
 
     def _conclusion(self) -> str:
         if not self.validations:
@@ -379,11 +381,12 @@ class AdversarialTraining(TrainerCallback):
             )
         step, loss, *accuracy = self.validations[-1]
         said = f"robust accuracy {accuracy[0]:.1%} and loss" if accuracy else "robust loss"
-        finding = f"{said} {loss:.3g} in the last validation (step {step:.0f}; {self.num_batches} training batches)."
+        when = detail(f" (step {step:.0f}; {self.num_batches} training batches)")
+        finding = f"{said} {loss:.3g} in the last validation" + when + "."
         best_step, best_loss, *_ = min(self.validations, key=lambda each: each[1])
         if best_loss < loss:
-            return (
-                f"{finding} The robust loss was lowest at step {best_step:.0f} ({best_loss:.3g}); to keep that model, "
+            return finding + (
+                f" The robust loss was lowest at step {best_step:.0f} ({best_loss:.3g}); to keep that model, "
                 "monitor `robust/val_loss` with ModelCheckpoint."
             )
         return finding

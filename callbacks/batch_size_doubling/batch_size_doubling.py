@@ -22,6 +22,7 @@ from lightning_sgd._inputs.validation import (
 )
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
+from lightning_sgd._run._message import detail
 from lightning_sgd._run.length import count_steps
 from lightning_sgd._run.log import announce, log_metrics
 from lightning_sgd._run.preflight import preflight
@@ -269,7 +270,7 @@ class BatchSizeDoubling(TrainerCallback):
                 optimizer.register_step_pre_hook(self._scale_lr),
                 optimizer.register_step_post_hook(_restore_lr),
             ]
-        announce(trainer, "BatchSizeDoubling", "start", f"{self._introduction()}.")
+        announce(trainer, "BatchSizeDoubling", "start", self._introduction() + ".")
         if self._is_counted:
             self._log(trainer)
 
@@ -505,7 +506,7 @@ class BatchSizeDoubling(TrainerCallback):
         size = (
             f"{self.batch_size} samples per step" if self._is_counted else "the loader's batch size"
         )
-        return f"{size}, {how}, {by}; {lr}"
+        return f"{size}, {how}" + detail(f", {by}") + f"; {lr}"
 
 
 def _restore_lr(optimizer: Optimizer, *_: Any) -> None:

@@ -15,6 +15,7 @@ from torch import Tensor
 from lightning_sgd._compat.aliases import under_old_keys
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
+from lightning_sgd._run._message import action, detail, path
 from lightning_sgd._run.log import log_folder, reporting, save_file
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._system.terminal import printable
@@ -277,7 +278,9 @@ class CommunicationMonitor(Monitor):
         if every and not holds_whole_model(trainer):
             distance = "no distance, because the model is sharded"
         waits = "" if self._waits is None else "how long each rank works and waits, "
-        return f"{waits}{self.source.description}, {distance}"
+        return detail(
+            f"{waits}{self.source.description}, {distance}", f"{waits}{self.source.description}"
+        )
 
     def idle_reason(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return that a single rank has no traffic."""
@@ -300,20 +303,27 @@ class CommunicationMonitor(Monitor):
         )
         work, seconds = work_of(self.ranks)
         late = late_ranks(work, seconds)
-        advice = " Check the straggler's data loading and the load on its host." if late else ""
+        advice = action(
+            " Check the straggler's data loading and the load on its host." if late else ""
+        )
         if late:
-            found = f"{describe_late(late, self.hosts, work, self.num_steps)}; {found}"
+            found = describe_late(late, self.hosts, work, self.num_steps) + detail(f"; {found}")
         if math.isnan(self.distance):
-            return f"{found}.{advice}"
+            return found + "." + advice
         every = self.distance_every_n_looks
         num = -(-self.num_looks // every) if every else 0
         if trainer.world_size > 1 and num < ENOUGH_LOOKS:
             # Before the first step all models are equal.
-            return f"{found}.{advice}{self.too_few(trainer, num, at=' of the distance between models')}"
-        found += (
+            return (
+                found
+                + "."
+                + advice
+                + detail(self.too_few(trainer, num, at=" of the distance between models"))
+            )
+        found += detail(
             f", consensus distance at most {self.largest_distance:.4g}, finally {self.distance:.4g}"
         )
-        return f"{found}.{advice}"
+        return found + "." + advice
 
     def publish(self, trainer: Trainer) -> str:
         """Save the table."""
@@ -325,7 +335,7 @@ class CommunicationMonitor(Monitor):
         said = " No table: see the warning."
         with reporting(trainer, f"communication.md cannot be written to {folder}"):
             table = f"{self.table()}\n".encode()
-            said = f" Table: {save_file(folder, 'communication.md', table)}"
+            said = path("Table", save_file(folder, "communication.md", table))
         return said  # noqa: RET504  # the block before may end early
 
     def table(self) -> str:
@@ -380,8 +390,8 @@ class CommunicationMonitor(Monitor):
         if late := self._latecomers.add(work, seconds, steps):
             # No warning, which ends a training where warnings are errors.
             rank_zero_info(
-                f"{late[0].upper()}{late[1:]}. Check its data loading, its callbacks, its clock rates, and what else "
-                "runs on its host."
+                f"{late[0].upper()}{late[1:]}.\n  Check its data loading, its callbacks, its clock rates, "
+                "and what else runs on its host."
             )
         own = work if len(work) <= MAX_CURVES else []
         return {

@@ -14,8 +14,10 @@ from lightning_sgd._inputs._errors import deliberate
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import warn_at_user_line, warn_no_effect
 from lightning_sgd._lightning.requeue import is_requeueing
+from lightning_sgd._run._message import detail
 from lightning_sgd._tensors.batches import map_leaves
 from lightning_sgd._tensors.distributed import gather_numbers
+from lightning_sgd.callbacks._monitoring.messages import describe_idle
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.callbacks.hard_sample_monitor.capture import LossCapture, capture_obstacle
 from lightning_sgd.callbacks.hard_sample_monitor.outputs import dataset_of, describe_index, publish
@@ -192,17 +194,19 @@ class HardSampleMonitor(Monitor):
 
     def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Say how many samples are scored."""
-        return f"the mean loss of each of {len(self._table.counts)} training samples, summarized"
+        return f"scores {len(self._table.counts)} samples" + detail(
+            " by their mean loss, summarized"
+        )
 
     def conclude(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Write the files, and return the end message. The time budget covers logging only, so it is not named."""
         self._exchange(trainer)
         if not self._table.counts.any():
             problem = self._unsupported or (self._capture and self._capture.problem)
-            return f"nothing was measured, because {problem or 'there was no finite loss'}."
+            return describe_idle(problem or "there was no finite loss", was_warned=bool(problem))
         is_trial = getattr(trainer, "fast_dev_run", False) or self._unsupported
         files = "" if is_trial else publish(trainer, self._table, self.save_figure)
-        return f"{self.describe_end(trainer, pl_module)}{files}"
+        return self.describe_end(trainer, pl_module) + files
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Say what the scores support, and what makes the ranking doubtful."""
@@ -216,25 +220,33 @@ class HardSampleMonitor(Monitor):
         )
         visits = table.counts[table.counts > 0]
         if visits.median() < _MIN_VISITS:
-            said = (
-                f"the run is too short to tell wrong labels from samples not yet learned ({losses}). "
-                f"Train until each sample has been seen {_MIN_VISITS} times."
+            said = "the run is too short to tell wrong labels from samples not yet learned"
+            said += (
+                detail(f" ({losses})")
+                + f". Train until each sample has been seen {_MIN_VISITS} times."
             )
         elif score_gap(scores) > MIN_GAP:
-            said = f"a group of samples stands out, with {losses}. Check their labels, first at indices {indices}."
+            said = "a group of samples stands out" + detail(f", with {losses}")
+            said += f". Check their labels, first at indices {indices}."
         else:
-            said = (
-                f"no group of samples stands out ({losses}), which does not rule out wrong labels. "
-                f"The hardest are at indices {indices}."
-            )
+            said = "no group of samples stands out" + detail(f" ({losses})")
+            said += f", which does not rule out wrong labels. The hardest are at indices {indices}."
         if (scored := len(visits) / len(scores)) < 0.995:
-            said += f" {scored:.0%} of the samples were scored."
+            said += detail(
+                f" {scored:.0%} of the samples were scored.", f" {scored:.0%} were scored."
+            )
         if table.num_not_finite:
-            said += f" {table.num_not_finite} losses were not finite, and are left out."
-        if self._capture is not None and self._capture.left_out:
-            said += f" The scores leave out {self._capture.left_out}."
+            said += (
+                f" {table.num_not_finite} losses were not finite"
+                + detail(", and are left out")
+                + "."
+            )
+        if self._capture is not None and self._capture.left_out:  # a warning has said so
+            said += detail(f" The scores leave out {self._capture.left_out}.")
         if self._capture is not None and self._capture.assumed_order:
-            said += " This assumes that `collate_fn` keeps the order of the samples."
+            said += (
+                " This assumes that `collate_fn` keeps the order" + detail(" of the samples") + "."
+            )
         return said
 
     def reset(self) -> None:

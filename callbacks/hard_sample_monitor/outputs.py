@@ -15,6 +15,7 @@ from lightning.pytorch import Trainer
 from torch import Tensor, nn
 from torch.utils.data import Subset
 
+from lightning_sgd._run._message import detail, path
 from lightning_sgd._run.log import log_folder, reporting, save_file
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._system.commands import HARD_SAMPLES
@@ -61,7 +62,8 @@ def publish(trainer: Trainer, table: SampleTable, save_figure: bool) -> str:
     images = [sample for sample in samples if sample.image is not None]
     # Only rank 0 knows whether there are images, and publishing is a collective.
     if save_figure and reduce_max(trainer, [len(images)])[0]:
-        said += publish_if_possible(trainer, partial(_draw, images), STEM, f"{STEM}/hardest")
+        figure = publish_if_possible(trainer, partial(_draw, images), STEM, f"{STEM}/hardest")
+        said += detail(figure)
     return said
 
 
@@ -107,7 +109,7 @@ def _write_scores(table: SampleTable, folder: str, dataset: Any) -> str:
             file.write(_lines(part, *(x.numpy().take(part) for x in columns.values())))
     with files.open(f"{stem}.pt", "wb") as file:
         torch.save(columns, file)
-    return f" All scores: {stem}.csv"
+    return path("All scores", f"{stem}.csv")
 
 
 def _lines(*columns: NDArray[Any]) -> bytes:

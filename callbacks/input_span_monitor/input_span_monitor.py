@@ -21,6 +21,7 @@ from torch.utils.data import DataLoader
 from lightning_sgd._inputs._errors import deliberate
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, warn_outside_intended_use
+from lightning_sgd._run._message import action, detail
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.batches import clone_batch
 from lightning_sgd._tensors.distributed import reduce_max, reduce_sum
@@ -241,24 +242,27 @@ class InputSpanMonitor(Monitor):
         if not self.layers:
             return "all layers were skipped. Raise `max_batches`, or set `max_cost=None`."
         if not self.looks:
-            return f"no inputs were measured.{few}"
+            return "no inputs were measured." + few
         first, last = self.looks[0], self.looks[-1]
         ratios = {name: row[2] for name, row in last["layers"].items() if math.isfinite(row[2])}
         if not ratios:
-            return f"no input was finite at step {last['step']}.{few}"
+            return f"no input was finite at step {last['step']}." + few
         name = max(ratios, key=lambda each: ratios[each])
         rank, norm, ratio = last["layers"][name]
         if ratio < NEGLIGIBLE:
-            return f"the inputs of {_count(len(ratios))} span all directions.{few}"
+            return f"the inputs of {_count(len(ratios))} span all directions." + few
         (num_inputs,) = (layer.num_inputs for layer in self._candidates if layer.name == name)
         begin = first["layers"].get(name, [math.nan] * 3)[1]
         has_changed = first is not last and math.isfinite(begin)
         before = f"{begin:.4g} at step {first['step']} and " if has_changed else ""
-        return (
-            f"the inputs of {name} span {rank:.0f} of {num_inputs} directions; the part of the weight orthogonal to "
-            f"them had the norm {before}{norm:.4g} at step {last['step']}, {ratio:.1%} of the whole. That part does "
-            f"not affect the outputs on these samples; use weight decay to shrink it.{few}"
+        part = (
+            f"the part of the weight orthogonal to them had the norm {before}{norm:.4g} at step {last['step']}, "
+            f"{ratio:.1%} of the whole."
         )
+        found = f"the inputs of {name} span {rank:.0f} of {num_inputs} directions; "
+        found += detail(part, f"{ratio:.1%} of the weight's norm lies outside.")
+        advice = " That part does not affect the outputs on these samples; use weight decay to shrink it."
+        return found + action(advice) + few
 
     def state_dict(self) -> dict[str, Any]:
         """Return the first and the last measurement, and the state of the schedule."""

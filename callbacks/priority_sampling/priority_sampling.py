@@ -21,6 +21,7 @@ from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._lightning.loops import discard_train_dataloader
 from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._run._message import detail
 from lightning_sgd._run.length import num_training_epochs, num_training_steps, run_progress
 from lightning_sgd._run.log import announce, is_log_due, log_metrics, logger_names
 from lightning_sgd._run.observer import observe
@@ -356,7 +357,7 @@ class PrioritySampling(TrainerCallback):
                 # The training ended within an epoch.
                 log_metrics(trainer, self._shares(self._running.spread()))
             figure = self._save_figure(trainer)
-            announce(trainer, "PrioritySampling", "end", f"{self._running.conclusion()}{figure}")
+            announce(trainer, "PrioritySampling", "end", self._running.conclusion() + figure)
 
     def on_save_checkpoint(
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
@@ -557,10 +558,11 @@ class PrioritySampling(TrainerCallback):
         norms = any(
             isinstance(m, torch.nn.modules.batchnorm._BatchNorm) for m in pl_module.modules()
         )
-        advice = "batch norm statistics are biased towards hard samples; " if norms else ""
-        return (
-            f"{sampler.num_in_dataset} samples in batches of {size} by {score}: {what}; {exchange}{advice}values go to "
-            f"{logger_names(trainer)}."
+        bias = "batch norm statistics are biased towards hard samples; " if norms else ""
+        rest = f": {what}; {exchange}{bias}values go to {logger_names(trainer)}."
+        printed = "; this biases batch norm statistics." if norms else "."
+        return f"{sampler.num_in_dataset} samples in batches of {size} by {score}" + detail(
+            rest, printed
         )
 
     def _save_figure(self, trainer: Trainer) -> str:

@@ -13,6 +13,7 @@ from lightning.pytorch import LightningModule
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import warn_at_user_line
+from lightning_sgd._run._message import action, detail
 from lightning_sgd._tensors.batches import clone_batch
 from lightning_sgd._tensors.devices import to_host
 from lightning_sgd.callbacks.priority_sampling.borrowed import side_effect_free_eval
@@ -23,6 +24,7 @@ from lightning_sgd.callbacks.priority_sampling.loss_listener import LossListener
 from lightning_sgd.callbacks.priority_sampling.report import (
     PriorityHistory,
     hardest,
+    hardest_samples,
     hardest_sequences,
 )
 from lightning_sgd.callbacks.priority_sampling.transfer import BatchTransfer
@@ -327,18 +329,26 @@ class PriorityRun:
         concentration = (
             f"effective sample size {share:.0%} of {len(spread)}, {never:.1%} never drawn"
         )
-        return f"{'; '.join(filter(None, [drawn, concentration, named]))}. {self._advice()}"
+        return drawn + detail(f"; {concentration}{named and '; '}{named}") + "." + self._advice()
 
     def _advice(self) -> str:
         if self.selection is None and self.num_by_priority == 0 and self.sampler.is_warming_up:
-            return "Train for more epochs or lower `warmup_epochs`."
+            return " Train for more epochs or lower `warmup_epochs`."
         if (
             self.token_losses is not None
             and isinstance(self.score, str)
             and self.score != "loss_per_token"
         ):
-            return f"`{self.score}` favors long sequences; set `score` to `loss_per_token` to sample by difficulty."
-        return "Check these dataset indices for wrong labels or corrupt data."
+            return f" `{self.score}` favors long sequences; set `score` to `loss_per_token` to sample by difficulty."
+        table = self.sampler.table
+        scores = table.scores if self.token_losses is None else self.token_losses
+        top = [
+            index for index, score in hardest_samples(scores, table.measured_at, 3) if score >= 0
+        ]
+        printed = f" Check the hardest samples for wrong labels, first at indices {', '.join(map(str, top))}."
+        return action(
+            " Check these dataset indices for wrong labels or corrupt data.", printed if top else ""
+        )
 
     def state_dict(self) -> dict[str, Any]:
         """Return scores, prefetched draws, generators and history."""

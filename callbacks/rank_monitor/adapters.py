@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from statistics import fmean
 from typing import NamedTuple
 
+from lightning_sgd._run._message import detail
 from lightning_sgd.callbacks._monitoring.layer_names import shorten_names
 
 MAX_LISTED = 8
@@ -49,10 +50,12 @@ def describe_adapters(adapters: Sequence[AdapterRank]) -> tuple[str, str]:
     if len(entries) > MAX_LISTED:
         listed = f"from {min(entries)[1]} to {max(entries)[1]}"
     mean = fmean(each.utilization for each in adapters)
-    finding = f"LoRA adapters use {mean:.0%} of their rank (effective rank of B·A / r: {listed})"
+    finding = f"LoRA adapters use {mean:.0%} of their rank" + detail(
+        f" (effective rank of B·A / r: {listed})"
+    )
     if num_zero := sum(each.used == 0 for each in adapters):
         advice = " Check that they are in the optimizer and receive gradients."
-        return f"{finding}; {num_zero} of {len(adapters)} are still zero", advice
+        return finding + f"; {num_zero} of {len(adapters)} are still zero", advice
     if mean < LOW:
         return finding, " A smaller r may be enough."
     return finding, " This is no evidence that a larger r helps: random updates also score high."

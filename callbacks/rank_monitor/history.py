@@ -11,6 +11,8 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
+from lightning_sgd._run._message import detail
+
 NORM = "frobenius_norm"
 HEADLINES = ("effective_rank", "stable_rank")
 DEAD = 1e-6
@@ -86,9 +88,9 @@ def describe_falls(
         rank of 2 matrices went from 7.0 to 5.0 in 9 steps
         largest drop in a, from 8.0 to 4.0, half of it by step 9
     """
-    sentences = []
+    said, dead = "", [name for name, lives in zip(names, alive[-1], strict=True) if not lives]
     if alive[-1].any():
-        sentences.append(_describe_mean(quantity, times, values, alive))
+        said = _describe_mean(quantity, times, values, alive)
         falls = {}
         for layer in alive[-1].nonzero()[:, 0].tolist():
             lives = alive[:, layer].tolist()
@@ -96,16 +98,18 @@ def describe_falls(
             falls[names[layer]] = find_fall(own, values[alive[:, layer], layer].double())
         name, most = max(falls.items(), key=lambda item: item[1].share)
         if most.share >= 0.01:
-            sentences.append(
-                f"largest drop in {name}, from {most.first:.1f} to {most.last:.1f}, half of it by step {most.half_time}"
+            drop = f"; largest drop in {name}"
+            size = (
+                f", from {most.first:.1f} to {most.last:.1f}, half of it by step {most.half_time}"
             )
+            said += detail(drop + size, "" if dead else drop)
         else:
-            sentences.append("none fell by more than 1 %")
-    dead = [name for name, lives in zip(names, alive[-1], strict=True) if not lives]
+            said += "; none fell by more than 1 %"
     if dead:
         more = f" and {len(dead) - MAX_NAMED:,} more" if len(dead) > MAX_NAMED else ""
-        sentences.append(f"dead: {', '.join(dead[:MAX_NAMED])}{more}")
-    return "; ".join(sentences)
+        first = dead[0] + f" and {len(dead) - 1:,} more" * (len(dead) > 1)
+        said += f"{said and '; '}dead: " + detail(", ".join(dead[:MAX_NAMED]) + more, first)
+    return said
 
 
 def _describe_mean(quantity: str, times: Sequence[int], values: Tensor, alive: Tensor) -> str:

@@ -20,6 +20,7 @@ from lightning_sgd._inputs.validation import (
     expect_switch,
     warn_outside_intended_use,
 )
+from lightning_sgd._run._message import action, detail
 from lightning_sgd._tensors.distributed import reduce_sum
 from lightning_sgd._tensors.shards import free_gathered_weights, is_sharded, refuse_flattened_model
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
@@ -380,37 +381,42 @@ class RankMonitor(Monitor):
     def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return the measures and the number of matrices."""
         names = ", ".join(key for key in self.spectra.keys if key != NORM)
-        parts = [f"{names} of {len(self.matrices)} weight matrices"]
+        said = detail(names, "rank") + f" of {len(self.matrices)} weight matrices"
         if num_adapters := sum(isinstance(matrix, LoRAUpdate) for matrix in self.matrices):
-            parts.append(f"{num_adapters} of them LoRA updates")
+            said += f", {num_adapters} of them LoRA updates"
         if num_frozen := len({matrix.name for matrix in self._selected} - set(self._names)):
-            parts.append(f"excluding {num_frozen} frozen")
+            said += f", excluding {num_frozen} frozen"
         if self.schedule.alternates:
             cheap = ", ".join(key for key in self.norms.keys if key != NORM) or "norms"
-            parts.append(f"at some intervals only {cheap}")
-        if self.bound is not None:
-            applies = sum(owner is not None for owner in self.bound.owners)
-            parts.append(
-                f"with a bound for {applies} of them"
-                if applies
-                else "the bound is not applicable to this optimizer or precision"
-            )
-        return ", ".join(parts)
+            said += detail(f", at some intervals only {cheap}")
+        if self.bound is None:
+            return said
+        if applies := sum(owner is not None for owner in self.bound.owners):
+            return said + f", with a bound for {applies} of them"
+        return said + ", the bound is not applicable" + detail(" to this optimizer or precision")
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return how much of r the adapters use, and which other ranks fell."""
         adapters = self._adapters()
         finding, advice = describe_adapters(list(adapters.values())) if adapters else ("", "")
-        row = self.spectra.keys.index(NORM)
+        advice, row = action(advice), self.spectra.keys.index(NORM)
         if num := sum(bool(self.history.tables[0][row, index] > 0) for index in adapters):
-            advice += f" {num} did not start at zero, so their rank is not that of their change in this run."
+            advice += (
+                f" {num} did not start at zero"
+                + detail(", so their rank is not that of their change in this run")
+                + "."
+            )
         if others := [index for index in range(len(self._names)) if index not in adapters]:
             history = self.history.select(others)
             fall = history.describe([self._names[index] for index in others], trainer.global_step)
-            finding = f"{finding}; in the other layers, {fall}" if finding else fall
-            if not history.alive(history.tables[-1]).all():
-                advice += " Dead matrices have vanished or are not finite: check weight decay and learning rate."
-        return f"{finding}.{advice}{self.too_few(trainer, len(self.history.headline().times))}"
+            has_dead = not history.alive(history.tables[-1]).all()
+            rest = detail(f"; in the other layers, {fall}", "; other matrices are dead" * has_dead)
+            finding = finding + rest if finding else fall
+            if has_dead:
+                advice += action(
+                    " Dead matrices have vanished or are not finite: check weight decay and learning rate."
+                )
+        return finding + "." + advice + self.too_few(trainer, len(self.history.headline().times))
 
     def publish(self, trainer: Trainer) -> str:
         """Publish the heat map."""

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import DataLoader
 
+from lightning_sgd._run._message import detail
 from lightning_sgd._run.observer import observe
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.devices import seed_torch
@@ -107,14 +108,14 @@ class AverageStatistics:
         if all(map(is_frozen, batch_norms(module).values())):
             return ""
         how = {
-            "recalibrate": f"recomputed from up to {self._num_batches} extra batches",
+            "recalibrate": "recomputed" + detail(f" from up to {self._num_batches} extra batches"),
             "average": "averaged, too",
             "keep": "those of the last step",
         }[self._policy]
         reason = "" if self._obstacle is None else f", because {self._obstacle}"
         if "`loss_fn`" in reason:  # an argument of the monitors only
             reason = ", because `training_step` has effects that an extra pass could not undo"
-        return f"; batch statistics {how}{reason}"
+        return "; batch statistics " + how + detail(reason)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the estimates, and what they hold for."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from lightning_sgd._run._message import detail
 from lightning_sgd.callbacks.tail_averaging.averaged_weights import AveragedWeights
 
 
@@ -14,11 +15,13 @@ def describe_average(
     every = "every step" if every_n_steps == 1 else f"every {every_n_steps} steps"
     what = {
         "tail": f"averages the weights {since}",
-        "anytime": "averages the weights over the latest half to three quarters of the run",
+        "anytime": "averages the weights over the latest half"
+        + detail(" to three quarters", " or more")
+        + " of the run",
         "ema": f"EMA of the weights {since}, decay {weights.decay:g}",
     }[weights.kind]
     used = f"used for {', '.join(use_for)}" if use_for else "not used for evaluation"
-    return f"{what}, updated {every}; {used}"
+    return what + detail(f", updated {every}; {used}")
 
 
 def describe_result(weights: AveragedWeights, first_step: int, last_step: int, holders: str) -> str:
@@ -34,11 +37,11 @@ def describe_result(weights: AveragedWeights, first_step: int, last_step: int, h
     if weights.kind == "ema" and (weight := weights.decay ** (weights.num_updates - 1)) > 0.5:
         what += f", {weight:.0%} of it the first one (lower `decay` for a run this short)"
     if holders:
-        return f"{what}, kept in {holders}. `average_of(path)` reads it from any full checkpoint."
-    return (
-        f"{what}; the module holds the last weights. Set `keep_average=True` to leave the average in it, or use "
-        "`average_of(path)` on a full checkpoint."
-    )
+        return f"{what}, kept in {holders}." + detail(
+            " `average_of(path)` reads it from any full checkpoint."
+        )
+    found = f"{what}; the module holds the last weights. Set `keep_average=True` to leave the average in it"
+    return found + detail(", or use `average_of(path)` on a full checkpoint") + "."
 
 
 def count_iterates(num_iterates: int) -> str:

@@ -540,14 +540,14 @@ class TailAveraging(TrainerCallback):
             return
         if not self._weights.is_of(pl_module):
             rank_zero_info(
-                "TailAveraging: this is not the module that was trained, so its own weights are evaluated. To "
-                "evaluate the average, pass `ckpt_path`."
+                "TailAveraging: this is not the module that was trained, so its own weights are evaluated.\n"
+                "  To evaluate the average, pass `ckpt_path`."
             )
             return
         if not is_fit and self._has_other_weights(pl_module):
             rank_zero_info(
                 "TailAveraging: the module's weights have changed since they were averaged, so they are evaluated "
-                "as they are. To evaluate the average, pass `ckpt_path`."
+                "as they are.\n  To evaluate the average, pass `ckpt_path`."
             )
             return
         if is_fit:
@@ -555,8 +555,8 @@ class TailAveraging(TrainerCallback):
         before_end_hooks(trainer, self._patches, self._place(trainer, pl_module))
         if not is_fit:
             rank_zero_info(
-                f"TailAveraging: the weights are the average of {count_iterates(self._weights.num_updates)}. Remove "
-                f"'{entry}' from `use_for` to use the last weights."
+                f"TailAveraging: the weights are the average of {count_iterates(self._weights.num_updates)}.\n"
+                f"  Remove '{entry}' from `use_for` to use the last weights."
             )
 
     def _place(self, trainer: Trainer, pl_module: LightningModule) -> Callable[[], None]:
@@ -616,7 +616,7 @@ class TailAveraging(TrainerCallback):
         if self._counts_batches(pl_module):
             since = f"in the last {1 - self.start:.0%} of the batches"
         what = describe_average(self._weights, self.every_n_steps, since, self.use_for)
-        return f"{what}{self._statistics.describe(pl_module)}."
+        return what + self._statistics.describe(pl_module) + "."
 
 
 @torch.no_grad()

@@ -20,6 +20,7 @@ from lightning_sgd._inputs.validation import (
     expect_whole,
     is_finite_at_least,
 )
+from lightning_sgd._run._message import action, detail
 from lightning_sgd._run.preflight import steps_left
 from lightning_sgd._tensors.distributed import gather_numbers, reduce_max
 from lightning_sgd._tensors.shards import refuse_sharded_model
@@ -311,26 +312,23 @@ class TangentKernelMonitor(Monitor):
         loss = "error"
         if self.last is not None:
             loss = "mean squared error" if self.last.probabilities is None else "cross-entropy"
-        return (
-            f"how fast the tangent kernel reduces the {loss} of {samples}, by {self.num_products} products with it"
-            f"{only}"
-        )
+        how = detail(f", by {self.num_products} products with it{only}")
+        return f"how fast the tangent kernel reduces the {loss} of {samples}" + how
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Describe what further steps would learn, and whether the learning rate is too high."""
         few, now = self.too_few(trainer, self._num_looks), self.last
         if now is None:
-            return f"no error was measured.{few}"
+            return "no error was measured." + few
         if not math.isfinite(now.residual):
-            return f"at step {now.time} the outputs of the network were not finite.{few}"
+            return f"at step {now.time} the outputs of the network were not finite." + detail(few)
         begin = f"at step {now.time} the residual is {now.residual:.3g}"
         if not now.residual:
-            return f"at step {now.time} nothing is left to learn.{few}"
+            return f"at step {now.time} nothing is left to learn." + detail(few)
         if now.step is None:
-            return (
-                f"{begin}; the top curvature eigenvalue is {now.curve.largest_eigenvalue:.3g}. There is no forecast, "
-                f"because {self._no_step(trainer)}: set `lr` to forecast plain SGD.{few}"
-            )
+            top = f"; the top curvature eigenvalue is {now.curve.largest_eigenvalue:.3g}."
+            remedy = f" There is no forecast, because {self._no_step(trainer)}: set `lr` to forecast plain SGD."
+            return begin + top + action(remedy) + few
         low, high = (f"{share:.1%}" for share in now.learned(now.num_steps))
         share = low if low == high else f"{low} to {high}"
         stability = now.step.lr * now.curve.largest_eigenvalue
@@ -341,12 +339,15 @@ class TangentKernelMonitor(Monitor):
         alone = f", if there were only these {num_used} of {num_rows} samples"
         alone = alone if num_used < num_rows else ""
         more = f"{now.num_steps} more step{'' if now.num_steps == 1 else 's'}"
-        advice = " Lower the learning rate." if stability > now.step.limit else ""
-        grows = "grows" if stability > now.step.limit else "would grow"
-        return (
-            f"{begin}; {more} would learn {share} of it{order}{alone}. Learning rate times "
-            f"largest curvature is {stability:.3g}; above {now.step.limit:.3g} the error {grows}.{advice}{few}"
+        is_unstable = stability > now.step.limit
+        forecast = f"; {more} would learn {share} of it{order}{alone}."
+        limit = (
+            f" Learning rate times largest curvature is {stability:.3g}; above {now.step.limit:.3g} the error "
+            f"{'grows' if is_unstable else 'would grow'}."
         )
+        if is_unstable:
+            return begin + detail(forecast, ".") + limit + action(" Lower the learning rate.") + few
+        return begin + forecast + detail(limit + few)
 
     def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
         """Return the reason why nothing can be measured; ``None`` if there is none."""

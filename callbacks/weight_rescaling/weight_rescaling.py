@@ -22,6 +22,7 @@ from lightning_sgd._inputs.validation import (
 )
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
+from lightning_sgd._run._message import detail
 from lightning_sgd._run.log import announce, is_log_due, log_metrics, logger_names
 from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import preflight
@@ -454,15 +455,17 @@ class WeightRescaling(TrainerCallback):
             own.release()
 
     def _describe_start(self, trainer: Trainer) -> str:
-        values = f"values go to {logger_names(trainer)}."
+        values = detail(f"; values go to {logger_names(trainer)}") + "."
         num = len(self._layers)
         if not num and self._unchecked:
             return "all normalised layers are frozen; nothing is rescaled until one is unfrozen."
         if not num:
             return "found no layer that is directly followed by a normalisation."
-        what = f"{num} layer{'' if num == 1 else 's'} followed by a normalisation ({self._layers[0].name}, …)"
+        what = f"{num} layer{'' if num == 1 else 's'}" + detail(
+            f" followed by a normalisation ({self._layers[0].name}, …)"
+        )
         if self.settings.target is None:
-            return f"monitors {what} without rescaling; {values}"
+            return "monitors " + what + " without rescaling" + values
         norm = {
             "auto": "its initial value",
             "unit": "1",
@@ -477,10 +480,10 @@ class WeightRescaling(TrainerCallback):
         )
         every = f"every {unit}" if count == 1 else f"every {count} {unit}s"
         decay = max((decay for own in self._optimizers for decay in own.decays()), default=0.0)
-        said = f"sets the norm of {what} to {target} after {every}"
+        said = "sets the norm of " + what + f" to {target} after {every}"
         if decay and self.settings.weight_decay == "off":
             said += f"; their weight decay of {decay:g} is off"
-        return f"{said}; {values}"
+        return said + values
 
 
 def _geometric_means(pairs: Mapping[str, tuple[Tensor, Tensor]]) -> tuple[float, float]:

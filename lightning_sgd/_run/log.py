@@ -23,6 +23,7 @@ from torch.nn.parameter import is_lazy
 from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._lightning.loops import is_accumulating, num_stepped_batches
 from lightning_sgd._lightning.namespaces import is_instance
+from lightning_sgd._run._message import is_verbose, terminal_lines
 from lightning_sgd._system.commands import FINDINGS
 from lightning_sgd._system.files import atomic_path
 from lightning_sgd._tensors._rendezvous import collective
@@ -35,26 +36,16 @@ _RECORDS: WeakKeyDictionary[Trainer, dict[str, Any]] = WeakKeyDictionary()
 _WARNED: WeakKeyDictionary[Trainer, set[str]] = WeakKeyDictionary()
 
 
-def announce(
-    trainer: Trainer,
-    plugin: str,
-    moment: Literal["start", "end"],
-    sentence: str,
-    brief: str | None = None,
-) -> None:
-    """Print one line on rank 0, and store it for ``lightning-sgd report``.
+def announce(trainer: Trainer, plugin: str, moment: Literal["start", "end"], sentence: str) -> None:
+    """Print the essentials of a message on rank 0, and store all of it for ``lightning-sgd report``.
 
-    Args:
-        trainer: The trainer. The message is stored only if it has a CSV or TensorBoard logger.
-        plugin: Name of the class.
-        moment: Whether training starts or ends.
-        sentence: What it does, or what it found.
-        brief: Shorter version that ``lightning-sgd`` prints without ``--verbose``. Defaults to ``sentence``.
+    It is stored only if the trainer has a CSV or TensorBoard logger.
     """
-    said = {"moment": moment, "brief": f"{plugin}: {brief or sentence}"}
-    rank_zero_info(f"{plugin}: {sentence}", extra=said)
+    lines = terminal_lines(plugin, sentence, is_start=moment == "start")
+    if text := f"{plugin}: {sentence}" if is_verbose() else "\n".join(lines):
+        rank_zero_info(text, extra={"moment": moment})
     record = _record(trainer)
-    record["plugins"].setdefault(plugin, {})[moment] = sentence
+    record["plugins"].setdefault(plugin, {})[moment] = str(sentence)
     record["run"] |= {f"{moment}ed": datetime.now(timezone.utc).isoformat(timespec="seconds")}
     _write(trainer, record)
 

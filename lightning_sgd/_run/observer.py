@@ -87,8 +87,8 @@ class StepObserver:
             if (name := f"{type(owner).__name__}.{hook}") not in self._announced:
                 self._announced.add(name)
                 rank_zero_info(
-                    f"lightning-sgd: `{name}` preprocesses batches, so it is also called for extra batches. Its "
-                    "object's attributes and the learning rates are restored afterwards; other side effects are not."
+                    f"lightning-sgd: `{name}` preprocesses batches, so it is also called for extra batches.\n"
+                    "  Its object's attributes and the learning rates are restored; other side effects are not."
                 )
             call = getattr(owner, hook)
             context = (trainer, trainer.lightning_module) if is_instance(owner, Callback) else ()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from textwrap import fill
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 from lightning.pytorch.utilities import rank_zero_info
@@ -13,6 +14,7 @@ from torch.optim.lr_scheduler import SequentialLR
 from torch.utils.data import DataLoader
 
 from lightning_sgd._inputs.validation import expect
+from lightning_sgd._run._message import WIDTH, is_verbose
 from lightning_sgd._run.checks import check_folders
 from lightning_sgd._run.length import num_training_epochs, num_training_steps, steps_per_batch
 from lightning_sgd._run.protocols import (
@@ -57,7 +59,7 @@ class Finding:
 
 
 def preflight(trainer: Trainer, plugin: object) -> None:
-    """Print what was found about the training that begins, if this plug-in is the first of this package in it.
+    """Print the warnings about the run that begins, if this plug-in is the first of this package in it.
 
     Every callback and strategy calls this in ``on_train_start``, on all ranks.
 
@@ -71,8 +73,11 @@ def preflight(trainer: Trainer, plugin: object) -> None:
     """
     plugins = (*trainer.callbacks, trainer.strategy)  # type: ignore[attr-defined]  # set by a connector
     if plugin is next((each for each in plugins if _is_ours(each)), None):
-        lines = map(str, examine_run(trainer))
-        rank_zero_info("\n  ".join([HEADING, *lines]))
+        shown = [str(each) for each in examine_run(trainer) if each.level != "ok" or is_verbose()]
+        if not is_verbose():
+            shown = [fill(line, WIDTH, subsequent_indent=" " * 11) for line in shown]
+        if shown:
+            rank_zero_info("\n  ".join([HEADING, *shown]))
 
 
 def _is_ours(plugin: object) -> bool:

@@ -7,6 +7,7 @@ import re
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
+from textwrap import indent
 
 from lightning.fabric.utilities import seed
 from lightning.pytorch.utilities import rank_zero
@@ -18,7 +19,7 @@ REPEATED = re.compile(
     r"💡 Tip:"  # other products
     r"|(GPU|TPU) available: False"
     r"|(\[rank: \d+\] )?Seed set to "  # as the config says
-    r"|-{20,}\s+distributed_backend="  # the number of ranks stands in our own block
+    r"|-{20,}\s+distributed_backend="
 )
 """Prefixes of the routine messages that Lightning prints in every run."""
 LIGHTNINGS_OWN = r".isinstance.treespec, LeafSpec.. is deprecated"
@@ -28,7 +29,7 @@ MANY_WORKERS = "The '.*' does not have many workers"
 
 
 class Block(logging.Filter):
-    """Drop routine messages and shorten plug-in messages. ``findings.json`` keeps the full text."""
+    """Drop routine messages, and put those of plug-ins under a common heading."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -37,20 +38,13 @@ class Block(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         """Reformat a record and return whether to show it."""
         text = record.getMessage()
-        heading = HEADING
         if text.startswith(HEADING):
-            self._heading = ""
-            lines = [line for line in text.splitlines()[1:] if not line.startswith("  ok ")]
-        elif hasattr(record, "brief"):
-            lines = [f"  {record.brief}"]
-            heading = HEADING if record.moment == "start" else END_HEADING  # type: ignore[attr-defined]  # beside it
-        else:
-            return REPEATED.match(text) is None
-        if lines and heading != self._heading:
-            self._heading = heading
-            lines.insert(0, heading)
-        record.msg, record.args = "\n".join(lines), ()
-        return bool(lines)
+            self._heading = HEADING
+        elif moment := getattr(record, "moment", None):
+            heading = HEADING if moment == "start" else END_HEADING
+            above = "" if heading == self._heading else f"{heading}\n"
+            record.msg, record.args, self._heading = above + indent(text, "  "), (), heading
+        return REPEATED.match(text) is None
 
 
 @contextmanager

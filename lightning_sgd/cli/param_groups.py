@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 from lightning_sgd._inputs.validation import Words, expect, warn_no_effect
 from lightning_sgd._lightning.cli import OptimizerHookMixin, config_value
 from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._run._message import detail
 from lightning_sgd._run.log import announce
 from lightning_sgd.optimizers import param_groups
 
@@ -82,9 +83,9 @@ class ParamGroupsMixin(OptimizerHookMixin):
                 f"`decay_norms_and_biases` has no effect: {type(optimizer).__name__} has no weight decay here. Set "
                 "`weight_decay` in `optimizer`."
             )
-        sentence = (
-            f"{type(optimizer).__name__} has {len(made)} groups: {describe_groups(model, made)}"
-        )
+        sizes = f", with {', '.join(str(len(group['params'])) for group in made)} tensors."
+        sentence = f"{type(optimizer).__name__} has {len(made)} groups"
+        sentence += detail(f": {describe_groups(model, made)}", sizes)
         # Lightning asks for the code behind the attribute, and pickling for its name.
         told = update_wrapper(partial(_tell_and_configure, sentence, configure), configure)
         Patches().replace(model, "configure_optimizers", MethodType(told, model))  # for good

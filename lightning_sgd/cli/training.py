@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import atexit
+import logging
 import os
 import sys
 import warnings
@@ -32,6 +33,7 @@ from lightning_sgd._inputs.validation import InputError
 from lightning_sgd._lightning.cli import HookedCLI, config_value, subcommand_parser
 from lightning_sgd._lightning.launchers import launched_processes
 from lightning_sgd._lightning.namespaces import is_instance, is_overridden
+from lightning_sgd._run._message import LOGGER
 from lightning_sgd._run.checkpoint_checks import check_checkpoint, reject
 from lightning_sgd._run.checks import about_folder, about_folders
 from lightning_sgd._run.manifest import is_distributed
@@ -228,6 +230,9 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
         self._check_names(words)
         if self._is_quiet:
             self._console.enter_context(quiet_console())
+        else:
+            self._console.callback(LOGGER.setLevel, LOGGER.level)
+            LOGGER.setLevel(logging.DEBUG)
 
     def _read_checkpoint(self) -> None:
         """Load the model's hyperparameters from the checkpoint, except those set on the command line."""

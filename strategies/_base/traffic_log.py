@@ -6,6 +6,7 @@ from lightning.pytorch import Trainer
 from torch.nn.parameter import is_lazy
 
 from lightning_sgd._lightning.loops import num_stepped_batches
+from lightning_sgd._run._message import detail
 from lightning_sgd._run.log import log_metrics, logger_names
 from lightning_sgd.functional.distributed.traffic import Traffic, all_reduce_traffic
 from lightning_sgd.strategies._base.method import Method
@@ -40,9 +41,10 @@ class TrafficLog:
         ranks, count = f"{exchange.num_ranks} ranks", exchange.num_ranks // self.size
         if self.size > 1:
             ranks += f" in {count} replica{'s' * (count > 1)} of {self.size}{', sharded' * self.is_sharded}"
-        logs = f"logs {method.logs} ({logger_names(self.trainer)})"
+        logs = detail(f"; logs {method.logs} ({logger_names(self.trainer)})")
         how = method.describe() if count > 1 else method.describe_alone()
-        return f"{ranks}, {size} of {method.exchanged} each, {how or 'no other replica to exchange with'}; {logs}"
+        what = detail(f"{size} of {method.exchanged} each, ", f"{method.exchanged} " if how else "")
+        return f"{ranks}, " + what + (how or "no other replica to exchange with") + logs
 
     def after_step(self, traffic: Traffic, gradient_bytes: int) -> None:
         """Count an optimizer step, and log the traffic if that is due."""
@@ -80,11 +82,10 @@ class TrafficLog:
         where = "" if self.size == 1 else " to other replicas"
         if not self.is_sharded:
             gradients /= self.size
-        return (
-            f"{steps}, {traffic.num_bytes / 1e6:.3g} MB sent by rank 0{where} in {traffic.num_messages} messages "
-            f"({gradients / 1e6:.3g} MB with a gradient all-reduce in every step, as in DDP), waited "
-            f"{traffic.seconds:.2f} s for the other ranks."
-        )
+        sent = f"{steps}, {traffic.num_bytes / 1e6:.3g} MB sent by rank 0{where}"
+        sent += detail(f" in {traffic.num_messages} messages") + f" ({gradients / 1e6:.3g} MB with "
+        sent += detail("a gradient all-reduce in every step, as in ") + "DDP)"
+        return sent + f", waited {traffic.seconds:.2f} s for the other ranks."
 
 
 def format_bytes(num_bytes: float) -> str:

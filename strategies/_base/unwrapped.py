@@ -187,7 +187,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         self._local_gradients = None
         if self._replaces_all_reduce and self.is_global_zero:
             self._local_gradients = LocalGradientCheck(self._trainer, self._moves_gradients)
-        announce(self._trainer, type(self).__name__, "start", f"{self._introduction()}.")
+        announce(self._trainer, type(self).__name__, "start", self._introduction() + ".")
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Return the loss, or a constant if there is none, so that this rank steps together with the others."""

@@ -23,6 +23,7 @@ from lightning_sgd._inputs.validation import (
     warn_no_effect,
     warn_outside_intended_use,
 )
+from lightning_sgd._run._message import detail
 from lightning_sgd.aggregation import Aggregator, Attack, Mimic, get_aggregator
 from lightning_sgd.functional.distributed.flat_buffers import carry_over
 from lightning_sgd.strategies._base.common_model import BufferRule
@@ -232,7 +233,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
         attack = f", simulated attack by {self.byzantine_ranks}" if self.attack else ""
         audit = f", audited every {self.audit_every} steps" if self.audit_every else ""
         where = " on every rank" if self.is_gathered else ""
-        return f"combined{units[self.workers]}{momentum} by {self.rule!r}{where}{audit}{attack}"
+        how = f"{units[self.workers]}{momentum} by {self.rule!r}{where}{audit}"
+        return "combined" + detail(how, f" by {type(self.rule).__name__}") + attack
 
     @property
     def reports(self) -> list[StepReport]:

@@ -24,6 +24,7 @@ from lightning_sgd._lightning.checkpoints import (
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._lightning.signals import sigterm_exception
+from lightning_sgd._run._message import detail
 from lightning_sgd._run.log import logger_names
 from lightning_sgd._tensors.batches import tensors_in
 from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
@@ -326,9 +327,11 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
     def _introduction(self) -> str:
         ranks = "" if self.world_size == 1 else f" with {self.world_size} ranks"
         size = format_bytes(self.replicas[0].num_bytes)
+        what = f"replica {self.replica_id} of {self.num_replicas}{ranks}, " + detail(
+            f"{size} of parameters, "
+        )
         return (
-            f"replica {self.replica_id} of {self.num_replicas}{ranks}, {size} of parameters, {self.describe()}; "
-            f"logs {self.logs} ({logger_names(self._trainer)})"
+            what + self.describe() + detail(f"; logs {self.logs} ({logger_names(self._trainer)})")
         )
 
     # Training.

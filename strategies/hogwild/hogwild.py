@@ -434,7 +434,7 @@ class HogwildStrategy(EqualReplicasStrategy):
             if step:
                 end += f" Rank {rank} corrupted the model with a non-finite gradient in its step {step}."
         mean, largest = self.delays.mean, self.delays.largest
-        return f"{end} Gradient staleness was {mean:.3g} updates on average, {largest} at most."
+        return end + f" Gradient staleness was {mean:.3g} updates on average, {largest} at most."
 
     def close(self) -> None:
         """Move this rank's model out of shared memory and notify the other ranks."""

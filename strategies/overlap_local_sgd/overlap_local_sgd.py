@@ -17,6 +17,7 @@ from lightning_sgd._inputs.validation import (
     expect_whole,
     warn_no_effect,
 )
+from lightning_sgd._run._message import detail
 from lightning_sgd.functional.distributed.flat_buffers import elements
 from lightning_sgd.functional.distributed.outer_optimizer import (
     MakeOptimizer,
@@ -244,7 +245,11 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         effective = effective_step(self.pullback, self.anchor_momentum)
         steps = "compensated" if self.lr_compensation else f"effectively scaled by {effective:.2f}"
         when = f"every {self.period} steps{parts}{waits}"
-        return f"{begin}pulled towards the previous round's mean {when}, learning rate {steps}"
+        return (
+            f"{begin}pulled "
+            + detail("towards the previous round's mean ", "together ")
+            + f"{when}, learning rate {steps}"
+        )
 
     def describe_alone(self) -> str:
         """Describe the outer optimizer, which also applies on a single rank."""

@@ -18,6 +18,7 @@ from lightning_sgd._inputs.validation import Words, expect, expect_switch
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._lightning.plugins import AFTER_CLOSURE_HOOK, run_after_closure
+from lightning_sgd._run._message import detail
 from lightning_sgd.strategies._base.common_model import BufferRule
 from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
 from lightning_sgd.strategies._base.gradient_hooks import STEP_HOOKS, GradientReads, user_hooks
@@ -129,11 +130,11 @@ class ShardedStepStrategy(EqualReplicasStrategy):
 
     def describe(self) -> str:
         """Describe how the optimizer step is sharded."""
-        how = "sharded: every rank updates one slice and keeps its optimizer state"
+        how = "sharded" + detail(": every rank updates one slice and keeps its optimizer state")
         if not self._sliced:
             return how
         gradients = "gathered for hooks" if self._gathers else "None from the gradient exchange on"
-        return f"{how}; `param.grad` is {gradients} (`full_gradients={self._gathers}`)"
+        return how + f"; `param.grad` is {gradients} (`full_gradients={self._gathers}`)"
 
     @property
     def replicas(self) -> Sequence[Replica]:

@@ -19,6 +19,7 @@ from lightning_sgd._inputs.validation import (
     is_finite_at_least,
     warn_no_effect,
 )
+from lightning_sgd._run._message import detail
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import carry_over
 from lightning_sgd.functional.distributed.stochastic_sign import common_widths, smooth_widths
@@ -201,9 +202,8 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             how += " in units of votes"
         if self.vote_weights != "equal":
             how += f", weighted per {self.vote_weights}"
-        return (
-            f"one bit per coordinate from each {unit}, drawn by {self.compressor!r}, combined {how}"
-        )
+        drawn = f"one bit per coordinate from each {unit}, drawn by {self.compressor!r}"
+        return detail(drawn, "compressed to one bit") + f", combined {how}"
 
     @property
     def num_shards(self) -> int:
@@ -463,7 +463,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         self.compressor.finish(self._replicas[replica.index])
 
     def _conclusion(self) -> str:
-        said = super()._conclusion() + self._say_shares()
+        said = super()._conclusion() + detail(self._say_shares())
         return said + self.compressor.conclude(self._num_votes)
 
     def _say_shares(self) -> str:

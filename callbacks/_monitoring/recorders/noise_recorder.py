@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.optim import SGD, Adam, AdamW, Optimizer
 
+from lightning_sgd._run._message import detail
 from lightning_sgd._tensors._rendezvous import reduce_step
 from lightning_sgd._tensors.distributed import reduce_max, reduce_sum
 from lightning_sgd._tensors.shards import local_part
@@ -83,7 +84,7 @@ class _Ranks(_Microbatches):
 class _Successive(_Microbatches):
     """Compare each rank's gradients of three successive steps."""
 
-    name, words = "successive", "the gradients of successive training steps, corrected for momentum"
+    name, words = "successive", "successive training steps" + detail(", corrected for momentum")
 
     def first_step(self, step: int, stride: int) -> int | None:
         length, period = (32, 32) if stride == 1 else (8, 8 * stride)

@@ -23,6 +23,7 @@ from lightning_sgd._inputs.validation import (
     warn_at_user_line,
     warn_no_effect,
 )
+from lightning_sgd._run._message import detail
 from lightning_sgd._run.log import announce
 from lightning_sgd.data._resumable_module import ResumableDataModule
 from lightning_sgd.data.resumable import ResumableDataLoader
@@ -381,13 +382,15 @@ class TableDataModule(ResumableDataModule):
         used = {target.name, coding.weight, coding.group, *self.ignore}
         used |= {column["name"] for column in coding.features.columns}
         if index := [name for name in table.columns if table.is_index(name) and name not in used]:
-            hint += (
+            hint += detail(
                 f" The index ({', '.join(name or 'unnamed' for name in index)}) is not a feature."
             )
-        return (
+        full = (
             f"{table.origin} has {len(table)} rows: {rows}. {len(coding.features.columns)} columns become "
-            f"{self.num_features} features; `{target.name}` has {goal}.{hint}"
+            f"{self.num_features} features; `{target.name}` has {goal}."
         )
+        printed = f"{len(table)} rows, {target.task} of `{target.name}`."
+        return detail(full, printed) + hint
 
     def _validate(self) -> None:
         expect_one_of(self.task, TaskOrAuto, "task")

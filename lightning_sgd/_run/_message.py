@@ -1,0 +1,96 @@
+r"""Messages of plug-ins: the full text is stored, and the terminal shows the finding and one action.
+
+Build a message with ``+`` from strings, :func:`detail`, :func:`action` and :func:`path`. An f-string makes it a plain
+string, which is printed whole.
+
+Example:
+    >>> message = "loss 0.3" + detail(" at step 9") + "." + action(" Stop.") + action(" Or wait.")
+    >>> print(message, *terminal_lines("Monitor", message), sep="\n")
+    loss 0.3 at step 9. Stop. Or wait.
+    Monitor: loss 0.3. Stop.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import NamedTuple
+
+LOGGER = logging.getLogger("lightning_sgd")
+"""At level ``DEBUG``, messages are printed in full."""
+WIDTH = 118
+"""Characters of a line without paths; ``lightning-sgd fit`` indents it by two more."""
+_PATH_SPACE = "\0"
+
+
+class _Part(NamedTuple):
+    printed: str
+    is_action: bool = False
+
+
+class Message(str):
+    """A string that knows which of its parts are printed."""
+
+    _parts: tuple[_Part, ...] = ()
+
+    def __add__(self, other: str) -> Message:
+        return _message(f"{self}{other}", *self._parts, *_parts_of(other))
+
+    def __radd__(self, other: str) -> Message:
+        return _message(f"{other}{self}", *_parts_of(other), *self._parts)
+
+
+def detail(text: str, printed: str = "") -> Message:
+    """Mark text that is only stored; ``printed`` takes its place in the terminal."""
+    return _message(text, _Part(printed))
+
+
+def action(text: str, printed: str | None = None) -> Message:
+    """Mark advice. Only the first advice of a message is printed."""
+    return _message(text, _Part(text if printed is None else printed, is_action=bool(text)))
+
+
+def path(label: str, file: str) -> Message:
+    """Return `` label: file``, which is never broken across lines."""
+    return detail(f" {label}: {file}", f" {label}:" + f" {file}".replace(" ", _PATH_SPACE))
+
+
+def is_verbose() -> bool:
+    """Return whether the user has asked for full messages."""
+    return LOGGER.isEnabledFor(logging.DEBUG)
+
+
+def terminal_lines(name: str, message: str, is_start: bool = False) -> list[str]:
+    """Lay out the printed parts. A start message is cut to one line; a finding never loses a word."""
+    parts = _parts_of(message)
+    first = next((part for part in parts if part.is_action), None)
+    words = "".join(x.printed for x in parts if not x.is_action or x is first).split()
+    lines = _wrap([f"{name}:", *words]) if words else []
+    if is_start and len(lines) > 1:
+        lines = [f"{_wrap([f'{name}:', *words], WIDTH - 3)[0].rstrip(',;:.')}..."]
+    elif len(lines) > 1:
+        ends = (place for place, word in enumerate(words, start=1) if word.endswith("."))
+        splits = (_wrap([f"{name}:", *words[:end]]) + _wrap([" ", *words[end:]]) for end in ends)
+        lines = next((split for split in splits if len(split) == 2), lines)
+    return [line.replace(_PATH_SPACE, " ") for line in lines]
+
+
+def _wrap(words: list[str], width: int = WIDTH) -> list[str]:
+    lines, used = [words[0]], len(words[0])
+    for word in words[1:]:
+        size = 1 + len(word.partition(_PATH_SPACE)[0])
+        if used + size > width:
+            lines.append(" ")
+            used = 1
+        lines[-1] += f" {word}"
+        used += size
+    return lines
+
+
+def _message(text: str, *parts: _Part) -> Message:
+    message = Message(text)
+    message._parts = parts
+    return message
+
+
+def _parts_of(text: str) -> tuple[_Part, ...]:
+    return text._parts if isinstance(text, Message) else (_Part(text),)
