@@ -27,6 +27,7 @@ from lightning_sgd.catalogue import CATALOGUE, GROUPS, Group, Method, find, plug
 
 sys.path.insert(0, str(Path(__file__).parent))  # the tests load this file by its path
 import gains
+import goals
 
 DOCS = Path(__file__).resolve().parents[1]
 INCLUDE = re.compile(r"^(<!-- include: (\S+) -->\n).*?^(<!-- /include -->)", re.M | re.S)
@@ -84,10 +85,16 @@ def _kind(method: Method) -> str:
     return "strategy" if "strategy" in kinds else kinds[0]
 
 
-def contents() -> str:
-    """Copy the manual's table of pages, with links that start from the README."""
-    rows = re.findall(r"^\|.*\n", (DOCS / "index.md").read_text(encoding="utf-8"), re.M)
-    return "".join(rows).replace("](", "](docs/")
+def netlab_200mbit() -> str:
+    """Select the rows of one link speed from the lab's table."""
+    header, rule, *rows = (DOCS / "results/netlab.md").read_text(encoding="utf-8").splitlines()
+    return "\n".join([header, rule, *(row for row in rows if row.startswith("| 200mbit |"))])
+
+
+def headlines() -> str:
+    """Make the README's table of gains, with links that start from there."""
+    rows = (row[1:] for row in goals.rows(DOCS / "results") if row[0] in goals.HEADLINES)
+    return table(goals.HEADER[1:], rows).replace("](", "](docs/")
 
 
 def source_links(method: Method) -> str:
@@ -276,10 +283,12 @@ GENERATED: Mapping[str, Callable[[], str]] = {
     "claims": lambda: claims(DOCS / "results"),
     "combinations": lambda: by_plugin(_tested(), COMBINATIONS),
     "compatibility": lambda: compatibility(_tested()),
-    "contents": contents,
     "gains": lambda: table(gains.HEADER, gains.rows(DOCS / "results")),
     "gallery": gallery,
+    "goals": lambda: table(goals.HEADER, goals.rows(DOCS / "results")),
+    "headlines": headlines,
     "metric_keys": metric_keys,
+    "netlab_200mbit": netlab_200mbit,
     "overview": overview,
     "sharding": lambda: by_plugin(_tested(), SHARDING),
     "strategies": lambda: by_plugin(_tested(), PAIRS),

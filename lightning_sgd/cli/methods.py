@@ -6,6 +6,7 @@ import json
 import sys
 from dataclasses import asdict
 from importlib.resources import files
+from pathlib import Path
 from typing import ClassVar
 
 from rich.console import Console, ConsoleOptions, Group, RenderResult
@@ -16,12 +17,25 @@ from rich.table import Table
 from rich.text import Text
 
 from lightning_sgd._system.terminal import console, spell
-from lightning_sgd.catalogue import CATALOGUE, Kind, Method, find, search
+from lightning_sgd.catalogue import CATALOGUE, GROUPS, Kind, Method, find, search
 from lightning_sgd.cli.cards import to_terminal_markdown
 from lightning_sgd.cli.errors import UsageError, did_you_mean
 
 UNLIMITED = 10_000
 """Columns; wider than every table."""
+_GUIDES = {
+    "HardSampleMonitor": "hard_samples",
+    "CommunicationMonitor": "communication_monitor",
+    "param_groups": "parameter_groups",
+    **dict.fromkeys(("RandomStates", "ResumableDataLoader", "export_checkpoint"), "checkpoints"),
+    **{
+        name: "aggregation"
+        for group in GROUPS
+        if {"Aggregator", "PreAggregator", "Attack"}.intersection(group.symbols)
+        for name in group.symbols
+    },
+}
+"""Names that a page of the manual explains, and no card. ``pyproject.toml`` lists these pages."""
 
 
 def print_methods(kind: Kind | None = None, as_json: bool = False) -> None:
@@ -129,15 +143,20 @@ def named_method(name: str) -> Method:
 
 
 def print_card(name: str) -> None:
-    """Print the card of the method with this name or keyword, or list the methods that share the keyword."""
-    matches = [] if find(name) else search(name)
+    """Print the guide or card for this name or keyword, or list the methods that share the keyword."""
+    guide = next((page for key, page in _GUIDES.items() if key.casefold() == name.casefold()), None)
+    matches = [] if guide or find(name) else search(name)
     if len(matches) > 1:
         _print_entries(matches)
         return
-    method = matches[0] if matches else named_method(name)
+    if guide:  # beside the folder of cards, in a checkout and in a wheel
+        folder = Path(str(files("lightning_sgd") / "cards")).resolve().parent
+        text = (folder / f"{guide}.md").read_text(encoding="utf-8")
+    else:
+        text = read_card(matches[0] if matches else named_method(name))
     out = console()
     # Spelt before it is laid out: spelt afterwards, longer words would break the columns of tables.
-    out.print(Card(spell(to_terminal_markdown(read_card(method)), out.encoding)))
+    out.print(Card(spell(to_terminal_markdown(text), out.encoding)))
 
 
 def read_card(method: Method) -> str:

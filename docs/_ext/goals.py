@@ -1,0 +1,128 @@
+"""One plug-in per goal, with figures from the result files: the first table of ``docs/how_to_choose.md``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from gains import Results
+
+from lightning_sgd._claims.record import gain, of_study, worst_attack
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+HEADER = ("Goal", "Add", "Gain", "Cost")
+LABELS, NETWORK, BACKDOORS, RARE_CASES, NO_SCHEDULE = HEADLINES = (
+    "Find wrong labels",
+    "Train over a slow network",
+    "Screen a classifier for backdoors",
+    "Learn rare cases that have no label",
+    "Train without a schedule",
+)
+"""The goals that the README repeats."""
+
+
+def column(file: Path, name: str, *first_cells: str) -> list[str]:
+    """Read a column of a Markdown table, in the rows whose cells begin with these strings."""
+    lines = (line for line in file.read_text(encoding="utf-8").splitlines() if line.startswith("|"))
+    header, _, *body = ([cell.strip() for cell in line.strip("|").split("|")] for line in lines)
+    return [row[header.index(name)] for row in body if all(map(str.startswith, row, first_cells))]
+
+
+def rows(folder: Path) -> Iterator[list[str]]:
+    """Yield a row per goal."""
+    results = Results(folder)
+
+    def points(study: str, method: str, control: str) -> str:
+        return f"{abs(results(study, gain(method, control))):.1f}"
+
+    yield _labels(folder)
+    yield from _network(folder, results)
+    rule, mean = (-results("byzantine", worst_attack(name)) for name in ("Filter", "Mean"))
+    yield [
+        "Survive a faulty worker",
+        "[`ByzantineStrategy`](methods/byzantine.md)",
+        f"Loses {rule:.1f} points under the worst of ten attacks, where the mean loses {mean:.0f}",
+        f"{points('byzantine', 'Filter', 'Mean')} points without an attack",
+    ]
+    yield _backdoors(folder / "trigger_scan_held_out.md")
+    ours, peer = (
+        float(column(folder / "priority_workloads.md", "In steps", "Rare conditions", name)[0][:-1])
+        for name in ("PrioritySampling", "Cluster-balanced")
+    )
+    yield [
+        RARE_CASES,
+        "[`PrioritySampling`](methods/priority_sampling.md)",
+        f"{ours:.1f}× fewer steps on constructed data with rare cases; cluster balancing gives {peer:.1f}×",
+        "Slower steps; little gain on balanced data, none when fine-tuning",
+    ]
+    yield [
+        NO_SCHEDULE,
+        "[`TailAveraging`](methods/tail_averaging.md)",
+        f"{points('mlp', 'Tail averaging', 'SGD, constant rate')} points over the last weights at a constant learning rate",
+        f"{points('mlp', 'Tail averaging', 'SGD')} points below a tuned schedule",
+    ]
+    fewer = results("mlp", of_study("SGD", "steps") / of_study("Batch doubling", "steps"))
+    yield [
+        "Take fewer optimizer steps",
+        "[`BatchSizeDoubling`](methods/batch_size_doubling.md)",
+        f"{fewer:.1f}× fewer steps, on as many samples",
+        f"{points('mlp', 'Batch doubling', 'SGD')} points",
+    ]
+
+
+def _labels(folder: Path) -> list[str]:
+    file = folder / "wrong_labels_precision.md"
+    ours, peer = map(float, column(file, "average precision", "images, any class"))
+    seconds, peer_seconds = map(float, column(file, "total CPU s", "images, any class"))
+    overheads = column(folder / "wrong_labels_overhead.md", "with the monitor")
+    low, *_, high = sorted(float(cell.rstrip("%")) for cell in overheads)
+    return [
+        LABELS,
+        "[`HardSampleMonitor`](hard_samples.md)",
+        f"Average precision {ours:.2f} with 20% random labels; cleanlab needs {peer_seconds / seconds:.1f}× the time for {peer:.2f}",
+        f"[{low:.0f} to {high:.0f}%](hard_samples.md#cost) more time per step",
+    ]
+
+
+def _network(folder: Path, results: Results) -> Iterator[list[str]]:
+    def fewer(method: str) -> str:
+        ratio = of_study("DDP", "bytes_per_step") / of_study(method, "bytes_per_step")
+        return f"{results('strategies', ratio):.0f}× fewer bytes than DDP"
+
+    def loses(method: str) -> str:
+        return results.points("strategies", method).removeprefix("−")
+
+    yield [
+        NETWORK,
+        "[`LocalSGDStrategy`](methods/local_sgd.md)",
+        f"{fewer('Local SGD')}, on four ranks",
+        f"{loses('Local SGD')} points of accuracy; {loses('Local SGD, skewed')} on skewed data",
+    ]
+    corrected = "Local SGD with drift correction"
+    yield [
+        "The same, on skewed data",
+        "[`drift_correction=True`](methods/local_sgd.md#skewed-data)",
+        fewer(corrected),
+        f"{loses(f'{corrected}, skewed')} points; 8 bytes of memory per parameter",
+    ]
+    (ratio,) = column(folder / "compression.md", "× fewer than DDP", "Local SGD, int4")
+    yield [
+        "The same, in a long run of an MLP",
+        "[DiLoCo with int4](clusters.md#accuracy)",
+        f"{ratio}× fewer bytes, at DDP's accuracy after 1,600 steps",
+        f"{loses('DiLoCo')} points after 384 steps, even uncompressed; [far worse on text](evidence.md#summary)",
+    ]
+
+
+def _backdoors(file: Path) -> list[str]:
+    def flagged(kind: str) -> str:
+        return " of ".join(str(sum(map(int, column(file, x, kind)))) for x in ("flagged", "models"))
+
+    return [
+        BACKDOORS,
+        "[`lightning-sgd scan`](methods/noise_titration.md#trigger-search)",
+        f"Flags {flagged('patch')} patch and {flagged('blended')} blended backdoors",
+        f"Flags {flagged('clean')} clean models; misses source-specific and warping backdoors",
+    ]
