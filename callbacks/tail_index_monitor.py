@@ -200,6 +200,10 @@ class TailIndexMonitor(StepMonitor):
             values["coordinate_error"] = math.nan
         return {f"tail_index/{name}": value for name, value in values.items()}
 
+    def describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
+        """Name the source."""
+        return detail("", "tail index from ") + super().describe_sample(trainer, pl_module)
+
     def describe_findings(self) -> str:
         """Return how heavy the tails are, the index behind that finding, and what to do."""
         last = self.history.latest()

@@ -8,6 +8,7 @@ import pytest
 
 from lightning_sgd._claims import CLAIMS
 from lightning_sgd._claims.tables import claims_table
+from lightning_sgd.catalogue import plugins
 
 
 @pytest.fixture(scope="module")
@@ -76,3 +77,13 @@ def test_the_readme_counts_the_claims(pages, root):
     counts = re.findall(r"\d+", claims_table(CLAIMS, root / "docs/results").summary())
     sentence = re.search(r"Of \d+ claims[^.]*", pages[root / "README.md"])[0]
     assert re.findall(r"\d+", sentence) == counts
+
+
+def test_the_readme_is_short(pages, root):
+    methods = re.compile(r"<!-- include: overview -->.*?<!-- /include -->", re.DOTALL)
+    assert len(methods.sub("", pages[root / "README.md"]).split()) <= 700
+
+
+def test_the_page_of_monitors_starts_with_all_of_them(pages, root):
+    listed = re.findall(r"^\|.*\| \[`(\w+)`\]", pages[root / "docs/monitors.md"], re.MULTILINE)
+    assert sorted(listed) == sorted(x.name for x in plugins() if x.name.endswith("Monitor"))

@@ -23,6 +23,7 @@ from support.once import once, shared_folder
 
 import lightning_sgd
 from lightning_sgd._system.commands import fast_imports
+from lightning_sgd.cli.methods import _GUIDES
 
 MODULES = sorted(
     module.name
@@ -178,7 +179,8 @@ def test_a_checkout_without_links_builds_the_same_wheel(
         names = set(wheel.namelist())
         assert names == set(usual.namelist())
         wheel.extractall(tmp_path / "site")
-    assert {name for name in names if name.startswith("lightning_sgd/")} == {
+    guides = {f"lightning_sgd/{page}.md" for page in _GUIDES.values()}
+    assert {name for name in names if name.startswith("lightning_sgd/")} == guides | {
         Path(folder, file).relative_to(root).as_posix()
         for folder, _, files in os.walk(root / "lightning_sgd", followlinks=True)
         for file in files
@@ -186,10 +188,11 @@ def test_a_checkout_without_links_builds_the_same_wheel(
     }
     code = (
         "import sys; sys.argv = ['lightning-sgd', 'explain', 'mass']; "
-        "from lightning_sgd import cli; cli.main(); print(cli.__file__)"
+        "from lightning_sgd import cli; cli.main(); cli.main(['explain', 'HardSampleMonitor']); print(cli.__file__)"
     )
     shown = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path / "site", text=True)
     assert "MaSS" in shown
+    assert "Finding wrong labels" in shown
     assert str(tmp_path / "site") in shown
 
 

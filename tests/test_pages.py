@@ -113,6 +113,21 @@ def test_a_metric_key_without_an_explanation_is_refused(tables, monkeypatch):
         tables.metric_keys()
 
 
+@pytest.mark.parametrize("page", ["README.md", "docs/start.md"])
+@pytest.mark.filterwarnings("ignore:The number of training batches")
+def test_the_first_example_prints_what_its_page_shows(page, folder, caplog, monkeypatch):
+    scripts = {"train.py": blocks(page, "python")[0]} | files(page)
+    assert page != "README.md" or len(scripts["train.py"].splitlines()) < 15
+    for name, code in scripts.items():
+        (folder / name).write_text(code)
+    monkeypatch.delitem(sys.modules, "digits", raising=False)
+    with caplog.at_level("INFO", "lightning.pytorch.utilities.rank_zero"):
+        runpy.run_path("train.py", run_name="__main__")
+    sys.modules.pop("digits", None)
+    printed = "".join(f"{x}\n" for x in caplog.messages if x.startswith("HardSampleMonitor"))
+    assert re.sub(r"(?<=scores: ).*[/\\]", ".../", printed) == blocks(page, "text")[0]
+
+
 @pytest.mark.ranks
 @pytest.mark.filterwarnings("ignore:`Digits.configure_optimizers` will be overridden:UserWarning")
 def test_the_tutorials_run_as_they_are_written(folder, monkeypatch):

@@ -42,6 +42,7 @@ def examined(caplog):
     return {subject: (level, text) for level, subject, _, text in parts}
 
 
+@pytest.mark.usefixtures("verbose")
 def test_all_plugins_share_one_block_before_their_own_lines(tmp_path, caplog):
     callbacks = [
         TrajectoryRegularization(),
@@ -60,6 +61,7 @@ def test_all_plugins_share_one_block_before_their_own_lines(tmp_path, caplog):
 
 
 @pytest.mark.parametrize("kind", [DataLoader, type("LibraryLoader", (DataLoader,), {})])
+@pytest.mark.usefixtures("verbose")
 def test_our_loader_is_recommended_only_in_place_of_a_plain_one(tmp_path, caplog, kind):
     with caplog.at_level("INFO"):
         run = trainer(tmp_path, callbacks=[RandomStates()], max_epochs=1)
@@ -69,6 +71,7 @@ def test_our_loader_is_recommended_only_in_place_of_a_plain_one(tmp_path, caplog
     assert ("ResumableDataLoader" in text) == (kind is DataLoader)
 
 
+@pytest.mark.usefixtures("verbose")
 def test_where_all_is_well_nothing_is_a_warning(tmp_path, caplog):
     loader = ResumableDataLoader(batches().dataset, batch_size=8, shuffle=True)
     monitor = RankMonitor(every_n_steps=2, min_side=2, save_figure=False)
@@ -79,6 +82,15 @@ def test_where_all_is_well_nothing_is_a_warning(tmp_path, caplog):
     assert {level for level, _ in found.values()} == {"ok"}
     assert found["monitors"][1] == "RankMonitor every 2 of 7 steps"
     assert found["learning rate"][1] == "LambdaLR is stepped every epoch"
+
+
+def test_only_warnings_are_printed(tmp_path, caplog):
+    with caplog.at_level("INFO"):
+        trainer(tmp_path, callbacks=[TailAveraging()]).fit(Regression(sgd), batches())
+        assert HEADING not in caplog.text
+        trainer(tmp_path, callbacks=[TailAveraging(500)]).fit(Regression(sgd), batches())
+    warning = "TailAveraging starts at step 501, but the run ends at step 14; lower `start`"
+    assert examined(caplog) == {"settings": ("warning", warning)}
 
 
 def test_settings_that_never_act_are_named(tmp_path, caplog):

@@ -44,6 +44,7 @@ def fit(folder, logger, **settings):
     return trainer
 
 
+@pytest.mark.usefixtures("verbose")
 def test_first_and_last_line_and_figures_are_kept(tmp_path, caplog):
     fit(tmp_path, CSVLogger(tmp_path, name="run", version=""))
     record = json.loads((tmp_path / "run" / "findings.json").read_text())
@@ -93,6 +94,7 @@ def warnings_of(run):
     ]
 
 
+@pytest.mark.usefixtures("verbose")
 def test_a_folder_that_cannot_be_written_costs_the_files_and_not_the_training(tmp_path, caplog):
     blocked = tmp_path / "file"
     blocked.write_text("a file where a folder should be")

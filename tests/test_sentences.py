@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 from functools import partial
 
 import pytest
 import torch
 from lightning.pytorch.loggers import CSVLogger
 from support.sentences import CLAIMS, Log, check_sentence, half_a_unit, trainings
+from support.terminal import PATH, Transcript, check_layout
 from support.training import Regression, batches, trainer
 
 from lightning_sgd.catalogue import plugins
@@ -29,6 +31,10 @@ class Wide(Regression):
             self.net.insert(2, torch.nn.LayerNorm(8))
 
 
+def numbers(text):
+    return set(re.findall(r"\d+(?:\.\d+)?", text))
+
+
 def runs():
     """Short and long runs; the monitors need the longest to reach their default intervals."""
     for names, settings in trainings().items():
@@ -42,6 +48,8 @@ def runs():
 def test_end_messages_agree_with_the_log(tmp_path, names, num_steps):
     settings = trainings()[names]
     optimizer = settings.pop("optimizer", partial(torch.optim.SGD, lr=0.01))
+    transcript = Transcript(tmp_path / "terminal.txt")
+    settings["callbacks"] = [*settings.get("callbacks", ()), transcript]
     run = trainer(
         tmp_path,
         max_steps=num_steps,
@@ -55,6 +63,12 @@ def test_end_messages_agree_with_the_log(tmp_path, names, num_steps):
     log = Log(tmp_path / "metrics.csv", num_steps)
     for name in names:
         check_sentence(name, said[name]["end"], log)
+        start, *_, end = transcript.of(
+            name
+        )  # between them, notices of a slow or changed measurement
+        check_layout(start, end)
+        assert not start.endswith("..."), start
+        assert numbers(PATH.sub("", end)) <= numbers(said[name]["end"]), end
 
 
 def test_every_plugin_that_speaks_has_its_claims():

@@ -142,6 +142,7 @@ def test_schedules_that_cannot_take_effect_warn(tmp_path):
 
 
 @pytest.mark.parametrize("limit", limits(2, 14))
+@pytest.mark.usefixtures("verbose")
 def test_epoch_schedulers_are_compared_with_the_real_length(tmp_path, caplog, limit):
     caplog.set_level("INFO", "lightning.pytorch.utilities.rank_zero")
     module = Regression(sgd, lambda each: torch.optim.lr_scheduler.CosineAnnealingLR(each, 6))

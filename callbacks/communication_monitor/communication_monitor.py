@@ -278,9 +278,8 @@ class CommunicationMonitor(Monitor):
         if every and not holds_whole_model(trainer):
             distance = "no distance, because the model is sharded"
         waits = "" if self._waits is None else "how long each rank works and waits, "
-        return detail(
-            f"{waits}{self.source.description}, {distance}", f"{waits}{self.source.description}"
-        )
+        counted = self.source.description
+        return detail(f"{waits}{counted}, {distance}", waits.removesuffix(", ") or counted)
 
     def idle_reason(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return that a single rank has no traffic."""

@@ -214,7 +214,8 @@ class HardSampleMonitor(Monitor):
         hardest, scores = table.ranking(NUM_NAMED), table.scores
         indices = ", ".join(describe_index(dataset, index) for index in hardest.tolist())
         if isinstance(dataset, Subset):
-            indices += "; in parentheses: before the split"
+            plain = f"{', '.join(map(str, hardest.tolist()))} of the subset"
+            indices = detail(f"{indices}; in parentheses: before the split", plain)
         losses = (
             f"mean losses up to {scores[hardest[0]]:.3g} against {scores.nanmean():.3g} on average"
         )
@@ -227,10 +228,11 @@ class HardSampleMonitor(Monitor):
             )
         elif score_gap(scores) > MIN_GAP:
             said = "a group of samples stands out" + detail(f", with {losses}")
-            said += f". Check their labels, first at indices {indices}."
+            said += ". Check their labels, first at indices " + indices + "."
         else:
             said = "no group of samples stands out" + detail(f" ({losses})")
-            said += f", which does not rule out wrong labels. The hardest are at indices {indices}."
+            said += ", which does not rule out wrong labels. The hardest are at indices "
+            said += indices + "."
         if (scored := len(visits) / len(scores)) < 0.995:
             said += detail(
                 f" {scored:.0%} of the samples were scored.", f" {scored:.0%} were scored."
@@ -244,9 +246,8 @@ class HardSampleMonitor(Monitor):
         if self._capture is not None and self._capture.left_out:  # a warning has said so
             said += detail(f" The scores leave out {self._capture.left_out}.")
         if self._capture is not None and self._capture.assumed_order:
-            said += (
-                " This assumes that `collate_fn` keeps the order" + detail(" of the samples") + "."
-            )
+            assumption = " This assumes that `collate_fn` keeps the order of the samples."
+            said += detail(assumption, " Assumes `collate_fn` keeps the order.")
         return said
 
     def reset(self) -> None:

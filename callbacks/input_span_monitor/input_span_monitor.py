@@ -262,7 +262,7 @@ class InputSpanMonitor(Monitor):
         found = f"the inputs of {name} span {rank:.0f} of {num_inputs} directions; "
         found += detail(part, f"{ratio:.1%} of the weight's norm lies outside.")
         advice = " That part does not affect the outputs on these samples; use weight decay to shrink it."
-        return found + action(advice) + few
+        return found + action(advice, " Use weight decay to shrink that part.") + few
 
     def state_dict(self) -> dict[str, Any]:
         """Return the first and the last measurement, and the state of the schedule."""

@@ -480,7 +480,13 @@ class WeightRescaling(TrainerCallback):
         )
         every = f"every {unit}" if count == 1 else f"every {count} {unit}s"
         decay = max((decay for own in self._optimizers for decay in own.decays()), default=0.0)
-        said = "sets the norm of " + what + f" to {target} after {every}"
+        said = (
+            detail("sets", "resets")
+            + " the norm of "
+            + what
+            + detail(f" to {target}")
+            + f" after {every}"
+        )
         if decay and self.settings.weight_decay == "off":
             said += f"; their weight decay of {decay:g} is off"
         return said + values

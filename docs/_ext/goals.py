@@ -55,12 +55,13 @@ def rows(folder: Path) -> Iterator[list[str]]:
         RARE_CASES,
         "[`PrioritySampling`](methods/priority_sampling.md)",
         f"{ours:.1f}× fewer steps on constructed data with rare cases; cluster balancing gives {peer:.1f}×",
-        "Slower steps; little gain on balanced data, none when fine-tuning",
+        "Slower steps; little gain on balanced data, none when fine-tuning a last block",
     ]
+    over_last = points("mlp", "Tail averaging", "SGD, constant rate")
     yield [
         NO_SCHEDULE,
         "[`TailAveraging`](methods/tail_averaging.md)",
-        f"{points('mlp', 'Tail averaging', 'SGD, constant rate')} points over the last weights at a constant learning rate",
+        f"{over_last} points over the last weights at a constant learning rate",
         f"{points('mlp', 'Tail averaging', 'SGD')} points below a tuned schedule",
     ]
     fewer = results("mlp", of_study("SGD", "steps") / of_study("Batch doubling", "steps"))
@@ -78,10 +79,11 @@ def _labels(folder: Path) -> list[str]:
     seconds, peer_seconds = map(float, column(file, "total CPU s", "images, any class"))
     overheads = column(folder / "wrong_labels_overhead.md", "with the monitor")
     low, *_, high = sorted(float(cell.rstrip("%")) for cell in overheads)
+    cleanlab = f"cleanlab reaches {peer:.2f} in {peer_seconds / seconds:.1f}× the time"
     return [
         LABELS,
         "[`HardSampleMonitor`](hard_samples.md)",
-        f"Average precision {ours:.2f} with 20% random labels; cleanlab needs {peer_seconds / seconds:.1f}× the time for {peer:.2f}",
+        f"Average precision {ours:.2f} with 20% random labels; {cleanlab}",
         f"[{low:.0f} to {high:.0f}%](hard_samples.md#cost) more time per step",
     ]
 

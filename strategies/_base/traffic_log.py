@@ -35,9 +35,8 @@ class TrafficLog:
             size = format_bytes(sum(replica.num_bytes for replica in method.replicas))
         if exchange is None:
             alone = method.describe_alone()
-            return (
-                f"1 rank, nothing to exchange, {size} of {method.exchanged}{alone and f', {alone}'}"
-            )
+            what = "1 rank, nothing to exchange" + detail(f", {size} of {method.exchanged}")
+            return what + (alone and ", " + alone)
         ranks, count = f"{exchange.num_ranks} ranks", exchange.num_ranks // self.size
         if self.size > 1:
             ranks += f" in {count} replica{'s' * (count > 1)} of {self.size}{', sharded' * self.is_sharded}"
@@ -85,7 +84,7 @@ class TrafficLog:
         sent = f"{steps}, {traffic.num_bytes / 1e6:.3g} MB sent by rank 0{where}"
         sent += detail(f" in {traffic.num_messages} messages") + f" ({gradients / 1e6:.3g} MB with "
         sent += detail("a gradient all-reduce in every step, as in ") + "DDP)"
-        return sent + f", waited {traffic.seconds:.2f} s for the other ranks."
+        return sent + f", waited {traffic.seconds:.2f} s" + detail(" for the other ranks") + "."
 
 
 def format_bytes(num_bytes: float) -> str:

@@ -245,10 +245,9 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         effective = effective_step(self.pullback, self.anchor_momentum)
         steps = "compensated" if self.lr_compensation else f"effectively scaled by {effective:.2f}"
         when = f"every {self.period} steps{parts}{waits}"
+        pulled = detail(f"{begin}pulled towards the previous round's mean", "pulled together")
         return (
-            f"{begin}pulled "
-            + detail("towards the previous round's mean ", "together ")
-            + f"{when}, learning rate {steps}"
+            pulled + detail(f" {when}", f" every {self.period} steps") + f", learning rate {steps}"
         )
 
     def describe_alone(self) -> str:

@@ -133,8 +133,12 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         how = "sharded" + detail(": every rank updates one slice and keeps its optimizer state")
         if not self._sliced:
             return how
-        gradients = "gathered for hooks" if self._gathers else "None from the gradient exchange on"
-        return how + f"; `param.grad` is {gradients} (`full_gradients={self._gathers}`)"
+        gradients = (
+            "gathered for hooks"
+            if self._gathers
+            else "None" + detail(" from the gradient exchange on", " after the exchange")
+        )
+        return how + "; `param.grad` is " + gradients + f" (`full_gradients={self._gathers}`)"
 
     @property
     def replicas(self) -> Sequence[Replica]:

@@ -317,6 +317,7 @@ def test_limited_epochs_shrink_only_when_the_data_runs_out(tmp_path):
         (partial(OneCycleLR, max_lr=0.1, total_steps=32), "noise_scale", "warning .* `max_steps`"),
     ],
 )
+@pytest.mark.usefixtures("verbose")
 def test_a_schedule_that_is_cut_short_is_named(tmp_path, caplog, make, when, expected):
     caplog.set_level("INFO", "lightning.pytorch.utilities.rank_zero")
     module = Validated(sgd, lambda optimizer: {"scheduler": make(optimizer), "interval": "step"})
@@ -385,6 +386,7 @@ def test_the_number_of_steps_is_known_beforehand(tmp_path, mode):
     assert tail.num_averaged == num_steps - num_steps // 2
 
 
+@pytest.mark.usefixtures("verbose")
 def test_the_end_says_how_many_steps_were_saved(tmp_path, caplog):
     caplog.set_level("INFO", "lightning.pytorch.utilities.rank_zero")
     fit(tmp_path, BatchSizeDoubling(plan={0: 4, 2: 16}), max_epochs=1)

@@ -173,6 +173,7 @@ def lines_of(tmp_path, caplog, monitor, module=None, loader=None, **settings):
     return [text for text in caplog.messages if text.startswith("CriticalBatchSizeMonitor")]
 
 
+@pytest.mark.usefixtures("verbose")
 def test_lines_and_figure(tmp_path, caplog):
     first, last = lines_of(tmp_path, caplog, watch(save_figure=True, every_n_steps=3))
     assert "noise scale from up to 16 gradients of extra batches, 49 sketch dimensions" in first
@@ -188,6 +189,7 @@ def test_nothing_is_recommended_without_a_bound():
     assert found == ". That is too uncertain to recommend a batch size."
 
 
+@pytest.mark.usefixtures("verbose")
 def test_two_looks_recommend_nothing(tmp_path, caplog):
     # The noise scale grows in the first steps, so that a look at the start recommends far too small a batch.
     _, last = lines_of(tmp_path, caplog, watch(every_n_steps=7))
@@ -206,6 +208,7 @@ def test_the_batch_of_a_step_counts_accumulated_batches(tmp_path, caplog):
     assert "noise scale" in last
 
 
+@pytest.mark.usefixtures("verbose")
 def test_what_stands_in_the_way_is_said(tmp_path, caplog):
     first, last = lines_of(tmp_path, caplog, watch(), TwoOptimizers(sgd))
     assert "nothing can be measured, because manual optimization requires `loss_fn`" in first
@@ -300,7 +303,7 @@ def test_a_noise_scale_in_words():
         == "noise scale 123 samples (between 100 and 200) at step 7"
     )
     assert describe_noise_scale(NoiseScale(956.0, 90.0, math.inf), [0, 9]) == (
-        "noise scale over steps 0 to 9, at least 90"
+        "noise scale over steps 0 to 9, at least 90 samples"
     )
 
 

@@ -170,6 +170,7 @@ def test_of_batches_of_different_sizes_the_most_common_are_compared(tmp_path):
     assert min(monitor.values["gradient_sq"]) > 0
 
 
+@pytest.mark.usefixtures("verbose")
 def test_another_batch_size_of_a_loader_with_batches_of_its_own_is_told(tmp_path, caplog):
     rows = [list(range(k, k + 8)) for k in range(0, 32, 8)]
     with caplog.at_level(logging.INFO, "lightning.pytorch.utilities.rank_zero"):
@@ -359,6 +360,7 @@ def test_state_is_restored_whichever_operation_is_interrupted():
         torch.testing.assert_close(module.state_dict(), before, rtol=0, atol=0)
 
 
+@pytest.mark.usefixtures("verbose")
 def test_a_module_with_an_iterator_is_not_measured(tmp_path, caplog):
     class Streams(Classifier):
         def __init__(self):
@@ -436,6 +438,7 @@ class Lazy(Classifier):
 @pytest.mark.filterwarnings("ignore:Lazy modules are a new feature")
 @pytest.mark.filterwarnings("ignore:.*UninitializedParameter")
 @pytest.mark.filterwarnings("ignore:The total number of parameters detected may be inaccurate")
+@pytest.mark.usefixtures("verbose")
 def test_lazy_modules_are_measured_after_their_first_batch(tmp_path, caplog, callback, sentence):
     made = callback()
     with caplog.at_level(logging.INFO, "lightning.pytorch.utilities.rank_zero"):

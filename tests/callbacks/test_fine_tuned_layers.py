@@ -57,6 +57,7 @@ class TrainsFirstLayer(Callback):
 
 
 @pytest.mark.parametrize("rank", [1, 4, 24])
+@pytest.mark.usefixtures("verbose")
 def test_adapters_are_measured_from_their_factors(tmp_path, caplog, monkeypatch, rank):
     for kind in (WeightMatrix, LoRAUpdate):  # neither frozen weights nor dense updates are read
         monkeypatch.delattr(kind, "read")

@@ -142,6 +142,7 @@ def test_micro_batches_of_a_step_are_tested_without_passes_of_their_own(tmp_path
         assert found[f"gaussianity/{name}"] == pytest.approx(value, rel=1e-4, abs=1e-6)
 
 
+@pytest.mark.usefixtures("verbose")
 def test_a_step_with_too_few_gradients_is_not_tested(tmp_path, caplog):
     monitor = watch(source="microbatches", every_n_steps=1)
     with caplog.at_level(logging.INFO):
@@ -166,6 +167,7 @@ def test_a_step_with_too_few_gradients_is_not_tested(tmp_path, caplog):
         ),
     ],
 )
+@pytest.mark.usefixtures("verbose")
 def test_the_verdict_comes_with_its_reason(tmp_path, caplog, law, words):
     monitor = watch(num_batches=128, save_figure=True, num_directions=50)
     with caplog.at_level(logging.INFO, "lightning.pytorch.utilities.rank_zero"):
@@ -191,6 +193,7 @@ def test_the_verdict_comes_with_its_reason(tmp_path, caplog, law, words):
     assert list(shares.get_lines()[0].get_xdata()) == [0, 1]
 
 
+@pytest.mark.usefixtures("verbose")
 def test_no_noise_is_no_verdict(tmp_path, caplog):
     # A model that predicts without error has gradients zero.
     class Flat(Noise):
@@ -234,6 +237,7 @@ def test_nothing_noted_twice_and_nothing_to_draw():
     assert len(monitor.plot().axes) == 2
 
 
+@pytest.mark.usefixtures("verbose")
 def test_what_stands_in_the_way_is_said(tmp_path, caplog):
     with caplog.at_level(logging.INFO, "lightning.pytorch.utilities.rank_zero"):
         trainer(tmp_path, callbacks=[watch()], max_epochs=1).fit(TwoOptimizers(SGD), batches())

@@ -494,6 +494,7 @@ def lbfgs(params):
         (lambda: Regression(lbfgs), "LBFGS takes several gradients at different points"),
     ],
 )
+@pytest.mark.usefixtures("verbose")
 def test_what_stands_in_the_way_is_said(tmp_path, caplog, module, reason):
     callbacks = [monitor("microbatches"), GradientAccumulationScheduler({1: 2})]
     if "manual" in reason:
@@ -513,6 +514,7 @@ def test_accumulation_that_begins_later(tmp_path):
     assert [sample.step for sample in sampler.samples] == [7, 8, 9]
 
 
+@pytest.mark.usefixtures("verbose")
 def test_the_line_at_the_start_says_what_is_caught_and_what_it_takes(tmp_path, caplog):
     with caplog.at_level("INFO", "lightning.pytorch.utilities.rank_zero"):
         settings = {"callbacks": [monitor("microbatches")], "accumulate_grad_batches": 4}

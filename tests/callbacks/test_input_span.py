@@ -92,6 +92,7 @@ def orthogonal(weight):
         (partial(torch.optim.SGD, lr=0.1, weight_decay=0.05), 0.995),
     ],
 )
+@pytest.mark.usefixtures("verbose")
 def test_sgd_leaves_the_orthogonal_part_to_weight_decay(tmp_path, optimizer, factor):
     module = Net(optimizer=optimizer)
     begin = orthogonal(module.net[0].weight.detach())
@@ -265,6 +266,7 @@ def test_the_trainable_layers_of_gpt2_are_measured(tmp_path, lora_rank, name, nu
     ]
 
 
+@pytest.mark.usefixtures("verbose")
 def test_manual_optimization_needs_a_loss_function(tmp_path):
     class Manual(Net):
         automatic_optimization = False

@@ -42,6 +42,7 @@ def weights(*callbacks, loader=rows, module=None, **settings):
 
 
 @pytest.mark.parametrize("name", MONITORS)
+@pytest.mark.usefixtures("verbose")
 def test_each_monitor_stops_with_one_warning(name, caplog):
     monitor = getattr(lightning_sgd, name)()
     bug = mock.patch("lightning_sgd.callbacks._monitoring.monitor.keep_metrics", BUG)

@@ -73,6 +73,7 @@ def test_a_training_that_ends_before_the_first_pair(tmp_path):
     assert values["ml_bfgs/norm_ratio"] == pytest.approx(1)
 
 
+@pytest.mark.usefixtures("verbose")
 def test_other_optimizers_have_nothing_to_watch(tmp_path):
     values, (first, last) = train(tmp_path, lambda params: torch.optim.SGD(params, lr=0.1), 2)
     assert "nothing to measure with SGD; use MLBFGS" in first

@@ -159,6 +159,7 @@ def fit(tmp_path, monitor, num_steps, ckpt_path=None, **settings):
     return run
 
 
+@pytest.mark.usefixtures("verbose")
 def test_the_first_look_is_paid_back_before_the_next(tmp_path, monkeypatch, caplog):
     # With one eighth of the time planned for looking: the numbers of the schedule's own test.
     monitor = Slow(Clock(monkeypatch))

@@ -197,6 +197,7 @@ def test_cost_and_progress_are_printed_before_the_work_is_done(fit, monkeypatch)
     ]
 
 
+@pytest.mark.usefixtures("verbose")
 def test_a_measurement_that_cannot_give_a_result_is_skipped(fit, monkeypatch, caplog):
     monitor = GaussianityMonitor(source="microbatches")
     monkeypatch.delattr(type(monitor.collector), "begin_step")

@@ -105,6 +105,7 @@ class Stream(IterableDataset):
         (DataLoader(samples(), 10, sampler=SubsetRandomSampler(range(9))), "chooses or prepares"),
     ],
 )
+@pytest.mark.usefixtures("verbose")
 def test_samples_that_cannot_be_drawn_are_no_error(tmp_path, caplog, loader, reason):
     with caplog.at_level(logging.INFO):
         assert "titration/area" not in fit(tmp_path, watch(), loader)

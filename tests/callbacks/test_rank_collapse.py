@@ -132,6 +132,7 @@ class SlowClock(Callback):
         self.now += 1.0
 
 
+@pytest.mark.usefixtures("verbose")
 def test_cheap_looks_go_on_between_full_looks(tmp_path, monkeypatch, caplog):
     logger = CSVLogger(tmp_path, name="", version="")
     clock, weights = SlowClock(monkeypatch), Weights()
@@ -211,6 +212,7 @@ def test_full_looks_cannot_be_every_zero():
         RankMonitor(full_every_n_looks=0)
 
 
+@pytest.mark.usefixtures("verbose")
 def test_a_matrix_that_shrinks_to_nothing_is_named_dead_and_left_out(tmp_path, caplog):
     class Kill(Callback):
         def on_train_batch_end(self, trainer, pl_module, *args):
@@ -307,6 +309,7 @@ def test_the_bound_is_logged_relative_to_the_short_side(tmp_path):
 
 
 @pytest.mark.parametrize("reason", ["Adam", "GradScaler"])
+@pytest.mark.usefixtures("verbose")
 def test_the_bound_is_not_claimed_where_it_does_not_hold(tmp_path, caplog, reason):
     scaler = torch.amp.GradScaler("cpu", init_scale=1.0)
     plugins = [MixedPrecision("16-mixed", "cpu", scaler)] if reason == "GradScaler" else None

@@ -198,6 +198,7 @@ def test_the_tail_index_of_stable_noise_around_a_drifting_gradient(alpha):
     assert monitor.values["coordinate"] == [pytest.approx(alpha, abs=0.08)]
 
 
+@pytest.mark.usefixtures("verbose")
 def test_spikes_are_reported_with_their_steps_and_a_threshold(caplog):
     rows = nn.functional.normalize(torch.randn(80, 50, generator=torch.Generator().manual_seed(0)))
     rows[30] *= 20
@@ -316,6 +317,7 @@ def test_a_run_of_200_steps_gets_a_finding_at_the_defaults(caplog):
     assert "too few" not in caplog.text
 
 
+@pytest.mark.usefixtures("verbose")
 def test_the_startup_checks_name_the_interval_of_a_later_monitor(tmp_path, caplog):
     monitors = [TailIndexMonitor(save_figure=False), CriticalBatchSizeMonitor(save_figure=False)]
     module = TwoOptimizers(lambda params: torch.optim.SGD(params, lr=0.01))

@@ -261,6 +261,7 @@ def test_nothing_is_logged_by_the_passes_of_the_monitor(tmp_path):
 # What stands in the way, and what is said
 
 
+@pytest.mark.usefixtures("verbose")
 def test_what_stands_in_the_way_is_said(tmp_path, caplog):
     with caplog.at_level(logging.INFO, "lightning.pytorch.utilities.rank_zero"):
         trainer(tmp_path, callbacks=[watch()], max_epochs=1).fit(TwoOptimizers(SGD), batches())
@@ -296,6 +297,7 @@ def test_a_training_step_that_returns_something_else_is_told(tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore:`training_step` returned `None`")
+@pytest.mark.usefixtures("verbose")
 def test_steps_without_loss_are_left_out(tmp_path, caplog):
     class Skips(Regression):
         share = 0.0
@@ -323,6 +325,7 @@ def test_steps_without_loss_are_left_out(tmp_path, caplog):
     assert caplog.messages[-1].endswith(f"no gradient noise was measured. At step 2 {reason}")
 
 
+@pytest.mark.usefixtures("verbose")
 def test_gradients_that_are_not_finite_at_the_end_are_told(tmp_path, caplog):
     class Diverges(Regression):
         def training_step(self, batch, batch_idx):
@@ -370,6 +373,7 @@ def test_checkpoints_of_either_kind_give_the_same_gradients(tmp_path, source):
     torch.testing.assert_close(weights, same_weights)
 
 
+@pytest.mark.usefixtures("verbose")
 def test_lines_and_figure(tmp_path, caplog):
     monitor = watch(num_batches=64, save_figure=True)
     with caplog.at_level(logging.INFO, "lightning.pytorch.utilities.rank_zero"):

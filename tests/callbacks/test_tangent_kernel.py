@@ -185,6 +185,7 @@ def test_a_linear_model_keeps_its_kernel(tmp_path):
     assert found["tangent_kernel/overlap"] == pytest.approx([1, 1], abs=1e-3)
 
 
+@pytest.mark.usefixtures("verbose")
 def test_another_optimizer_has_an_outlook_with_lr_only(tmp_path, caplog):
     module = Linear(torch.optim.Adam)
     with caplog.at_level(logging.INFO):
@@ -232,6 +233,7 @@ class Stream(IterableDataset):
         ),
     ],
 )
+@pytest.mark.usefixtures("verbose")
 def test_samples_that_cannot_be_drawn_are_no_error(tmp_path, caplog, data, reason):
     with caplog.at_level(logging.INFO):
         trainer(tmp_path, callbacks=[watch()], max_steps=2).fit(Linear(), data())
@@ -240,6 +242,7 @@ def test_samples_that_cannot_be_drawn_are_no_error(tmp_path, caplog, data, reaso
     assert all(reason in text for text in said)
 
 
+@pytest.mark.usefixtures("verbose")
 def test_memory_is_bounded(tmp_path, caplog, monkeypatch):
     monkeypatch.setattr(samples_of_looks, "MAX_OUTPUTS", 7)
     with caplog.at_level(logging.INFO):

@@ -17,7 +17,7 @@ import lightning_sgd
 from lightning_sgd.catalogue import CATALOGUE
 from lightning_sgd.cli.cards import to_terminal_markdown
 from lightning_sgd.cli.entry import COMMANDS, OWN_COMMANDS
-from lightning_sgd.cli.methods import Card, read_card
+from lightning_sgd.cli.methods import _GUIDES, Card, read_card
 
 
 @pytest.fixture
@@ -182,6 +182,26 @@ def test_a_card_is_shown_by_any_name_of_its_method(output, name):
     text = output("explain", name)
     assert "MaSS" in text.splitlines()[0] or "MaSS" in text.splitlines()[1]
     assert "class_path: lightning_sgd.MaSS" in text
+
+
+@pytest.mark.parametrize(
+    ("name", "title"),
+    [
+        ("HardSampleMonitor", "Finding wrong labels"),
+        ("communicationmonitor", "CommunicationMonitor"),
+        ("RandomStates", "Checkpoints"),
+        ("param_groups", "Parameter groups"),
+        ("Krum", "Robust aggregation"),
+        ("PrioritySampling", "Prioritized SGD"),
+    ],
+)
+def test_a_class_with_a_guide_is_explained_by_it(output, name, title):
+    assert title in "".join(output("explain", name).splitlines()[:2])
+
+
+def test_the_page_of_every_plugin_names_it(output):
+    for name in (*(plugin.name for each in CATALOGUE for plugin in each.plugins), *_GUIDES):
+        assert name in "".join(output("explain", name).split()), name
 
 
 @pytest.mark.parametrize("method", CATALOGUE, ids=lambda method: method.key)

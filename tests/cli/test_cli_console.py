@@ -28,8 +28,8 @@ def test_the_lines_of_all_plugins_are_one_block_at_the_start_and_one_at_the_end(
     assert not [line for line in lines if any(word in line for word in NOISE)]
     for heading in (HEADING, END_HEADING):
         assert lines.count(heading) == 1
-        below = lines[lines.index(heading) + 1 :][:4]
-        names = [line.split(":")[0] for line in below if not line.startswith("  warning")]
+        below = lines[lines.index(heading) + 1 :]
+        names = [x.split(":")[0] for x in below if not x.startswith(("  warning", "    "))]
         assert names[:2] == ["  CommunicationMonitor", "  TailAveraging"]
 
 

@@ -67,6 +67,7 @@ def build(monkeypatch):
     return run
 
 
+@pytest.mark.usefixtures("verbose")
 def test_a_config_trains_as_groups_written_by_hand(file, command, caplog):
     class ByHand(DigitsClassifier):
         def configure_optimizers(self):
@@ -199,6 +200,7 @@ class Words(LightningModule):
         self.head = torch.nn.Linear(4, 9)
 
 
+@pytest.mark.usefixtures("verbose")
 def test_the_page_shows_what_its_lines_do(build, root, tmp_path, caplog):
     page = (root / "docs" / "parameter_groups.md").read_text()
     lines, told = (page.split(f"```{kind}\n", 1)[1].split("```", 1)[0] for kind in ("yaml", "text"))

@@ -28,6 +28,7 @@ from support.callback_training import (
     Training,
     UnevenClock,
 )
+from support.terminal import check_layout
 from support.waiting import HANG_SECONDS
 from support.watching import assert_equal, assert_same_trace, num_hooks
 
@@ -138,7 +139,7 @@ def check_lines(subject, folder):
     lines = [line for line in lines if line not in examinations]
     assert [num_batches for num_batches, _ in examinations] in ([], [0]), "examined more than once"
     assert len(lines) == 2, f"expected one line at the start and one at the end, got {lines}"
-    assert not any("\n" in text for _, text in lines)
+    check_layout(*(text for _, text in lines))
     assert [num_batches for num_batches, _ in lines] == [0, NUM_BATCHES * NUM_EPOCHS]
 
 

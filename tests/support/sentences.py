@@ -116,7 +116,7 @@ CLAIMS: dict[str, list[Claim]] = {
     ],
     "CriticalBatchSizeMonitor": [
         (rf"noise scale {NUMBER} samples", lasts(f"{NOISE}noise_scale")),
-        (rf", at least {NUMBER}(?:,|\. )", lasts(f"{NOISE}low")),
+        (rf", at least {NUMBER} samples", lasts(f"{NOISE}low")),
         (r"with an unbounded confidence interval", lambda log: []),
         (rf"between {NUMBER} and {NUMBER}\)", lasts(f"{NOISE}low", f"{NOISE}high")),
     ],

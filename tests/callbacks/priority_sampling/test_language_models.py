@@ -65,6 +65,7 @@ def test_scores_and_weighted_losses_match_the_model_on_single_sequences(tmp_path
     assert module.losses[-1] == pytest.approx(weighted.item(), rel=1e-5)
 
 
+@pytest.mark.usefixtures("verbose")
 def test_hardness_is_reported_per_token_whatever_the_score(tmp_path, caplog):
     caplog.set_level("INFO")
     module, _, _ = fit(

@@ -27,6 +27,7 @@ def test_the_figure_has_two_panels(tmp_path):
     assert (tmp_path / "priority_sampling.png").is_file()
 
 
+@pytest.mark.usefixtures("verbose")
 def test_the_last_line_names_what_is_hardest(tmp_path, caplog):
     caplog.set_level("INFO")
     callback = quiet(half_life=None)

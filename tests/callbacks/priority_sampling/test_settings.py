@@ -125,6 +125,7 @@ def test_a_training_that_is_all_warm_up_is_named(tmp_path):
     ("epochs", "steps", "is_flagged"),
     [(2, -1, True), (3, -1, False), (-1, 4, True), (-1, 5, False)],
 )
+@pytest.mark.usefixtures("verbose")
 def test_warm_up_is_compared_with_the_run_length(tmp_path, caplog, epochs, steps, is_flagged):
     two_steps = {"limit_train_batches": 3, "accumulate_grad_batches": 2}
     with caplog.at_level("INFO"):
