@@ -139,6 +139,8 @@ def without_links(tmp_path, root):
         shutil.copytree(root / name, checkout / name, symlinks=True, ignore=ignore)
     for name in ("pyproject.toml", "MANIFEST.in", "README.md", "LICENSE"):
         shutil.copy(root / name, checkout)
+    for page in root.glob("docs/*.md"):
+        shutil.copy(page, checkout / "docs")
     for link in filter(Path.is_symlink, list(checkout.rglob("*"))):
         target = link.readlink()
         link.unlink()

@@ -63,9 +63,10 @@ def test_end_messages_agree_with_the_log(tmp_path, names, num_steps):
     log = Log(tmp_path / "metrics.csv", num_steps)
     for name in names:
         check_sentence(name, said[name]["end"], log)
-        start, *_, end = transcript.of(
-            name
-        )  # between them, notices of a slow or changed measurement
+        # An idle monitor warns instead of starting; notices of a slow measurement may follow the start.
+        *earlier, end = transcript.of(name)
+        assert earlier or end.endswith("see the warning."), end
+        start = earlier[0] if earlier else name
         check_layout(start, end)
         assert not start.endswith("..."), start
         assert numbers(PATH.sub("", end)) <= numbers(said[name]["end"]), end

@@ -168,7 +168,7 @@ def test_the_first_look_is_paid_back_before_the_next(tmp_path, monkeypatch, capl
     assert monitor.looks == [0, 14, 24, 25]
     assert monitor.cheap_looks == [4, 6, 7, 8, 10, 12, 15, 16, 18, 20, 22, 25]
     assert monitor.state_dict()["seconds"] == 25.0
-    cost = "about 500.0 ms per full measurement, with a budget of 15.6% of the training time"
+    cost = "about 500.0 ms per full measurement"
     expected = f"Slow: slow, every step, {cost}; values go to no logger."
     assert expected in caplog.text
     # Four measurements of 1/2 s and twelve of 1/8 s, beside 25 steps of 1 s.

@@ -17,7 +17,7 @@ import lightning_sgd
 from lightning_sgd.catalogue import CATALOGUE
 from lightning_sgd.cli.cards import to_terminal_markdown
 from lightning_sgd.cli.entry import COMMANDS, OWN_COMMANDS
-from lightning_sgd.cli.methods import _GUIDES, Card, read_card
+from lightning_sgd.cli.methods import Card, read_card
 
 
 @pytest.fixture
@@ -200,7 +200,7 @@ def test_a_class_with_a_guide_is_explained_by_it(output, name, title):
 
 
 def test_the_page_of_every_plugin_names_it(output):
-    for name in (*(plugin.name for each in CATALOGUE for plugin in each.plugins), *_GUIDES):
+    for name in (plugin.name for each in CATALOGUE for plugin in each.plugins):
         assert name in "".join(output("explain", name).split()), name
 
 

@@ -12,7 +12,7 @@ from lightning_sgd._run.preflight import HEADING
 from lightning_sgd.cli.console import END_HEADING, quiet_console
 
 NOISE = "available: False", "Tip:", "Seed set", "values go to", "  ok ", "Measurements took"
-PLUGINS = "--trainer.callbacks+=CommunicationMonitor", "--trainer.callbacks+=TailAveraging"
+PLUGINS = "--trainer.callbacks+=RankMonitor", "--trainer.callbacks+=TailAveraging"
 
 
 @pytest.fixture
@@ -30,7 +30,7 @@ def test_the_lines_of_all_plugins_are_one_block_at_the_start_and_one_at_the_end(
         assert lines.count(heading) == 1
         below = lines[lines.index(heading) + 1 :]
         names = [x.split(":")[0] for x in below if not x.startswith(("  warning", "    "))]
-        assert names[:2] == ["  CommunicationMonitor", "  TailAveraging"]
+        assert names[:2] == ["  RankMonitor", "  TailAveraging"]
 
 
 def test_verbose_shows_all(fit, said):
