@@ -19,6 +19,7 @@ from support.callback_checks import Subject
 from support.steady_monitor import SteadyMonitor
 from torch.multiprocessing import ProcessRaisedException
 
+from lightning_sgd._inputs.validation import warn_no_effect
 from lightning_sgd._run.preflight import HEADING
 
 PROMISES = {**vars(checks), **vars(interruptions)}
@@ -229,6 +230,12 @@ class IsSilent(SteadyMonitor):
 class TalksTooMuch(SteadyMonitor):
     def on_train_epoch_end(self, *args):
         rank_zero_info("Another epoch.")
+
+
+@caught_by("check_lines", "one line at the start and one at the end")
+class StartsDespiteItsWarning(SteadyMonitor):
+    def on_fit_start(self, *args):
+        warn_no_effect("SteadyMonitor is idle: it has nothing to measure.")
 
 
 @caught_by("check_lines", "examined more than once")

@@ -12,7 +12,9 @@ from lightning_sgd._run.preflight import HEADING
 from lightning_sgd.cli.console import END_HEADING, quiet_console
 
 NOISE = "available: False", "Tip:", "Seed set", "values go to", "  ok ", "Measurements took"
-PLUGINS = "--trainer.callbacks+=RankMonitor", "--trainer.callbacks+=TailAveraging"
+# The last is idle on one rank, so it warns instead of printing a start line, but it has an overhead to report.
+NAMES = "TailIndexMonitor", "TailAveraging", "CommunicationMonitor"
+PLUGINS = [f"--trainer.callbacks+={name}" for name in NAMES]
 
 
 @pytest.fixture
@@ -26,15 +28,15 @@ def test_the_lines_of_all_plugins_are_one_block_at_the_start_and_one_at_the_end(
     fit("--trainer.max_epochs=1", *PLUGINS)
     lines = said().splitlines()
     assert not [line for line in lines if any(word in line for word in NOISE)]
-    for heading in (HEADING, END_HEADING):
+    for heading, expected in ((HEADING, NAMES[:2]), (END_HEADING, NAMES)):
         assert lines.count(heading) == 1
         below = lines[lines.index(heading) + 1 :]
         names = [x.split(":")[0] for x in below if not x.startswith(("  warning", "    "))]
-        assert names[:2] == ["  RankMonitor", "  TailAveraging"]
+        assert names[: len(expected)] == [f"  {name}" for name in expected]
 
 
 def test_verbose_shows_all(fit, said):
-    fit("--trainer.max_epochs=1", "--verbose", *PLUGINS, "--trainer.callbacks+=TailIndexMonitor")
+    fit("--trainer.max_epochs=1", "--verbose", *PLUGINS)
     assert not [word for word in NOISE if word not in said()]
 
 

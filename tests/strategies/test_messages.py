@@ -58,6 +58,7 @@ def test_the_start_message_of_the_byzantine_strategy(tmp_path):
 
 @pytest.mark.parametrize("strategy", ["LocalSGDStrategy", "OverlapLocalSGDStrategy"])
 @pytest.mark.parametrize("outer", ["average", "nesterov"])
+@pytest.mark.usefixtures("verbose")
 def test_one_rank_is_told_only_what_happens_there(tmp_path, caplog, strategy, outer):
     caplog.set_level("INFO", "lightning.pytorch.utilities.rank_zero")
     running = getattr(lightning_sgd, strategy)(period=2, outer_optimizer=outer)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import csv
 import functools
 import tempfile
+import warnings
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -20,6 +21,7 @@ from lightning.pytorch import Callback
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 
 from lightning_sgd._run.preflight import HEADING
+from support import terminal
 from support.callback_training import (
     NUM_BATCHES,
     NUM_EPOCHS,
@@ -28,7 +30,6 @@ from support.callback_training import (
     Training,
     UnevenClock,
 )
-from support.terminal import check_layout
 from support.waiting import HANG_SECONDS
 from support.watching import assert_equal, assert_same_trace, num_hooks
 
@@ -124,9 +125,12 @@ def check_progress_bar(subject, folder):
 def check_lines(subject, folder):
     """One line at the start says what is going to happen, one at the end what came of it.
 
-    The examination before the first step is no line of a callback: all plug-ins of the package share it.
+    The examination before the first step is no line of a callback: all plug-ins of the package share it. The warning
+    of an idle monitor takes the place of its start line.
     """
-    said = Training(folder, subject.make()).run().record.lines
+    with warnings.catch_warnings(record=True) as idle:
+        warnings.filterwarnings("always", ".*Monitor is idle")
+        said = Training(folder, subject.make()).run().record.lines
     # Not the shared run: what Lightning says depends on the levels of its loggers, which tests change.
     usual = Counter(text for _, text in Training(folder).run().record.lines)
     lines = []
@@ -138,8 +142,9 @@ def check_lines(subject, folder):
     examinations = [line for line in lines if line[1].startswith(HEADING)]
     lines = [line for line in lines if line not in examinations]
     assert [num_batches for num_batches, _ in examinations] in ([], [0]), "examined more than once"
+    lines[:0] = [(0, "a warning") for each in idle if "Monitor is idle" in str(each.message)]
     assert len(lines) == 2, f"expected one line at the start and one at the end, got {lines}"
-    check_layout(*(text for _, text in lines))
+    terminal.check_layout(*(text for _, text in lines))
     assert [num_batches for num_batches, _ in lines] == [0, NUM_BATCHES * NUM_EPOCHS]
 
 
