@@ -8,6 +8,7 @@ from functools import partial
 
 import pytest
 import torch
+import yaml
 from lightning.pytorch import seed_everything
 from lightning.pytorch.loggers import CSVLogger
 from support.terminal import Transcript, check_layout
@@ -25,12 +26,24 @@ from lightning_sgd._run._message import action, detail, path, terminal_lines
 sgd = partial(torch.optim.SGD, lr=0.05)
 
 
-def test_parts_survive_concatenation_and_pickling():
+def test_parts_survive_concatenation():
     message = "a" + detail(" b", " B") + action("") + action(" c.") + (" d" + action(" e."))
-    for each in (message, pickle.loads(pickle.dumps(message))):
-        assert each == "a b c. d e."
-        assert terminal_lines("M", each) == ["M: a B c. d"]
+    assert message == "a b c. d e."
+    assert terminal_lines("M", message) == ["M: a B c. d"]
     assert terminal_lines("M", detail("stored")) == []
+
+
+def test_a_message_is_saved_as_a_plain_string(tmp_path):
+    message = "α = 1.9" + detail(" ± 0.1") + action(". Stop.")
+    torch.save(message, tmp_path / "message.pt")
+    for loaded in (
+        torch.load(tmp_path / "message.pt", weights_only=True),
+        yaml.safe_load(yaml.safe_dump(message)),
+        yaml.safe_load(yaml.dump(message)),
+    ):
+        assert type(loaded) is str
+        assert loaded == "α = 1.9 ± 0.1. Stop."
+    assert b"lightning_sgd" not in pickle.dumps(message)
 
 
 def test_two_lines_break_between_sentences():

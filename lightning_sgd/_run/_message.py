@@ -12,8 +12,11 @@ Example:
 
 from __future__ import annotations
 
+import codecs
 import logging
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+import yaml
 
 LOGGER = logging.getLogger("lightning_sgd")
 """At level ``DEBUG``, messages are printed in full."""
@@ -28,7 +31,7 @@ class _Part(NamedTuple):
 
 
 class Message(str):
-    """A string that knows which of its parts are printed."""
+    """A string that knows which of its parts are printed. Users can get hold of it, so it is saved as ``str``."""
 
     _parts: tuple[_Part, ...] = ()
 
@@ -37,6 +40,14 @@ class Message(str):
 
     def __radd__(self, other: str) -> Message:
         return _message(f"{other}{self}", *_parts_of(other), *self._parts)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # `torch.load(weights_only=True)` refuses to call `str`. It allows `encode`, and ROT13 maps `str` to `str`.
+        return codecs.encode, (codecs.encode(self, "rot13"), "rot13")
+
+
+for _dumper in (yaml.Dumper, yaml.SafeDumper):
+    _dumper.add_representer(Message, lambda dumper, message: dumper.represent_str(str(message)))
 
 
 def detail(text: str, printed: str = "") -> Message:
