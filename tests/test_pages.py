@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 import torch
 import yaml
+from lightning.pytorch.cli import LightningCLI
+from lightning.pytorch.demos.boring_classes import BoringModel
 
 import lightning_sgd
 from lightning_sgd.catalogue import CATALOGUE
@@ -68,6 +70,17 @@ def test_the_configs_on_a_page_are_accepted(page, folder, capsys):
         printed = capsys.readouterr()
         assert stop.value.code == 0, (lines, printed.err)
         assert set(yaml.safe_load(lines)) <= set(yaml.safe_load(printed.out))
+        # A plain LightningCLI passes a string on as a name, and knows ours only after an import.
+        assert not re.search(r"^  strategy: (?!ddp\b)\w", lines, re.MULTILINE)
+
+
+@pytest.mark.parametrize("lines", configs("README.md"), ids=["callback", "strategy"])
+def test_the_configs_of_the_readme_build_a_trainer_in_a_plain_lightning_cli(lines, folder):
+    (folder / "snippet.yaml").write_text(lines)
+    args = ["--config", "snippet.yaml", "--trainer.accelerator=cpu", "--seed_everything=0"]
+    trainer = LightningCLI(BoringModel, args=args, run=False).trainer
+    built = {type(plugin).__name__ for plugin in (trainer.strategy, *trainer.callbacks)}
+    assert re.search(r"lightning_sgd\.(\w+)", lines)[1] in built
 
 
 @pytest.mark.parametrize("card", EXAMPLES)

@@ -265,7 +265,7 @@ LIBRARIES = {
         torchgeo,
         ("torchgeo.main",),
         "FCN, through `torchgeo fit`",
-        "`--trainer.callbacks+=lightning_sgd.RankMonitor --trainer.strategy=lightning_sgd.LocalSGDStrategy`",
+        "`--trainer.callbacks+=lightning_sgd.RankMonitor --trainer.strategy=local_sgd`",
         "`--optimizer=lightning_sgd.NovoGrad`",
     ),
     "torch-geometric": Library(
