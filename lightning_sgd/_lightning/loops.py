@@ -112,6 +112,11 @@ def is_accumulating(trainer: Trainer) -> bool:
     return bool(require(trainer.fit_loop.epoch_loop, "_should_accumulate")())
 
 
+def _skips_backward(trainer: Trainer) -> bool:
+    """Return whether this is the epoch in which ``StochasticWeightAveraging`` estimates batch norm statistics."""
+    return bool(require(trainer.fit_loop, "_skip_backward"))
+
+
 def should_update_logs(trainer: Trainer) -> bool:
     """Return whether Lightning passes the values of the current step to the loggers."""
     return bool(require(require(trainer, "_logger_connector"), "should_update_logs"))

@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
 from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd._lightning.modules import attached_trainer
 from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
 from lightning_sgd.functional.robust.robust_statistics import majority
@@ -22,7 +23,12 @@ from lightning_sgd.strategies._comm.agreed_rows import AgreedRows, bytes_of
 from lightning_sgd.strategies._comm.all_to_all import UNKNOWN, AllToAll
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.failures import ExchangeError
-from lightning_sgd.strategies._comm.fingerprints import fingerprint, layout, weights_fingerprint
+from lightning_sgd.strategies._comm.fingerprints import (
+    fingerprint,
+    layout,
+    short_hash,
+    weights_fingerprint,
+)
 from lightning_sgd.strategies._comm.objects import broadcast
 
 MAX_LAYOUT_BYTES = 2**24
@@ -47,6 +53,15 @@ def start_equal(
     omitted = {name for name, p in module.named_parameters() if not p.requires_grad} - restored
     if omitted and not verify:
         broadcast_weights(exchange, module, keep=dict(state).keys() - omitted)
+
+
+def _equalize_parameters(exchange: Collectives, module: torch.nn.Module, *, verify: bool) -> None:
+    """Give all ranks the same parameters, or only ``verify`` that; buffers stay as they are."""
+    if not exchange.differing(list(module.parameters()), 0):
+        return
+    if verify:
+        verify_equal_weights(exchange, module)
+    broadcast_weights(exchange, module, keep=[name for name, _ in module.named_buffers()])
 
 
 def verify_trainable(
@@ -88,7 +103,9 @@ def verify_equal_weights(exchange: Collectives, module: torch.nn.Module) -> None
     mine = fingerprint([*(tensor for tensor in state if not is_sharded(tensor)), of_shards])
     prints = exchange.gather_numbers([mine])
     others = [rank for rank, print_ in enumerate(prints) if print_ != prints[0]]
-    remedy = "Call `seed_everything` before creating the model, or set initial_weights='broadcast'."
+    remedy = (
+        "Call `seed_everything` before initializing the model, or set initial_weights='broadcast'."
+    )
     got = Words(f"different weights on ranks {others}")
     expect(not others, "initial_weights", "the same on all ranks", got, remedy)
 
@@ -131,22 +148,35 @@ def agree_on_weights(
     """
     prints = exchange.gather_hashes(weights_fingerprint(module), Purpose.WEIGHTS, step)
     usual = majority(prints)
+    diverged = [rank for rank, number in enumerate(prints) if number not in (usual, UNKNOWN)]
+    advice = _advice(exchange, module, step) if usual is None or diverged else ""
     if usual is None:
         raise ExchangeError(
             f"The ranks have different weights after step {step}, and no majority agrees. Resume from the last "
-            "checkpoint; results may not be bitwise identical across hardware or library versions."
+            f"checkpoint. {advice}"
         )
-    diverged = [rank for rank, number in enumerate(prints) if number not in (usual, UNKNOWN)]
     if diverged:
         rank_zero_warn(
-            f"Ranks {diverged} diverged from the majority after step {step} and were reset to its weights. Check "
-            "their memory, hardware and library versions."
+            f"Ranks {diverged} diverged from the majority after step {step} and were reset to its weights. {advice}"
         )
         if isinstance(exchange, AgreedRows):
             _copy_usual(exchange, module, optimizers, step)
         else:
             _copy_from(exchange, prints.index(usual), module, optimizers)
     return diverged
+
+
+def _advice(exchange: AllToAll, module: torch.nn.Module, step: int) -> str:
+    """Name the likely cause of different weights; all ranks call this together."""
+    optimizers = getattr(attached_trainer(module), "optimizers", ())
+    rates = [float(group.get("lr") or 0) for each in optimizers for group in each.param_groups]
+    prints = exchange.gather_hashes(short_hash(str(rates).encode()), Purpose.WEIGHTS, step)
+    if len(set(prints) - {UNKNOWN}) > 1:
+        return (
+            "The ranks have different learning rates: log the metric that a scheduler monitors with `sync_dist=True`, "
+            "and set the same rate on all ranks."
+        )
+    return "Check for hooks that change weights on some ranks only, and the memory, hardware and library versions."
 
 
 def _copy_from(

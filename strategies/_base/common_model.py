@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import compress
+from itertools import compress, filterfalse
 from typing import Any, Literal, TypeAlias
 
 import torch
@@ -16,7 +16,14 @@ from torch.optim import Optimizer
 from lightning_sgd._inputs.validation import warn_no_effect
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, elements, real, unique
 from lightning_sgd.functional.robust.robust_statistics import finite_median, most_frequent
-from lightning_sgd.strategies._base.hook_edits import add_edit_, is_unedited
+from lightning_sgd.strategies._base.hook_edits import (
+    FollowedBuffers,
+    _combine_,
+    _discrete,
+    _is_mask,
+    add_edit_,
+    is_unedited,
+)
 from lightning_sgd.strategies._base.replica import Replica, clone_all, copy_all_, state_tensors
 from lightning_sgd.strategies._base.views import copier, with_copies
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
@@ -44,13 +51,16 @@ class CommonModel(ABC):
 
     Attributes:
         identical: Frozen parameters and buffers that have been found equal on all ranks since the last batch.
-        roll_call: Finds out whether all ranks have edited their weights; without one, these are not combined.
+        roll_call: Finds out whether all ranks have edited their weights, or have a new buffer.
         combined_shapes: Of the tensors in which hooks have swapped in values that differed between ranks.
     """
 
     exchange: Collectives | None
 
-    def __init__(self) -> None:
+    def __init__(self, buffers: Callable[[], Mapping[str, Tensor]]) -> None:
+        self._named_buffers, self._has_buffers = buffers, bool(buffers())
+        self._combines_weights = True  # that hooks have edited on all ranks
+        self._adopts_buffers = True
         # This rank's values of the replaced tensors, while the common values are in place.
         self._own: dict[Tensor, Tensor] | None = None
         self._placed: dict[Tensor, Tensor] = {}  # the common values, to recognize edits of hooks
@@ -83,6 +93,15 @@ class CommonModel(ABC):
     @abstractmethod
     def _step(self) -> int:
         """Optimizer steps so far."""
+
+    def _follow_new_buffers(self) -> None:
+        """Combine the buffers that were registered since the last call too; all ranks call this together."""
+        buffers, exchange = self._named_buffers, self.exchange
+        if self.is_closed or exchange is None or not isinstance(buffers, FollowedBuffers):
+            return
+        if buffers._adopt(exchange, self.roll_call if self._adopts_buffers else None, self._step):
+            self._has_buffers = True
+            self.mark_diverged()
 
     def _back_up(self, tensors: Sequence[Tensor], common: Sequence[Tensor] = ()) -> None:
         """Copy tensors before :meth:`_load` overwrites them with ``common``, unless that is permanent."""
@@ -121,7 +140,9 @@ class CommonModel(ABC):
 
     def watch_edits(self) -> None:
         """Note the checksums of the model; :meth:`combine_edits` acts from now until the next :meth:`swap_out`."""
-        self._unedited = [] if self.roll_call is None else checksums(self._weights())
+        self._unedited = (
+            checksums(self._weights()) if self._combines_weights and self.roll_call else []
+        )
 
     def combine_edits(self) -> None:
         """Restore a common model after hooks have swapped in each rank's own, such as its EMA; a collective."""
@@ -131,7 +152,7 @@ class CommonModel(ABC):
 
     def _combine_edits(self) -> dict[Tensor, Tensor]:
         """Combine the edited tensors, and return their previous values."""
-        if self.exchange is None or self.roll_call is None:
+        if self.exchange is None or self.roll_call is None or not self._combines_weights:
             return {}
         weights = self._weights()
         if checksums(weights) == self._unedited:
@@ -139,10 +160,8 @@ class CommonModel(ABC):
             return {}
         if self.roll_call.find_absent():  # what only some ranks do stays with them, as under DDP
             return {}
-        floating = [x for x in weights if real(x).is_floating_point()]
-        edited = {x: x.detach().clone() for x in self.exchange.differing(floating, self._step)}
-        for tensor in edited:  # one by one: a float64 buffer for a whole model may not fit
-            self.exchange.average_([tensor], Purpose.CONSENSUS, self._step)
+        edited = {x: x.detach().clone() for x in self.exchange.differing(weights, self._step)}
+        _combine_(self.exchange, list(edited), Purpose.CONSENSUS, self._step)
         return edited
 
     def restore_edits(self) -> None:
@@ -165,6 +184,7 @@ class CommonModel(ABC):
         """Put the common values in place for good, at the end of training."""
         if self._own is None and self.is_diverged:
             self._load()
+        self._follow_new_buffers()
         self.combine_edits()
         self._own, self._placed, self._edited, self.is_closed = None, {}, None, True
         self._unedited = None
@@ -214,12 +234,13 @@ class MeanModel(CommonModel):
     Frozen parameters are not part of the rounds, but user code may change them, as it does an EMA teacher. Ranks
     compare their checksums before each use of the common model, and average only those that differ. Likewise, a buffer
     is sent only once it has been seen to differ, so attention masks and frozen batch norm statistics never are.
+    Integers and masks have no mean, and are taken from rank 0: masks in every round, integers for the common model.
 
     Args:
         exchange: Connects the ranks; ``None`` on one rank, whose ``model_to_average`` is the mean.
         optimizers: The parameters of each make one replica.
         parameters: Parameters of the module.
-        buffers: Returns the buffers of the module by name; only floating-point ones are averaged.
+        buffers: Returns the buffers of the module by name.
         model_to_average: Returns this rank's model as it enters the mean; ``None`` for the parameters themselves.
         buffer_policy: What happens to the buffers when models are averaged.
         state_policy: What happens to the optimizer state in a round.
@@ -235,14 +256,13 @@ class MeanModel(CommonModel):
         buffer_policy: BufferPolicy,
         state_policy: OptimizerStatePolicy,
     ) -> None:
-        super().__init__()
+        super().__init__(buffers)
         self.exchange = exchange
         self.replicas = [Replica(index, optimizer) for index, optimizer in enumerate(optimizers)]
         self.model_to_average = model_to_average
         self.buffer_policy, self.state_policy = buffer_policy, state_policy
-        self._parameters, self._named_buffers = unique(parameters), buffers
-        self._has_buffers = bool(buffers())
-        self._varying_names: set[str] = set()  # of buffers that have differed between ranks
+        self._parameters = unique(parameters)
+        self._varying_names: set[str] = set()  # of buffers that have differed, and have a mean
         self._buffers_diverged = False
         self._has_trained = False
         self.identical = self._presumed_constant()
@@ -279,7 +299,13 @@ class MeanModel(CommonModel):
 
     @property
     def _varying(self) -> set[Tensor]:
-        return {x for name, x in self._named_buffers().items() if name in self._varying_names}
+        return set(self._varying_buffers)
+
+    @property
+    def _varying_buffers(self) -> list[Tensor]:
+        return unique(
+            [x for name, x in self._named_buffers().items() if name in self._varying_names]
+        )
 
     def _names(self, buffers: Sequence[Tensor]) -> set[str]:
         wanted = set(buffers)
@@ -298,15 +324,12 @@ class MeanModel(CommonModel):
         assert self.exchange is not None
         trainable, step = set(replica.tensors), replica.num_steps
         frozen = [tensor for tensor in before if tensor not in trainable]
-        # One by one: a float64 buffer for a whole backbone may not fit.
-        for tensor in self.exchange.differing(frozen, step):
-            self.exchange.average_([tensor], Purpose.ROUND, step)
+        _combine_(self.exchange, self.exchange.differing(frozen, step), Purpose.ROUND, step)
         if frozen and self.buffer_policy != "local":
             trained = {tensor for each in self.replicas for tensor in each.tensors}
             layers = [part for part in module.modules() if trained.isdisjoint(part.parameters())]
             buffers = unique([x for layer in layers for x in layer.buffers(recurse=False)])
-            buffers = [x for x in buffers if x.is_floating_point()]
-            self._combine_buffers(self.exchange.differing(buffers, step), Purpose.ROUND)
+            self._average_buffers(self._compare_in_round(buffers), Purpose.ROUND)
             self._varying_names -= self._names(buffers)  # until a checksum differs again
 
     def average(self, replica: Replica, *, measure: bool = False) -> Tensor | None:
@@ -332,10 +355,11 @@ class MeanModel(CommonModel):
         """Continue with buffers and optimizer state as the policies say; the weights stay as they are."""
         if self.exchange is not None:
             if replica.index == 0 and self.buffer_policy != "local":
+                self._follow_new_buffers()
                 varying = self._varying
-                unknown = [x for x in self._buffers if x.is_floating_point() and x not in varying]
-                self._varying_names |= self._names(self.exchange.differing(unknown, self._step))
-                self._average_buffers(Purpose.ROUND)
+                self._compare_in_round([x for x in self._buffers if x not in varying])
+                self._average_buffers(self._varying_buffers, Purpose.ROUND)
+                self._buffers_diverged = False
             self._average_state(self.exchange, replica)
 
     def finalize(self) -> None:
@@ -360,11 +384,13 @@ class MeanModel(CommonModel):
         return [*self._parameters, *(() if self.buffer_policy == "local" else self._buffers)]
 
     def _compare_places(self) -> None:
-        """Find out a rank that ends with equal weights while others go on; the mean itself is not used."""
+        """Find out a rank that ends with equal weights while others go on, and weights that hooks made differ."""
         if self.exchange is not None:
             self.exchange.peers.expect_same_place(
                 self.replicas[0].scratch(), Purpose.CONSENSUS, self._step
             )
+            for replica in self.replicas:
+                replica.is_shared = not self.exchange.differing(replica.tensors, self._step)
 
     def _load(self) -> None:
         for replica in self.replicas:
@@ -382,26 +408,34 @@ class MeanModel(CommonModel):
         if self.exchange is None:
             return
         # After the weights, whose tag detects a rank that is in another exchange.
-        compared = self._presumed_constant()
-        differing = set(self.exchange.differing(compared, self._step))
-        self.identical = [tensor for tensor in compared if tensor not in differing]
-        self._varying_names |= self._names(list(differing))
-        self._average_buffers(Purpose.CONSENSUS)
-        params = [p for p in self._parameters if p in differing and real(p).is_floating_point()]
-        self._back_up(params)
-        self.exchange.average_(params, Purpose.CONSENSUS, self._step)
+        compared, params = self._presumed_constant(), set(self._parameters)
+        differing = self.exchange.differing(compared, self._step)
+        self.identical = list(filterfalse(set(differing).__contains__, compared))
+        self._back_up([*differing, *self._varying_buffers])
+        if self.buffer_policy != "local":
+            self._take_discrete([x for x in differing if x not in params], Purpose.CONSENSUS)
+            self._average_buffers(self._varying_buffers, Purpose.CONSENSUS)
+        _combine_(
+            self.exchange, [x for x in differing if x in params], Purpose.CONSENSUS, self._step
+        )
 
-    def _average_buffers(self, purpose: Purpose) -> None:
-        varying = self._varying
-        buffers = [x for x in self._buffers if x in varying and x.is_floating_point()]
-        self._back_up(buffers)
-        if self.buffer_policy == "local":
-            return
-        self._combine_buffers(buffers, purpose)
-        if purpose is Purpose.ROUND:
-            self._buffers_diverged = False
+    def _compare_in_round(self, buffers: Sequence[Tensor]) -> list[Tensor]:
+        """Take masks that differ from rank 0, and return the buffers that must be averaged; integers stay local."""
+        assert self.exchange is not None
+        compared = [x for x in buffers if real(x).is_floating_point() or x.dtype == torch.bool]
+        return self._take_discrete(self.exchange.differing(compared, self._step), Purpose.ROUND)
 
-    def _combine_buffers(self, buffers: Sequence[Tensor], purpose: Purpose) -> None:
+    def _take_discrete(self, differing: Sequence[Tensor], purpose: Purpose) -> list[Tensor]:
+        """Take integers and masks from rank 0; note and return the other buffers."""
+        assert self.exchange is not None
+        discrete = _discrete(self.exchange, differing, self._step)
+        for buffer in discrete:
+            self.exchange._broadcast_(buffer, purpose, self._step)
+        others = list(filterfalse(set(discrete).__contains__, differing))
+        self._varying_names |= self._names(others)
+        return others
+
+    def _average_buffers(self, buffers: Sequence[Tensor], purpose: Purpose) -> None:
         assert self.exchange is not None
         # In float64, so that elements that are equal on all ranks keep their value.
         flat = FlatBuffers(buffers, exact=True)
@@ -442,7 +476,7 @@ class AgreedBuffers(CommonModel):
     Args:
         exchange: Connects the ranks; ``None`` on one rank, where nothing happens.
         buffers: Returns the buffers of the module by name.
-        rule: How floating-point buffers are combined; of others the most frequent value is taken.
+        rule: How floating-point buffers are combined; of integers and masks the most frequent value is taken.
         step: Returns the optimizer steps so far.
         parameters: Parameters of the module.
     """
@@ -457,10 +491,9 @@ class AgreedBuffers(CommonModel):
         step: Callable[[], int],
         parameters: Sequence[Tensor],
     ) -> None:
-        super().__init__()
+        super().__init__(buffers)
         self.exchange, self.rule, self.step, self.parameters = exchange, rule, step, parameters
-        self.buffers, self._has_buffers = buffers, bool(buffers())
-        self._is_diverged = False
+        self.buffers, self._is_diverged, self._combines_weights = buffers, False, False
 
     @property
     def is_diverged(self) -> bool:
@@ -500,29 +533,20 @@ class AgreedBuffers(CommonModel):
         rows = self._gather(self.exchange, mine, tensors)
         differing = list(compress(tensors, (rows != rows[0]).any(dim=0).tolist()))
         agreed = clone_all(differing)
-        for indices, dtype, rule in self._kinds(agreed):
-            self._combine([agreed[index] for index in indices], dtype, rule)
+        views = list(map(real, agreed))
+        self._combine([x for x in views if x.is_floating_point()], torch.float64)
+        self._combine([x for x in views if not x.is_floating_point()], torch.int64)
         return dict(zip(differing, agreed, strict=True))
 
-    def _kinds(
-        self, tensors: Sequence[Tensor]
-    ) -> Iterator[tuple[list[int], torch.dtype, Callable[[Tensor], Tensor]]]:
-        floating = [i for i, x in enumerate(tensors) if x.is_floating_point()]
-        others = [i for i, x in enumerate(tensors) if not x.dtype.is_complex and i not in floating]
-        integers = most_frequent if self.rule != "rank0" else RULES["rank0"]
-        yield floating, torch.float64, RULES[self.rule]
-        yield others, torch.int64, integers
-
-    def _combine(
-        self, tensors: Sequence[Tensor], dtype: torch.dtype, rule: Callable[[Tensor], Tensor]
-    ) -> None:
+    def _combine(self, tensors: Sequence[Tensor], dtype: torch.dtype) -> None:
         if not tensors or self.exchange is None:
             return
         mine = torch.cat([tensor.reshape(-1).to(dtype) for tensor in tensors])
-        combined = rule(self._gather(self.exchange, mine, tensors))
-        parts = torch.split(combined, [tensor.numel() for tensor in tensors])
-        for tensor, part in zip(tensors, parts, strict=True):
-            tensor.copy_(part.view(tensor.shape))
+        parts = self._gather(self.exchange, mine, tensors).split([x.numel() for x in tensors], 1)
+        for tensor, rows in zip(tensors, parts, strict=True):
+            is_discrete = not dtype.is_floating_point or _is_mask(rows)
+            rule = most_frequent if is_discrete and self.rule != "rank0" else RULES[self.rule]
+            tensor.copy_(rule(rows).view(tensor.shape))
 
     def _gather(self, exchange: AllToAll, mine: Tensor, tensors: Sequence[Tensor]) -> Tensor:
         same = layout(("", tensor) for tensor in tensors)

@@ -41,8 +41,8 @@ class DriftCorrection:
             self._corrections = _carried_over(self._corrections, tensors)
             self._totals = _carried_over(self._totals, tensors)
 
-    def apply(self, trainer: Trainer) -> None:
-        """Correct the gradients of a step, before they are unscaled and clipped."""
+    def apply(self, trainer: Trainer, clipping: tuple[float, str] | None = None) -> None:
+        """Correct a step's gradients before they are unscaled, and clipped by the Trainer or as ``clipping`` says."""
         self._follow()
         params = self.replica.tensors
         used = [param for param in params if param.grad is not None]
@@ -62,13 +62,16 @@ class DriftCorrection:
         scale = torch.ones((), device=gradients[0].device)
         if (scaler := getattr(trainer.precision_plugin, "scaler", None)) is not None:
             scale = scaler.scale(scale)  # `get_scale` would wait for the device
-        limit = "max_value" if trainer.gradient_clip_algorithm == "value" else "max_norm"
+        threshold, algorithm = clipping or (
+            trainer.gradient_clip_val,
+            trainer.gradient_clip_algorithm,
+        )
         is_finite = correct_(
             gradients,
             [self._corrections.views[index] for index in indices],
             [self._totals.views[index] for index in indices],
             scale,
-            **{limit: trainer.gradient_clip_val or None},
+            **{"max_value" if algorithm == "value" else "max_norm": threshold or None},
         )
         self._num_summed = self._num_summed + is_finite
 

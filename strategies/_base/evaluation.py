@@ -44,6 +44,7 @@ class Evaluation:
         self._patches.wrap(loop, "run", self._validate)
         self._patches.wrap(loop, "on_run_start", self._run_start_hooks)
         self._patches.wrap(loop, "on_run_end", self._run_end_hooks)
+        self._patches.wrap(trainer.fit_loop, "run", self._train)
         self._patches.wrap(trainer.fit_loop, "on_run_end", self._end_training)
         wrap_dump_checkpoint(self._patches, trainer, self._dump)
 
@@ -107,11 +108,19 @@ class Evaluation:
     @contextmanager
     def _active(self) -> Iterator[None]:
         self.layout.reshard(self._module)
+        self._common._follow_new_buffers()
         self.is_active = True
         try:
             yield
         finally:
             self.is_active = False
+
+    def _train(self, original: Callable[[], None]) -> None:
+        self._common.is_closed = False  # a finder may have trained before
+        original()
+        if not self._common.is_closed:  # no step was left, so Lightning has called no hook
+            self.layout.reshard(self._module)
+            self.method._finish_without_steps()
 
     def _validate(self, original: Callable[[], Any]) -> Any:
         # After an exception the strategy swaps out, once the callbacks have undone their own swaps.

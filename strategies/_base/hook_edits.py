@@ -1,6 +1,6 @@
 """Follow what user code does to the tensors of a module."""
 
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 
 import torch
 from lightning.pytorch import Callback
@@ -10,8 +10,12 @@ from torch import Tensor, nn
 from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._lightning.namespaces import KNOWN_PACKAGES
 from lightning_sgd._tensors.batches import tensors_in
-from lightning_sgd._tensors.devices import chunks
+from lightning_sgd._tensors.devices import chunks, to_host
+from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.functional.distributed.flat_buffers import elements
+from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
+from lightning_sgd.strategies._comm.fingerprints import layout
+from lightning_sgd.strategies._comm.roll_call import RollCall
 
 
 class FollowedBuffers:
@@ -27,19 +31,77 @@ class FollowedBuffers:
         )
 
     def __call__(self) -> Mapping[str, Tensor]:
-        """Look the buffers up, and warn once of each persistent one that cannot be followed."""
+        """Look the buffers up."""
         for name, new in self.module.named_buffers(remove_duplicate=False):
-            old = self._buffers.get(name)
-            if new is old or (old is not None and (new.shape, new.dtype) == (old.shape, old.dtype)):
+            if (old := self._buffers.get(name)) is None:
+                continue
+            if (new.shape, new.dtype) == (old.shape, old.dtype):
                 self._buffers[name] = new
             elif name not in self._lost:
-                self._lost.add(name)
-                if name in self.module.state_dict():
-                    warn_at_user_line(
-                        f"The buffer `{name}` is new, or has changed its shape or type, so each rank keeps its own. "
-                        "To have it combined over the ranks, register it in its final shape before training."
-                    )
+                self._lose(self._persistent([name]))
         return self._buffers
+
+    def _adopt(self, exchange: Collectives, roll_call: RollCall | None, step: int) -> bool:
+        """Follow new buffers, such as pruning masks, if all ranks have them; tell whether there are any.
+
+        All ranks call this together, and communicate only if they have a new buffer.
+        """
+        named = dict(self.module.named_buffers(remove_duplicate=False))
+        names = [name for name in named if name not in self._buffers and name not in self._lost]
+        new = {name: named[name] for name in self._persistent(names)}
+        if roll_call is not None and not new:
+            roll_call.pass_step()
+        is_everywhere = bool(new) and roll_call is not None and not roll_call.find_absent()
+        if is_everywhere and exchange.all_equal(layout(new.items()), step):
+            self._buffers |= new
+            return True
+        self._lose(new)
+        return False
+
+    def _persistent(self, names: Collection[str]) -> list[str]:
+        """Return those in the ``state_dict``; the others, such as caches, stay local without a warning."""
+        saved = self.module.state_dict() if names else {}
+        self._lost.update(name for name in names if name not in saved)
+        return [name for name in names if name in saved]
+
+    def _lose(self, names: Iterable[str]) -> None:
+        for name in names:
+            self._lost.add(name)
+            warn_at_user_line(
+                f"The buffer `{name}` is new, or has changed its shape or type, so each rank keeps its own. "
+                "To have it combined over the ranks, register it in its final shape before training."
+            )
+
+
+def _is_mask(tensor: Tensor) -> Tensor:
+    """Tell whether all elements are 0 or 1, as a scalar on the tensor's device."""
+    values = elements(tensor)
+    return ((values == 0) | (values == 1)).all()
+
+
+def _have_means(tensors: Sequence[Tensor]) -> list[bool]:
+    """Tell which of this rank's tensors are floating-point and no masks, with one synchronization."""
+    floating = [x for x in tensors if elements(x).is_floating_point()]
+    is_mask = dict(zip(floating, to_host(list(map(_is_mask, floating))), strict=True))
+    return [is_sharded(x) or not is_mask.get(x, True) for x in tensors]
+
+
+def _discrete(exchange: Collectives, tensors: Sequence[Tensor], step: int) -> list[Tensor]:
+    """Return the tensors that have no mean: integers, and masks on every rank. All ranks call this together."""
+    flags = exchange.wait_any(exchange.start_any(_have_means(tensors), step)) if tensors else []
+    return [x for x, has_mean in zip(tensors, flags, strict=True) if not has_mean]
+
+
+def _combine_(
+    exchange: Collectives, tensors: Sequence[Tensor], purpose: Purpose, step: int
+) -> None:
+    """Replace tensors by their mean over the ranks; integers and masks by those of rank 0, as DDP does."""
+    discrete = set(_discrete(exchange, tensors, step))
+    for tensor in tensors:  # one by one: a float64 buffer for a whole model may not fit
+        if tensor in discrete:
+            exchange._broadcast_(tensor, purpose, step)
+        else:
+            exchange.average_([tensor], purpose, step)
 
 
 def warn_of_own_averages(callbacks: Iterable[Callback], shapes: Set[torch.Size]) -> bool:
@@ -69,13 +131,15 @@ def is_unedited(tensor: Tensor, placed: Tensor) -> Tensor:
 def add_edit_(own: Tensor, tensor: Tensor, placed: Tensor) -> Tensor:
     """Apply to a rank's own values the change from ``placed`` to ``tensor``; unedited ones keep every bit.
 
+    An element that was set to zero, as by pruning, becomes zero on every rank.
+
     Example:
-        >>> add_edit_(torch.tensor([1.0, 2.0]), torch.tensor([3.0, 0.0]), placed=torch.tensor([3.0, 3.0]))
-        tensor([ 1., -1.])
+        >>> add_edit_(torch.tensor([1.0, 2.0, 2.0]), torch.tensor([3.0, 1.5, 0.0]), placed=torch.full([3], 3.0))
+        tensor([1.0000, 0.5000, 0.0000])
     """
     for mine, now, before in chunks(*map(elements, (own, tensor, placed))):
         edited = now
-        if now.is_floating_point():
-            edited = now + (mine - before.to(now)).nan_to_num_(0.0, 0.0, 0.0)
+        if now.is_floating_point() and now.itemsize > 1:  # float8 has no arithmetic
+            edited = now + (mine - before.to(now)).nan_to_num_(0.0, 0.0, 0.0).mul_(now != 0)
         mine.copy_(mine.where(is_unedited(now, before), edited))
     return own

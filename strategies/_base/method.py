@@ -140,6 +140,18 @@ class Method(ABC):
     def _finish_training(self) -> None:
         """Prepare all ranks for the hooks of the end of training."""
 
+    def _finish_without_steps(self) -> None:
+        """Leave the common model on every rank, after a resume with no step left."""
+        self._finish_training()
+        self.finalize()
+
+    def _is_empty_step(self, replica: Replica) -> bool:
+        """Tell whether this step has no gradients on any rank, and so must not count."""
+        return False
+
+    def _after_empty_step(self, replica: Replica) -> None:
+        """Take the place of :meth:`after_step`."""
+
     def mark_diverged(self) -> None:
         """Expect ranks to differ from now on."""
         if self.common_model is not None:

@@ -9,12 +9,15 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
+from lightning.pytorch.utilities import rank_zero_info
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import Words, expect, expect_one_of, expect_switch
+from lightning_sgd._lightning.loops import _skips_backward
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
 from lightning_sgd.functional.distributed.quantization import Compression
+from lightning_sgd.strategies._base._user_clipping import _UserClipping
 from lightning_sgd.strategies._base.agreement import verify_trainable
 from lightning_sgd.strategies._base.checkpoints import contents
 from lightning_sgd.strategies._base.common_model import (
@@ -46,7 +49,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     class owns the mean of the models, with buffers and optimizer state, and what each rank needs to resume.
 
     Args:
-        buffers: What happens to floating-point buffers when models are averaged.
+        buffers: What happens to buffers when models are averaged.
         optimizer_state: What happens to each rank's optimizer state in a round.
         **settings: Those of the base class.
     """
@@ -70,6 +73,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         expect_one_of(optimizer_state, OptimizerStatePolicy, "optimizer_state", remedy)
         self.buffer_policy, self.state_policy = buffers, optimizer_state
         self._corrections: list[DriftCorrection] = []
+        self._clipping = _UserClipping()
 
     def _set_drift_correction(self, is_on: bool, period: object) -> None:
         expect_switch(is_on, "drift_correction")
@@ -189,12 +193,42 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
 
         After the warm-up, correct them for drift.
         """
+        limit = self._clipping.take(replica)
         if self._layout.inside is not None and not self._layout.is_sharded:
             average_inside(self._layout.inside, replica)
         if replica.num_steps < self.warmup_steps and self._peers is not None:
             average_gradients(self._peers, replica)
         elif self._corrections:
-            self._corrections[replica.index].apply(self._trainer)
+            self._corrections[replica.index].apply(self._trainer, limit)
+        if limit is not None:
+            self.precision_plugin.clip_gradients(replica.optimizer, *limit)
+
+    def _is_empty_step(self, replica: Replica) -> bool:
+        """Tell whether no rank has a gradient, unless training never had any; only ranks without one wait."""
+        if _skips_backward(self._trainer):
+            return True
+        has_gradients = any(param.grad is not None for param in replica.listed)
+        replica._had_gradients |= has_gradients
+        is_empty = replica._had_gradients and not has_gradients
+        if self.common_model is None or (roll_call := self.common_model.roll_call) is None:
+            return is_empty and self.exchange is None
+        if not is_empty:
+            roll_call._pass_quietly()
+        return is_empty and not roll_call.find_absent()
+
+    def _after_empty_step(self, replica: Replica) -> None:
+        """Expect different weights, since such a step follows the loading of each rank's own average."""
+        replica.is_shared = False
+
+    def on_train_start(self) -> None:
+        """Say if a further ``fit`` starts the method anew, and write the start message."""
+        trainer, has_outer = self._trainer, getattr(self, "make_outer", None) is not None
+        if has_outer and trainer.global_step and not trainer.ckpt_path and not self._num_steps:
+            rank_zero_info(
+                f"{type(self).__name__}: a further `fit` resets the outer optimizer, like the inner one. Pass "
+                "`ckpt_path` to resume exactly."
+            )
+        super().on_train_start()
 
     @property
     def _overwrites_weights(self) -> bool:
@@ -211,16 +245,14 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         self._corrections = []
         if self.drift_correction and isinstance(peers := self._peers, Counterparts):
             self._corrections = [DriftCorrection(peers, replica) for replica in self.replicas]
+            self._clipping.attach(self._trainer, self.replicas, self.warmup_steps)
         for replica in self.replicas if self._overwrites_weights and self.is_global_zero else ():
             check = MasterWeightCheck(type(self).__name__, combines_state=self._combines_state)
             replica.on_step.append(check)
-        if self.exchange is not None and self.common_model is not None and self._timeout:
-            self.common_model.roll_call = self.exchange.make_roll_call(self._timeout)
 
     def teardown(self) -> None:
-        """Free the buffers, and release the store of the process group."""
-        if self.common_model is not None:
-            self.common_model.roll_call = None
+        """Free the buffers, and restore the methods of the precision plugin."""
+        self._clipping.detach()
         super().teardown()
 
     def _update_replica(self, replica: Replica) -> None:
@@ -252,7 +284,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     def average_over_ranks(
         self, state: Mapping[str, Any], exchange: Collectives
     ) -> Mapping[str, Any]:
-        """Average the floating-point tensors of a state dictionary over the ranks."""
+        """Combine the tensors of a state dictionary over the ranks."""
         return contents.mean_over_ranks(state, exchange, self._num_steps)
 
     def start_from_common(self) -> None:

@@ -56,7 +56,9 @@ class TrafficLog:
         self._last_batch = batch
         traffic.num_steps += 1
         every: int = trainer.log_every_n_steps  # type: ignore[attr-defined]  # set by a connector
-        if every == 0 or traffic.num_steps % every:
+        if (
+            every == 0 or (batch + 1) % every
+        ):  # Lightning's steps, also after a resume or a recovery
             return
         rates = (traffic - self._logged).per_step()
         values = {f"comm/{name}": rate for name, rate in rates.items()} | self.method.own_metrics()

@@ -82,6 +82,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         if self.exchange is not None:
             self.exchange.traffic = Traffic()
         self.common_model = self.make_common_model()
+        if self.exchange is not None and self._timeout:
+            self.common_model.roll_call = self.exchange.make_roll_call(self._timeout)
 
     def make_exchange(self) -> Collectives:
         """Create the collectives, and with them process groups."""
@@ -180,14 +182,27 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
     def on_train_start(self) -> None:
         """Run the startup checks once, and write the start message."""
         preflight(self._trainer, self)
-        if self.common_model is not None:
-            self.common_model.is_closed = False  # a finder may have trained before
+        self._repeat_initial_weights()
         if self.exchange is not None:
             self.shared_stop = self.make_shared_stop(self.exchange)
         self._local_gradients = None
         if self._replaces_all_reduce and self.is_global_zero:
             self._local_gradients = LocalGradientCheck(self._trainer, self._moves_gradients)
         announce(self._trainer, type(self).__name__, "start", self._introduction() + ".")
+
+    def _repeat_initial_weights(self) -> None:
+        """Apply ``initial_weights`` to parameters that hooks or the first forward pass have initialized anew."""
+        if self.exchange is None or any(replica.num_steps for replica in self.replicas):
+            return
+        self._layout.reshard(self._module)
+        setup, self.exchange.traffic = (
+            self.exchange.traffic,
+            Traffic(),
+        )  # as uncounted as in `setup`
+        agreement._equalize_parameters(
+            self.exchange, self._module, verify=self.initial_weights == "verify"
+        )
+        self.exchange.traffic = setup
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Return the loss, or a constant if there is none, so that this rank steps together with the others."""
@@ -235,9 +250,10 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         # Not in hooks of the optimizer: a GradScaler may skip its step on one rank but not on another, and all ranks
         # must communicate equally often.
         replica = next(r for r in self.replicas if r.optimizer is optimizer)
-        num_calls = count()
+        num_calls, is_empty = count(), False
 
         def closure_then_exchange() -> Any:
+            nonlocal is_empty
             if next(num_calls) and self.exchange is not None:
                 requirements.refuse_second_gradient(optimizer)
             check = self._local_gradients
@@ -245,15 +261,21 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
                 result = closure()
             replica.loss = result.detach() if isinstance(result, Tensor) else None
             drop_stale_gradients(optimizer)
+            self._repeat_initial_weights()
+            is_empty = self._is_empty_step(replica)
             self._update_replica(replica)
             if check is not None:
                 check.before_step(replica.tensors)
-            self.before_step(replica)
+            if not is_empty:
+                self.before_step(replica)
             return result
 
         output = super().optimizer_step(optimizer, closure_then_exchange, model, **kwargs)
-        replica.step()
-        self.after_step(replica)
+        if is_empty:
+            self._after_empty_step(replica)
+        else:
+            replica.step()
+            self.after_step(replica)
         note_applied_gradients(optimizer)
         if self.traffic is not None:
             self._traffic_log.after_step(self.traffic, replica.num_bytes)
@@ -279,8 +301,10 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         announce(self._trainer, type(self).__name__, "end", self._conclusion())
 
     def teardown(self) -> None:
-        """Free the buffers, and restore Lightning's methods."""
+        """Free the buffers, restore Lightning's methods, and release the store of the process group."""
         self._evaluation.detach()
+        if self.common_model is not None:
+            self.common_model.roll_call = None
         for replica in self.replicas:
             replica.release()
         if self.lightning_module is None or not has_shards(self._module):

@@ -277,8 +277,18 @@ class Collectives:
 
     def broadcast(self, flat: FlatBuffers, purpose: Purpose, step: int) -> None:
         """Replace packed buffers by those of rank 0."""
+        self._broadcast(flat.buffers, purpose, step)
+
+    @torch.no_grad()
+    def _broadcast_(self, tensor: Tensor, purpose: Purpose, step: int) -> None:
+        """Replace a tensor of any dtype by that of rank 0."""
+        copy = tensor.clone(memory_format=torch.contiguous_format)
+        self._broadcast([copy.view(-1).view(torch.uint8)], purpose, step)
+        tensor.copy_(copy)
+
+    def _broadcast(self, buffers: Sequence[Tensor], purpose: Purpose, step: int) -> None:
         self._enter(purpose, step)
-        for buffer in flat.buffers:
+        for buffer in buffers:
             wire = self._to_wire(buffer, step)
             with self._timed(purpose, step):
                 pending = InFlight(step=step)

@@ -38,6 +38,10 @@ class RollCall:
         with suppress(dist.DistError):
             self.store.set(self._key, str(self._position))
 
+    def _pass_quietly(self) -> None:
+        """Count a step without an event, right before another one that is reported."""
+        self._position += 2
+
     def find_absent(self) -> list[int]:
         """Report a step with an event; return the first few ranks that passed it without one or did not reach it."""
         self._position += 2

@@ -21,6 +21,8 @@ from lightning_sgd._lightning.checkpoints import (
     guard_model_checkpoints,
     space_requeue_versions,
 )
+from lightning_sgd._lightning.loops import _skips_backward
+from lightning_sgd._lightning.modules import attached_trainer
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._lightning.signals import sigterm_exception
@@ -196,6 +198,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         self._coordinator: Coordinator | None = None
         self._patches = Patches()
         self._timed_out: QuorumTimeoutError | None = None
+        self._resumed_from: tuple[CheckpointPath, bool | None] | None = None
         self._has_final_weights, self._validated_rounds = False, 0
         self._averaged: int | None = None  # checksum of this replica's part in the final average
 
@@ -355,6 +358,17 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
             self._meet("round")
         elif not self._running.has_joined:
             self._meet("join")
+        self._end_after_last_step()
+
+    def _is_empty_step(self, replica: Replica) -> bool:
+        """Recognize only what all replicas do alike, since they cannot ask each other."""
+        return _skips_backward(self._trainer)
+
+    def _after_empty_step(self, replica: Replica) -> None:
+        super()._after_empty_step(replica)
+        self._end_after_last_step()
+
+    def _end_after_last_step(self) -> None:
         if self._is_last_step and not self._has_ended:
             self._meet("end")  # before the checkpoint of this step
 
@@ -449,6 +463,14 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
     def _finish_training(self) -> None:
         self._average_finally()
 
+    def _finish_without_steps(self) -> None:
+        """Take the model that the checkpoint holds, since the other replicas may have left."""
+        if self._resumed_from is not None and self._resumed_from[0] == self._trainer.ckpt_path:
+            checkpoint = self._checkpoints.load(self._rank, *self._resumed_from, is_common=True)
+            self._module.on_load_checkpoint(checkpoint)
+            self.load_model_state_dict(checkpoint, strict=self._module.strict_loading)
+        self._rounds.is_closed = True
+
     def on_train_end(self) -> None:
         """Leave the same weights in all replicas."""
         self._layout.reshard(self._module)
@@ -494,6 +516,15 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
 
     # Checkpoints.
 
+    def save_checkpoint(
+        self, checkpoint: dict[str, Any], filepath: CheckpointPath, storage_options: Any = None
+    ) -> None:
+        """Write the last round's model and this replica's state, unless its weights are not finite."""
+        # After a timeout the file is new, and the replica that resumes from it recovers from a peer.
+        is_training = self.common_model is not None and self._rounds.is_diverged
+        if not is_training or self._timed_out is not None or self._may_save():
+            super().save_checkpoint(checkpoint, filepath, storage_options)
+
     def _may_save(self) -> bool:
         """Tell whether a checkpoint could be resumed from, so that it may replace an earlier one."""
         self._layout.reshard(self._module)
@@ -501,8 +532,8 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         has_nan = has_nan if self._has_failed else self._running.anywhere(has_nan)
         if has_nan and self.is_global_zero:
             warn_at_user_line(
-                f"The weights of replica {self.replica_id} are not finite. ModelCheckpoint keeps its earlier files, "
-                "and saves nothing until the replica has recovered."
+                f"The weights of replica {self.replica_id} are not finite. Earlier checkpoints are kept, "
+                "and none is saved until the replica has recovered."
             )
         return not has_nan
 
@@ -511,6 +542,8 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
     ) -> dict[str, Any]:
         """Read a checkpoint of any replica, but do not take over the files of another, which this one would delete."""
         checkpoint = super().load_checkpoint(checkpoint_path, weights_only)
+        if checkpoint_path == getattr(attached_trainer(self.lightning_module), "ckpt_path", None):
+            self._resumed_from = checkpoint_path, weights_only
         writer = checkpoint.get(KEY, {}).get("shared", {}).get("replica_id", self.replica_id)
         if writer != self.replica_id:
             for callback in self._trainer.checkpoint_callbacks:

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers
+from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers, elements
 from lightning_sgd.functional.distributed.traffic import Traffic, all_reduce_traffic, send_traffic
 from lightning_sgd.strategies._comm.replica_groups import PendingPacked, ReplicaGroup, Slices
 from lightning_sgd.strategies.elastic_local_sgd.lighthouse import import_torchft, in_thread
@@ -111,6 +111,17 @@ class Link:
             wire.div_(len(self.contributors))
             if wire is not buffer:
                 self.slices.put(wire[HEADER:], buffer, purpose, step)
+
+    def _first_of(self, tensor: Tensor, purpose: Purpose, step: int) -> Tensor:
+        """Return the tensor of the first contributing replica's rank 0, of any dtype."""
+        wire = tensor.detach().to("cpu", copy=True, memory_format=torch.contiguous_format)
+        if self.inside is not None:
+            self.inside._broadcast_(wire, purpose, step)
+        if self.num_ranks > 1:
+            content = wire.view(-1).view(torch.uint8).mul_(self.rank == self.contributors[0])
+            self._run("allreduce", ([content], dist.AllreduceOptions()))
+            self._count(*all_reduce_traffic(wire.nbytes, self.num_ranks))
+        return elements(wire.to(tensor.device))
 
     def start_packed(
         self, packed: Tensor, combine: Callable[[Tensor], Tensor], purpose: Purpose, step: int

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, wait
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -50,6 +51,16 @@ def is_large(tree: Any, known: Iterable[Tensor] = ()) -> bool:
 
     map_leaves(count, tree)
     return sum(sizes) > LARGE_BYTES
+
+
+def _side_stream(tensors: Iterable[Tensor]) -> AbstractContextManager[object]:
+    """Return a context in which copies from a GPU wait for the kernels queued so far, and not for later ones."""
+    device = next((x.device for x in tensors if x.device.type == "cuda"), None)
+    if device is None:
+        return nullcontext()
+    stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]  # of torch
+    stream.wait_stream(torch.cuda.current_stream(device))
+    return torch.cuda.stream(stream)
 
 
 class Prefetch:
@@ -115,6 +126,7 @@ class Sender(Prefetch):
         self.places: list[Place] | None = None
         self._num_worthwhile = num_fragments + 1
         self._messages: Future[list[Iterator[None]]] = Future()
+        self._stream: AbstractContextManager[object] = nullcontext()
 
     @property
     def needs_snapshot(self) -> bool:
@@ -142,6 +154,7 @@ class Sender(Prefetch):
             self._num_worthwhile = len(self.changed)
         self.changed, messages = set(), []
         if self.link is not None:
+            self._stream = _side_stream(weights.values())
             move = partial(self.link.send_piece, RECEIVER)
             messages = [
                 transfer.send(entries, weights, move, WINDOW_BYTES, copy=True),
@@ -165,8 +178,9 @@ class Sender(Prefetch):
             link.send_piece(RECEIVER, torch.tensor([int(is_ready)]))
             yield
         messages = self._messages.result()
-        while messages:  # popped, to free each copy once it is sent
-            yield from messages.pop(0)
+        with self._stream:
+            while messages:  # popped, to free each copy once it is sent
+                yield from messages.pop(0)
         link.receive_piece(RECEIVER, torch.empty(1))  # the acknowledgment
         yield
 

@@ -20,6 +20,7 @@ from lightning_sgd.functional.distributed.outer_optimizer import (
     fragment_of,
 )
 from lightning_sgd.strategies._base.common_model import BufferPolicy, MeanModel
+from lightning_sgd.strategies._base.hook_edits import _have_means
 from lightning_sgd.strategies._base.outer_rounds import OuterRounds, load_outer_states
 from lightning_sgd.strategies._base.replica import Replica, copy_all_
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
@@ -154,8 +155,7 @@ class CommittedModel(MeanModel):
 
     def stage_end(self) -> Callable[[], None]:
         """Average whatever differs. Own weights stay until :meth:`finalize`, so that a checkpoint resumes exactly."""
-        params = [x for x in self._parameters if real(x).is_floating_point()]
-        tensors = [*params, *self._averaged_buffers().values()]
+        tensors = [*self._parameters, *self._averaged_buffers().values()]
         differing = self._differing(tensors, self.checksums(tensors))
         trainable = set(self.replica.tensors)
         final = self._mean_of([x for x in differing if x not in trainable])
@@ -179,12 +179,12 @@ class CommittedModel(MeanModel):
         return checksums(tensors) if self.exchange is None else self.exchange.checksums(tensors)
 
     def _averaged_buffers(self) -> dict[str, Tensor]:
-        named = self.module.named_buffers() if self.buffer_policy != "local" else ()
-        return {name: buffer for name, buffer in named if buffer.is_floating_point()}
+        return {} if self.buffer_policy == "local" else dict(self.module.named_buffers())
 
     def _checked_buffers(self) -> dict[str, Tensor]:
         # float8, as in a quantized base model, has no reductions.
-        return {name: x for name, x in self._averaged_buffers().items() if x.itemsize > 1}
+        named = self._averaged_buffers().items()
+        return {name: x for name, x in named if real(x).is_floating_point() and x.itemsize > 1}
 
     def _differing(self, tensors: Sequence[Tensor], mine: Sequence[int]) -> list[Tensor]:
         """Return the tensors that are not the same on all ranks of all replicas, given their checksums."""
@@ -196,8 +196,16 @@ class CommittedModel(MeanModel):
         )
 
     def _mean_of(self, tensors: Sequence[Tensor]) -> dict[Tensor, Tensor]:
-        """Average tensors over all ranks, in float64, so that equal elements keep their value."""
-        means: dict[Tensor, Tensor] = {}
+        """Average tensors over all ranks, in float64; integers and masks are those of the first replica."""
+        is_contributor = self.link.rank in self.link.contributors
+        flags = (
+            self.link.largest([x and is_contributor for x in _have_means(tensors)])
+            if tensors
+            else []
+        )
+        discrete = [x for x, has_mean in zip(tensors, flags, strict=True) if not has_mean]
+        means = {x: self.link._first_of(x, Purpose.ROUND, self._step) for x in discrete}
+        tensors = list(compress(tensors, flags))
         for sharded in (False, True):
             flat = FlatBuffers([x for x in tensors if is_sharded(x) == sharded], exact=True)
             flat.pack()

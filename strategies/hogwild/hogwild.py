@@ -40,7 +40,7 @@ from lightning_sgd.strategies._base.unwrapped import StartMethod
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import weights_fingerprint
 from lightning_sgd.strategies.hogwild.board import Board, BoardStop
-from lightning_sgd.strategies.hogwild.shared_model import SharedModel
+from lightning_sgd.strategies.hogwild.shared_model import SharedModel, _refuse_unfreezing
 
 LOOK_SECONDS = 0.5
 """How often a rank looks whether the others still run."""
@@ -204,6 +204,8 @@ class HogwildStrategy(EqualReplicasStrategy):
         self._replicas = [SmallReplica(i, optimizer) for i, optimizer in enumerate(self.optimizers)]
         self._filters = torch.Generator().manual_seed(torch.initial_seed() + self.global_rank)
         super().begin()
+        if self.share_buffers and self.common_model is not None:
+            self.common_model._adopts_buffers = False  # the shared memory cannot grow
         for replica in self._replicas if self.exchange and self.is_global_zero else ():
             check = MasterWeightCheck(
                 type(self).__name__, combines_state=self.share_optimizer_state
@@ -224,9 +226,10 @@ class HogwildStrategy(EqualReplicasStrategy):
     def _share(self, exchange: Collectives) -> None:
         assert self.common_model is not None
         # Ranks see different iterates, so the averages that their hooks keep differ.
-        self.common_model.roll_call = exchange.make_roll_call(self._layout.timeout)
+        self.common_model._combines_weights = True
         # Not earlier: checkpoints are loaded by now, and a sanity check has its own copy.
         optimizers = self.optimizers if self.share_optimizer_state else []
+        _refuse_unfreezing(self._trainer, optimizers)
         self.shared = SharedModel(exchange, self._module, optimizers, buffers=self.share_buffers)
         self.delays = DelayRecord(self.shared.board.counts, exchange.rank)
         for schedule in self._schedules():
@@ -236,6 +239,9 @@ class HogwildStrategy(EqualReplicasStrategy):
                     f"DiminishingLR has `num_processes` = {planned}, but the run has {exchange.num_ranks} "
                     f"processes: set it to {exchange.num_ranks}."
                 )
+
+    def _repeat_initial_weights(self) -> None:
+        """Do nothing: the shared memory starts with the weights of rank 0, and all ranks write to it."""
 
     def _schedules(self) -> list[DiminishingLR]:
         found = [config.scheduler for config in self._trainer.lr_scheduler_configs]
@@ -442,9 +448,7 @@ class HogwildStrategy(EqualReplicasStrategy):
         super().close()
 
     def teardown(self) -> None:
-        """Give the threads back, and release the store of the process group."""
-        if self.common_model is not None:
-            self.common_model.roll_call = None
+        """Give the threads back."""
         if self._threads_before:
             torch.set_num_threads(self._threads_before)
         super().teardown()

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from lightning.pytorch import Trainer
+from lightning.pytorch.callbacks import BackboneFinetuning
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim import Optimizer
 
 from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd._lightning.namespaces import is_instance
+from lightning_sgd._run.length import num_training_epochs
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies.hogwild.board import Board
 from lightning_sgd.strategies.hogwild.optimizer_states import InitialStates, existing_states
@@ -90,13 +94,8 @@ class SharedModel:
 
     def refuse_newcomers(self) -> None:
         """Raise if parameters joined an optimizer whose state is shared: for them each rank would have its own."""
-        expect(
-            count_params(self._optimizers) == self._num_params,
-            "share_optimizer_state",
-            "False when parameters are added to an optimizer during training",
-            True,
-            "Pass all parameters to the optimizer from the start; frozen ones are not updated.",
-        )
+        if count_params(self._optimizers) != self._num_params:
+            _refuse_added_parameters()
 
     def close(self) -> None:
         """Give this rank copies of everything, and let the others know."""
@@ -104,6 +103,27 @@ class SharedModel:
         self.states.detach()
         self.initial_states.detach()
         self.presence.close()
+
+
+def _refuse_added_parameters() -> None:
+    expected = "False when parameters are added to an optimizer during training"
+    remedy = "Pass all parameters to the optimizer from the start; frozen ones are not updated."
+    expect(False, "share_optimizer_state", expected, True, remedy)
+
+
+def _refuse_unfreezing(trainer: Trainer, optimizers: Sequence[Optimizer]) -> None:
+    """Raise now if ``BackboneFinetuning`` is going to add parameters to an optimizer whose state is shared."""
+    callbacks = trainer.callbacks if optimizers else ()  # type: ignore[attr-defined]  # set by a connector
+    listed = {
+        param for each in optimizers for group in each.param_groups for param in group["params"]
+    }
+    end = num_training_epochs(trainer)
+    for callback in callbacks:
+        is_due = is_instance(callback, BackboneFinetuning) and (
+            trainer.current_epoch <= callback.unfreeze_backbone_at_epoch < end
+        )
+        if is_due and not listed.issuperset(trainer.lightning_module.backbone.parameters()):
+            _refuse_added_parameters()
 
 
 def count_params(optimizers: Sequence[Optimizer]) -> int:

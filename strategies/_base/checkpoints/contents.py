@@ -18,8 +18,10 @@ from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import InputError, Words, expect
+from lightning_sgd.functional.distributed.flat_buffers import unique
 from lightning_sgd.strategies._base.checkpoints.deferred import ALONE, Deferred, Mean, Readers
 from lightning_sgd.strategies._base.checkpoints.trees import Place
+from lightning_sgd.strategies._base.hook_edits import _combine_
 from lightning_sgd.strategies._base.views import with_copies
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 
@@ -115,11 +117,11 @@ def without_common(
 
 
 def mean_over_ranks(state: Mapping[str, Any], exchange: Collectives, step: int) -> dict[str, Any]:
-    """Average the floating-point tensors of a state dictionary over the ranks, which call this together."""
-    floating = [x for x in state.values() if isinstance(x, Tensor) and x.is_floating_point()]
-    mean = with_copies(dict(state), exchange.differing(floating, step))
-    copies = [x for name, x in mean.items() if x is not state[name] and x.is_floating_point()]
-    exchange.average_(copies, Purpose.CONSENSUS, step)
+    """Combine the tensors of a state dictionary over the ranks, which call this together."""
+    tensors = [x for x in state.values() if isinstance(x, Tensor)]
+    mean = with_copies(dict(state), exchange.differing(tensors, step))
+    copies = unique([x for name, x in mean.items() if x is not state[name]])
+    _combine_(exchange, copies, Purpose.CONSENSUS, step)
     return mean
 
 

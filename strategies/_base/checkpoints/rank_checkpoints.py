@@ -179,12 +179,19 @@ class RankCheckpoints:
 
     # Loading.
 
-    def load(self, rank: Rank, path: CheckpointPath, weights_only: bool | None) -> Checkpoint:
-        """Read this rank's part to resume in the same layout, else the common model."""
+    def load(
+        self,
+        rank: Rank,
+        path: CheckpointPath,
+        weights_only: bool | None,
+        *,
+        is_common: bool = False,
+    ) -> Checkpoint:
+        """Read this rank's part to resume in the same layout; else, or with ``is_common``, the common model."""
         trainer = attached_trainer(rank.module)
         if weights_only is None and not is_download(path):
             weights_only = default_weights_only(trainer)
-        load = partial(self._load, rank, path, weights_only)
+        load = partial(self._load, rank, path, weights_only, is_common)
         if trainer is None or not self.is_awaited or trainer.ckpt_path != path:
             return load(ALONE)  # called by the user, possibly on one rank only
         self.is_awaited = False
@@ -193,10 +200,15 @@ class RankCheckpoints:
         return load_on_all_ranks(trainer, path, load)
 
     def _load(
-        self, rank: Rank, path: CheckpointPath, weights_only: bool | None, readers: Readers
+        self,
+        rank: Rank,
+        path: CheckpointPath,
+        weights_only: bool | None,
+        is_common: bool,
+        readers: Readers,
     ) -> Checkpoint:
         trainer, layout = attached_trainer(rank.module), rank.layout
-        is_fit = trainer is not None and trainer.state.fn == TrainerFn.FITTING
+        is_fit = trainer is not None and trainer.state.fn == TrainerFn.FITTING and not is_common
         run = rank.world_size, self.method.own_keys, layout
 
         def select(saved: Checkpoint) -> tuple[Checkpoint, Any]:
