@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from lightning_sgd._tensors.shards import full_tensor
+from lightning_sgd._tensors.shards import full_tensor, is_sharded
 from lightning_sgd.functional.distributed.flat_buffers import real
 
 NUM_SAMPLES = 256
@@ -28,6 +28,23 @@ def sample_weights(tensors: Mapping[str, Tensor], names: Iterable[str]) -> dict[
 def has_weights(tensors: Mapping[str, Tensor], samples: Mapping[str, Tensor]) -> bool:
     """Return whether the tensors still hold the samples, exactly or rounded by a cast."""
     return all(_is_cast_of(_sample(tensors[name]), old) for name, old in samples.items())
+
+
+def _has_all_values(tensors: Mapping[str, Tensor], values: Mapping[str, Tensor]) -> bool:
+    """Compare every element, as :func:`has_weights` does some; a collective if the tensors are sharded."""
+    pairs = ((full_tensor(tensors[name].detach()), full_tensor(x)) for name, x in values.items())
+    is_complete = values.keys() <= tensors.keys()
+    return is_complete and all(
+        _is_cast_of(real(new).to(old.device), real(old)) for new, old in pairs
+    )
+
+
+def _comparable(module: nn.Module) -> list[str]:
+    """Name the parameters that can be sampled, which lazy, offloaded and quantized ones cannot."""
+    plain = (
+        (k, x) for k, x in module.named_parameters() if type(x) is nn.Parameter or is_sharded(x)
+    )
+    return [name for name, x in plain if real(x).dtype in _CASTS and not x.is_meta]
 
 
 def _sample(tensor: Tensor) -> Tensor:

@@ -42,6 +42,7 @@ from lightning_sgd.callbacks.tail_averaging._own_average import OwnAverage
 from lightning_sgd.callbacks.tail_averaging._renaming import renamed, renamer
 from lightning_sgd.callbacks.tail_averaging.averaged_weights import (
     AveragedWeights,
+    _copy_to_host,
     average_over_ranks,
     named_tensors,
 )
@@ -50,7 +51,12 @@ from lightning_sgd.callbacks.tail_averaging.batch_statistics import (
     BatchNormPolicy,
 )
 from lightning_sgd.callbacks.tail_averaging.checkpoints import averages_in
-from lightning_sgd.callbacks.tail_averaging.last_weights import has_weights, sample_weights
+from lightning_sgd.callbacks.tail_averaging.last_weights import (
+    _comparable,
+    _has_all_values,
+    has_weights,
+    sample_weights,
+)
 from lightning_sgd.callbacks.tail_averaging.messages import (
     count_iterates,
     describe_average,
@@ -72,6 +78,14 @@ Entry: TypeAlias = Literal["validate", "test", "predict"]
 
 START, DECAY, NUM_BATCHES = 0.5, 0.999, 100
 
+_RESTARTS = "TailAveraging: the module's weights have changed, so the average restarts."
+
+
+class _LoopPatches(Patches):
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave the trainer out of copies."""
+        return vars(Patches())
+
 
 @check_arguments
 class TailAveraging(TrainerCallback):
@@ -88,7 +102,7 @@ class TailAveraging(TrainerCallback):
     By default, a full checkpoint's ``state_dict`` holds the unaveraged weights; read the average with
     :func:`average_of`. A weights-only checkpoint saved during ``fit`` holds the weights that validation uses. Until
     averaging starts, the current weights are evaluated. Layers that were frozen in their optimizer's last
-    step are not averaged.
+    step are not averaged, and weights that ``torch.nn.utils.prune`` has masked are zero in the average.
 
     When a finished run is extended, averaging restarts at the tail of the longer run if that still lies ahead, and
     continues otherwise. With a strategy that trains a model on each rank, the average covers all ranks of the job.
@@ -110,9 +124,9 @@ class TailAveraging(TrainerCallback):
             those of training; ``keep`` takes those of the last step.
         num_batches: Batches for ``recalibrate``, on all ranks together; at most one epoch.
         use_for: Stages that use the averaged weights: ``validate`` (also during ``fit``), ``test``, ``predict``.
-        keep_average: Leave the average in the module when training ends, and write it to the ``state_dict`` of full
-            checkpoints; under this package's strategies, only of those after ``fit``. The callback keeps the last
-            weights, from which a later ``fit`` or a resume continues.
+        keep_average: Leave the average in the module before the ``on_train_end`` hooks, and write it to the
+            ``state_dict`` of full checkpoints; under this package's strategies, only of those after ``fit``. A later
+            ``fit`` or a resume continues from the last weights, unless the module's weights were changed meanwhile.
 
     Raises:
         ValueError: If an argument is out of range, FSDP1 flattens the parameters, another callback would evaluate an
@@ -167,6 +181,10 @@ class TailAveraging(TrainerCallback):
         self._own_average, self._renamed_keys = OwnAverage(), RenamedKeys()
         self._is_resumed = False
         self._is_held = False  # inside `in_place`
+        self._is_ending = False  # in the hooks of the end of training, with the average to be kept
+        self._loop_patches = _LoopPatches()
+        # Last step and samples from `setup` until training starts, which under a Tuner it never does.
+        self._before_fit: tuple[int, dict[str, Tensor]] | None = None
         self._was_trainable: dict[int, bool] = {}  # by `id`, at the last step of its optimizer
         self._reset()
         check_saves_after_fit(_check_saved_weights)
@@ -213,10 +231,8 @@ class TailAveraging(TrainerCallback):
                 "`in_place` has no effect: averaging has not started. Lower `start`, or, if a library has copied this "
                 "callback, use the copy."
             )
-        tensors, values = (
-            named_tensors(pl_module),
-            {**self._weights.values(), **self._statistics.values},
-        )
+        self._weights._follow_names(pl_module)
+        tensors, values = named_tensors(pl_module), self._values
         missing = [name for name in values if name not in tensors]
         got = Words(f"one without {missing[:3]}")
         expect(
@@ -245,27 +261,39 @@ class TailAveraging(TrainerCallback):
             # New workers may start before the main process has taken the results.
             self._restore(self._worker_results.peek())
         self._is_resumed = False
-        if stage == TrainerFn.FITTING and self._last_iterate:
-            self._take_average_back(pl_module)  # before a strategy or a checkpoint sets any weights
+        if stage == TrainerFn.FITTING:
+            self._take_average_back(
+                trainer, pl_module
+            )  # before a strategy or a checkpoint sets any weights
+            self._before_fit = self._last_step, self._last_weights
+            # Now, to run inside the wrapper in which a strategy puts the common model in place.
+            self._loop_patches.remove()
+            end = partial(self._end_training, trainer, pl_module)
+            self._loop_patches.wrap(trainer.fit_loop, "on_run_end", end)
         self._renamed_keys.attach(trainer)
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
-        """Remove the patches."""
+        """Remove the patches, and undo what a Tuner's run has done."""
         self._renamed_keys.detach()
+        self._loop_patches.remove()
+        if self._before_fit is not None:
+            (self._last_step, self._last_weights), self._before_fit = self._before_fit, None
+            self._keep(pl_module)
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Reject flattened parameters."""
         refuse_flattened_model(pl_module, "TailAveraging")
+        self._loop_patches.wrap(trainer.fit_loop, "run", partial(self._train, trainer, pl_module))
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Compute where the average begins, and announce it."""
         preflight(trainer, self)
+        self._before_fit = None
+        self._weights._follow_names(pl_module)
         goes_on = 0 < trainer.global_step == self._last_step and self._weights.is_of(pl_module)
         if goes_on and self._has_other_weights(pl_module):
             goes_on = False
-            rank_zero_info(
-                "TailAveraging: the module's weights have changed, so the average restarts."
-            )
+            rank_zero_info(_RESTARTS)
         self._last_weights = {}
         is_old = self._is_resumed or goes_on
         # The window of `anytime` begins between a quarter and half of the steps so far.
@@ -285,8 +313,8 @@ class TailAveraging(TrainerCallback):
         self._weights.attach(pl_module)
         self._statistics.attach(trainer, self.batch_norm, self.num_batches)
         self._was_trainable = {}
-        if "validate" in self.use_for:
-            self._weights_only.attach(trainer, partial(self._values_to_save, trainer, pl_module))
+        values = partial(self._values_to_save, trainer, pl_module)
+        self._weights_only.attach(trainer, values if "validate" in self.use_for else dict)
         if self.use_for or self.keep_average:
             self._own_average.attach(trainer)
         announce(trainer, "TailAveraging", "start", self._introduction(pl_module))
@@ -322,35 +350,20 @@ class TailAveraging(TrainerCallback):
         self._weights.update()
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Complete the average, and announce what is in it."""
-        if self._weights.num_updates:
-            if self._has_diverged:
-                self._weights.share(trainer)
-                self._has_diverged = False
-            self._recalibrate(trainer, pl_module)
-            self._own_average.check(pl_module, is_validation=False)
+        """Announce what is in the average."""
         first = self._first_step + self.every_n_steps
-        holders = "the module" if self.keep_average else ""
-        holders += " and its checkpoints" if self._saves_average(trainer) else ""
+        holders = "the module" if self._is_ending else ""
+        holders += " and its checkpoints" if holders and self._saves_average(trainer) else ""
         result = describe_result(self._weights, first, trainer.global_step, holders)
         announce(trainer, "TailAveraging", "end", result)
-        if self.keep_average and self._weights.num_updates:
-            # For the remaining hooks, which may export the module. The strategy then completes the last iterate.
-            restore = self._place(trainer, pl_module)
-            self._patches.wrap(trainer.strategy, "on_train_end", lambda end: (restore(), end()))
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Leave the average in the module, if asked, and to the process that started this one."""
-        self._weights_only.detach()
-        self._own_average.detach()
-        # Only now: a strategy may change the weights after `on_train_end`. If there was no step left to train, the
-        # average may be that of other weights.
-        is_kept = self.keep_average and self._weights.is_of(pl_module)
-        if is_kept and not self._has_other_weights(pl_module):
-            swapped = SwappedTensors()
-            swapped.swap_in(pl_module, {**self._weights.values(), **self._statistics.values})
-            self._last_iterate = dict(swapped.own)
-        self._note_weights(pl_module)
+        """Leave the average to the process that started this one."""
+        for watcher in (self._weights_only, self._own_average):
+            watcher.detach()
+        self._loop_patches.remove()
+        if not self._last_weights:
+            self._note_weights(pl_module)
         # Also without an average, which supersedes that of an earlier run.
         if self._worker_results.is_in_worker:
             state = gathered(self.state_dict(), keep := trainer.local_rank == 0)
@@ -387,13 +400,28 @@ class TailAveraging(TrainerCallback):
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
-        """Restore the weights, before other callbacks save them."""
+        """Restore the weights, or leave the average if asked, before other callbacks save them."""
         for watcher in (self._weights_only, self._own_average, self._renamed_keys):
             watcher.detach()
+        self._loop_patches.remove()
+        self._before_fit = None
         self._end_evaluation()
-        is_local = not self._weights.is_sharded  # other ranks may not come
-        if trainer.state.fn == TrainerFn.FITTING and not self._last_weights and is_local:
+        if (
+            trainer.state.fn != TrainerFn.FITTING or self._weights.is_sharded
+        ):  # other ranks may not come
+            return
+        if not self._last_weights:
+            self._weights._prune(pl_module)
             self._note_weights(pl_module)
+        if (
+            self._saves_average(trainer)
+            and self._keep(pl_module)
+            and self._statistics._is_stale(self._weights.num_updates)
+        ):
+            rank_zero_info(
+                "TailAveraging: the module holds the average, but its batch statistics were not recomputed after the "
+                "interruption. Resume the run, or call `torch.optim.swa_utils.update_bn`."
+            )
 
     # Checkpoints.
 
@@ -401,6 +429,7 @@ class TailAveraging(TrainerCallback):
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
     ) -> None:
         """Save both the weights as they are trained, also in the middle of a validation, and a complete average."""
+        self._catch_up(trainer, pl_module)
         is_export = self._is_held and trainer.state.finished  # inside `in_place`, after `fit`
         if self._swapped.own and not is_export:
             weights = checkpoint["state_dict"]
@@ -481,32 +510,147 @@ class TailAveraging(TrainerCallback):
         """Tell whether full checkpoints of a run hold the average; our strategies restore each rank's weights."""
         return self.keep_average and not is_instance(trainer.strategy, TrainerDDPStrategy)
 
-    def _take_average_back(self, pl_module: LightningModule) -> None:
+    def _train(self, trainer: Trainer, pl_module: LightningModule, run: Callable[[], None]) -> None:
+        run()
+        if self._before_fit is None or not self._is_attached(trainer):
+            return
+        self._before_fit = None  # no step was left, so Lightning has called no hook
+        if self._has_diverged and self._weights.is_of(pl_module):
+            self._weights.attach(pl_module)
+            self._share(trainer)
+        self._keep(pl_module)
+
+    def _end_training(
+        self, trainer: Trainer, pl_module: LightningModule, run_hooks: Callable[[], None]
+    ) -> None:
+        """Complete the average before the first ``on_train_end``, since any of them may export or edit the module."""
+        if not (self._is_attached(trainer) and self._weights.num_updates):
+            run_hooks()
+            return
+        self._share(trainer)
+        self._catch_up(trainer, pl_module)
+        self._recalibrate(trainer, pl_module)
+        self._own_average.check(pl_module, is_validation=False)
+        if not (self.keep_average and self._weights.is_of(pl_module)):
+            averaged = self._averaged_names
+            others = [name for name in _comparable(pl_module) if name not in averaged]
+            self._last_weights = sample_weights(named_tensors(pl_module), others)
+            run_hooks()
+            self._weights._follow_names(pl_module)
+            # Else the average does not fit the other weights any more, as after adapters were merged into them.
+            if not self._has_other_weights(pl_module):
+                self._note_weights(pl_module)
+            return
+        self._put_in_place(trainer, pl_module)
+        self._note_weights(pl_module, named_tensors(pl_module))
+        try:
+            self._is_held = self._is_ending = True
+            run_hooks()
+        finally:
+            self._is_held = self._is_ending = False
+        self._accept_edits(pl_module)
+        self._last_iterate = self._swapped._release()
+
+    def _is_attached(self, trainer: Trainer) -> bool:
+        """Tell whether this callback takes part in the run, which it does not while a finder trains."""
+        return any(each is self for each in trainer.callbacks)  # type: ignore[attr-defined]  # set by a connector
+
+    def _share(self, trainer: Trainer) -> None:
+        if self._has_diverged:
+            self._weights.share(trainer)
+            self._has_diverged = False
+
+    def _catch_up(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Follow what hooks have done to the module, before the average is read."""
+        if self._is_ending:
+            self._accept_edits(pl_module)
+        elif trainer.state.fn == TrainerFn.FITTING and not trainer.state.finished:
+            self._weights._prune(pl_module)
+        else:
+            self._weights._follow_names(pl_module)
+
+    def _accept_edits(self, pl_module: LightningModule) -> None:
+        """Make the module's weights the average if hooks have changed them; the last iterate then fits no more."""
+        named = named_tensors(pl_module)
+        if self._has_samples(named) and _has_all_values(named, self._values):
+            return
+        self._swapped._release()
+        self._weights._take_over(pl_module)
+        kept = self._statistics.values.keys() & named.keys()
+        self._statistics.values = {name: named[name].clone() for name in kept}
+        self._note_weights(pl_module)
+
+    def _keep(self, pl_module: LightningModule) -> bool:
+        """Leave the average in the module, if asked and unless it is that of other weights; tell whether it is left."""
+        is_due = self.keep_average and self._weights.num_updates and not self._last_iterate
+        if not (is_due and self._weights.is_of(pl_module)) or self._has_other_weights(pl_module):
+            return False
+        # On the CPU, because the device may have run out of memory.
+        named, values = named_tensors(pl_module), self._values
+        copies = {x: _copy_to_host(x) for x in {named[name] for name in values}}
+        self._last_iterate = {name: copies[named[name]] for name in values}
+        _load(pl_module, values)
+        self._note_weights(pl_module)
+        return True
+
+    def _take_average_back(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Put the last iterate in the module if it still holds the average; by value, since it may be a copy."""
+        if not (self._weights.num_updates and (self.keep_average or self._last_iterate)):
+            return
         named = named_tensors(pl_module)
         rename = renamer(named, {})
-        last, samples = (
+        self._weights._follow_names(pl_module)
+        self._last_iterate, self._last_weights = (
             {rename(name): x for name, x in each.items()}
             for each in (self._last_iterate, self._last_weights)
         )
+        last = self._last_iterate
+        is_intact = bool(last) and not self._has_other_weights(pl_module)
         self._last_iterate = {}
-        if last.keys() <= named.keys() and has_weights(named, samples):
+        # Together, because an edit on rank 0 reaches all ranks when the strategy broadcasts its weights.
+        agree = trainer.strategy.reduce_boolean_decision
+        if agree(is_intact, all=True):
             _load(pl_module, last)
             self._note_weights(pl_module)
+        elif agree(bool(last), all=False):
+            if self._weights.is_of(pl_module) and not trainer.ckpt_path:
+                rank_zero_info(_RESTARTS)
+            self._reset()
+
+    @property
+    def _values(self) -> dict[str, Tensor]:
+        return {**self._weights.values(), **self._statistics.values}
+
+    @property
+    def _averaged_names(self) -> set[str]:
+        return {name for tied in self._weights.state_dict()["names"] for name in tied}
 
     def _own_tensors(self, pl_module: LightningModule) -> dict[str, Tensor]:
         return {**named_tensors(pl_module), **self._swapped.own}
 
-    def _note_weights(self, pl_module: LightningModule) -> None:
+    def _note_weights(
+        self, pl_module: LightningModule, tensors: Mapping[str, Tensor] | None = None
+    ) -> None:
         """Remember the weights that the average stands in for; not buffers, which any forward pass may change."""
         if self._weights.is_of(pl_module):
-            averaged = {name for tied in self._weights.state_dict()["names"] for name in tied}
-            names = [name for name, _ in pl_module.named_parameters() if name in averaged]
-            self._last_weights = sample_weights(self._own_tensors(pl_module), names)
+            wanted = self._averaged_names.union(_comparable(pl_module) if self.keep_average else ())
+            names = [name for name, _ in pl_module.named_parameters() if name in wanted]
+            self._last_weights = sample_weights(tensors or self._own_tensors(pl_module), names)
+
+    def _has_samples(self, tensors: Mapping[str, Tensor]) -> bool:
+        return self._last_weights.keys() <= tensors.keys() and has_weights(
+            tensors, self._last_weights
+        )
 
     def _has_other_weights(self, pl_module: LightningModule) -> bool:
-        own, samples = self._own_tensors(pl_module), self._last_weights
-        return not (samples.keys() <= own.keys() and has_weights(own, samples))
+        """Compare some elements of the weights; all of them where the last iterate may replace the kept average."""
+        own, buffers = (
+            self._own_tensors(pl_module),
+            dict(pl_module.named_buffers(remove_duplicate=False)),
+        )
+        kept = self._weights.values() if self._last_iterate else {}
+        kept = {name: x for name, x in kept.items() if name not in buffers}
+        return not (self._has_samples(own) and _has_all_values(own, kept))
 
     def _counts_batches(self, pl_module: LightningModule) -> bool:
         """Tell whether the share is one of batches, each of which may make any number of steps."""
@@ -528,6 +672,7 @@ class TailAveraging(TrainerCallback):
 
     def _evaluate(self, entry: Entry, trainer: Trainer, pl_module: LightningModule) -> None:
         is_fit = trainer.state.fn == TrainerFn.FITTING
+        self._catch_up(trainer, pl_module)
         if not is_fit and trainer.ckpt_path is not None and not self._is_resumed:
             self._reset()  # these weights are of a checkpoint without an average
         if not is_fit and not self._last_weights:
@@ -552,21 +697,21 @@ class TailAveraging(TrainerCallback):
             return
         if is_fit:
             self._own_average.check(pl_module, is_validation=True)
-        before_end_hooks(trainer, self._patches, self._place(trainer, pl_module))
+        self._put_in_place(trainer, pl_module)
+        # With the tensor itself, since a hook may prune it, which renames it.
+        first = {name: named_tensors(pl_module)[name] for name in list(self._swapped.own)[:1]}
+        restore = partial(self._restore_weights, pl_module, first, sample_weights(first, first))
+        before_end_hooks(trainer, self._patches, restore)
         if not is_fit:
             rank_zero_info(
                 f"TailAveraging: the weights are the average of {count_iterates(self._weights.num_updates)}.\n"
                 f"  Remove '{entry}' from `use_for` to use the last weights."
             )
 
-    def _place(self, trainer: Trainer, pl_module: LightningModule) -> Callable[[], None]:
-        """Put the average in place for the user's hooks, and return the function that ends this."""
-        self._put_in_place(trainer, pl_module)
-        placed = sample_weights(named_tensors(pl_module), list(self._swapped.own)[:1])
-        return partial(self._restore_weights, pl_module, placed)
-
-    def _restore_weights(self, pl_module: LightningModule, placed: Mapping[str, Tensor]) -> None:
-        if not has_weights(named_tensors(pl_module), placed):
+    def _restore_weights(
+        self, pl_module: LightningModule, first: dict[str, Tensor], placed: Mapping[str, Tensor]
+    ) -> None:
+        if not has_weights(first | named_tensors(pl_module), placed):
             warn_outside_intended_use(
                 "A hook replaced the weights while TailAveraging's average was in place, and TailAveraging undoes "
                 "that. If the hook swaps in an EMA, remove one of the two averages, or set `use_for=()`."
@@ -589,7 +734,8 @@ class TailAveraging(TrainerCallback):
         return values
 
     def _values_to_save(self, trainer: Trainer, pl_module: LightningModule) -> dict[str, Tensor]:
-        if trainer.interrupted:  # other ranks may not come
+        self._catch_up(trainer, pl_module)
+        if trainer.interrupted or not self._weights.is_of(pl_module):  # other ranks may not come
             return {}
         self._recalibrate(trainer, pl_module)
         return {**self._common_average(trainer, pl_module), **self._statistics.values}
@@ -597,6 +743,8 @@ class TailAveraging(TrainerCallback):
     def _recalibrate(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Bring the statistics up to date outside of an evaluation."""
         if self._swapped.own or not self._statistics.is_due(trainer, self._weights.num_updates):
+            return
+        if not self._weights.is_of(pl_module):
             return
         strategy = trainer.strategy
         with strategy.private_weights() if isinstance(strategy, SharesWeights) else nullcontext():

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 import torch
 from lightning.pytorch import Trainer
+from lightning.pytorch.callbacks import ModelPruning
 from lightning_utilities.core.apply_func import apply_to_collection
 from torch import Tensor
 
@@ -16,8 +17,10 @@ from lightning_sgd._lightning.checkpoints import (
     watch_weights_only_checkpoints,
     wrap_dump_checkpoint,
 )
+from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._tensors.shards import full_tensor, is_sharded, local_part
+from lightning_sgd.callbacks.tail_averaging._renaming import _mask_name
 
 T = TypeVar("T")
 
@@ -32,7 +35,11 @@ class WeightsOnlyCheckpoints:
         """Save what ``get_values`` returns, which all ranks call together, until :meth:`detach`."""
 
         def dump(original: Callable[..., dict[str, Any]], weights_only: bool | None = None) -> Any:
-            checkpoint = original(weights_only)
+            # ModelPruning replaces `state_dict` by the module's, which would undo what we have written into it.
+            callbacks = sorted(trainer.callbacks, key=lambda x: not is_instance(x, ModelPruning))  # type: ignore[attr-defined]  # set by a connector
+            with Patches() as patches:
+                patches.replace(trainer, "callbacks", callbacks)
+                checkpoint = original(weights_only)
             if weights_only and (values := get_values()):
                 _write_average(checkpoint, values, trainer)
             return checkpoint
@@ -79,9 +86,16 @@ def as_saved(
     values: Mapping[str, Tensor], state: Mapping[str, Any], trainer: Trainer
 ) -> Mapping[str, Tensor]:
     """Return the values sharded if a checkpoint's ``state`` is, and otherwise gathered on rank 0; a collective."""
-    if any(map(is_sharded, state.values())):
-        return values
-    return gathered(dict(values), trainer.is_global_zero)
+    values, masks = (
+        dict(values),
+        dict(trainer.lightning_module.named_buffers(remove_duplicate=False)),
+    )
+    for name in [name for name in values if name not in state and _mask_name(name) in masks]:
+        value = values.pop(name)  # the checkpoint has made the pruning permanent
+        values[name.removesuffix("_orig")] = value * masks[_mask_name(name)].to(value)
+    return (
+        values if any(map(is_sharded, state.values())) else gathered(values, trainer.is_global_zero)
+    )
 
 
 def warn_unless_average(state: Mapping[str, Any], values: Mapping[str, Tensor]) -> None:
