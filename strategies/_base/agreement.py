@@ -14,7 +14,6 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
 from lightning_sgd._inputs.validation import Words, expect
-from lightning_sgd._lightning.modules import attached_trainer
 from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
 from lightning_sgd.functional.robust.robust_statistics import majority
@@ -37,6 +36,16 @@ MAX_LAYOUT_BYTES = 2**24
 
 BUCKET_BYTES = 2**25
 """Size of the buckets in which weights are broadcast."""
+
+_BACKEND_DTYPES = (
+    torch.float64,
+    torch.float32,
+    torch.float16,
+    torch.bfloat16,
+    torch.int64,
+    torch.uint8,
+)
+"""Common dtypes that gloo and NCCL broadcast; others, such as int16 and float8, are sent as bytes."""
 
 
 def start_equal(
@@ -90,6 +99,9 @@ def broadcast_weights(
             flat.pack()
             exchange.peers.broadcast(flat, Purpose.WEIGHTS, 0)
             flat.unpack()
+            skipped.add(name)
+        elif tensor.dtype not in _BACKEND_DTYPES and name not in skipped:
+            exchange._broadcast_(tensor, Purpose.WEIGHTS, 0)
             skipped.add(name)
     _sync_module_states(module, exchange.group, BUCKET_BYTES, 0, skipped)
 
@@ -149,7 +161,7 @@ def agree_on_weights(
     prints = exchange.gather_hashes(weights_fingerprint(module), Purpose.WEIGHTS, step)
     usual = majority(prints)
     diverged = [rank for rank, number in enumerate(prints) if number not in (usual, UNKNOWN)]
-    advice = _advice(exchange, module, step) if usual is None or diverged else ""
+    advice = _advice(exchange, optimizers, step) if usual is None or diverged else ""
     if usual is None:
         raise ExchangeError(
             f"The ranks have different weights after step {step}, and no majority agrees. Resume from the last "
@@ -166,9 +178,8 @@ def agree_on_weights(
     return diverged
 
 
-def _advice(exchange: AllToAll, module: torch.nn.Module, step: int) -> str:
+def _advice(exchange: AllToAll, optimizers: Sequence[Optimizer], step: int) -> str:
     """Name the likely cause of different weights; all ranks call this together."""
-    optimizers = getattr(attached_trainer(module), "optimizers", ())
     rates = [float(group.get("lr") or 0) for each in optimizers for group in each.param_groups]
     prints = exchange.gather_hashes(short_hash(str(rates).encode()), Purpose.WEIGHTS, step)
     if len(set(prints) - {UNKNOWN}) > 1:

@@ -28,7 +28,7 @@ from lightning_sgd.strategies._base.replica import Replica, clone_all, copy_all_
 from lightning_sgd.strategies._base.views import copier, with_copies
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
-from lightning_sgd.strategies._comm.fingerprints import checksums, layout
+from lightning_sgd.strategies._comm.fingerprints import checksums, layout, short_hash
 from lightning_sgd.strategies._comm.finite_means import FiniteMeans
 from lightning_sgd.strategies._comm.roll_call import RollCall
 
@@ -390,7 +390,8 @@ class MeanModel(CommonModel):
                 self.replicas[0].scratch(), Purpose.CONSENSUS, self._step
             )
             for replica in self.replicas:
-                replica.is_shared = not self.exchange.differing(replica.tensors, self._step)
+                mine = short_hash(str(self.exchange.checksums(replica.tensors)).encode())
+                replica.is_shared, _ = self.exchange.meet(Purpose.CONSENSUS, self._step, mine)
 
     def _load(self) -> None:
         for replica in self.replicas:

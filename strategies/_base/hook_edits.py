@@ -35,7 +35,7 @@ class FollowedBuffers:
         for name, new in self.module.named_buffers(remove_duplicate=False):
             if (old := self._buffers.get(name)) is None:
                 continue
-            if (new.shape, new.dtype) == (old.shape, old.dtype):
+            if new is old or (new.shape, new.dtype) == (old.shape, old.dtype):
                 self._buffers[name] = new
             elif name not in self._lost:
                 self._lose(self._persistent([name]))

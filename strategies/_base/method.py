@@ -140,6 +140,11 @@ class Method(ABC):
     def _finish_training(self) -> None:
         """Prepare all ranks for the hooks of the end of training."""
 
+    @property
+    def _needs_equal_start(self) -> bool:
+        """Whether weights that hooks initialize differently on each rank must be made equal."""
+        return True
+
     def _finish_without_steps(self) -> None:
         """Leave the common model on every rank, after a resume with no step left."""
         self._finish_training()

@@ -16,6 +16,7 @@ from lightning_sgd._inputs.validation import Words, expect, expect_one_of, expec
 from lightning_sgd._lightning.loops import _skips_backward
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
+from lightning_sgd.functional.distributed.outer_optimizer import MakeOptimizer
 from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.strategies._base._user_clipping import _UserClipping
 from lightning_sgd.strategies._base.agreement import verify_trainable
@@ -56,6 +57,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
 
     common_model: MeanModel | None
     compression: Compression | None = None
+    make_outer: MakeOptimizer | None = None
     drift_correction = False
     warmup_steps = 0
     _takes_shards = True
@@ -203,6 +205,12 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         if limit is not None:
             self.precision_plugin.clip_gradients(replica.optimizer, *limit)
 
+    @property
+    def _needs_equal_start(self) -> bool:
+        """Whether more than a plain mean follows, which works from any weights."""
+        has_origin = self.make_outer is not None or self.compression is not None
+        return has_origin or self.warmup_steps > 0 or self._replica_size > 1
+
     def _is_empty_step(self, replica: Replica) -> bool:
         """Tell whether no rank has a gradient, unless training never had any; only ranks without one wait."""
         if _skips_backward(self._trainer):
@@ -222,7 +230,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
 
     def on_train_start(self) -> None:
         """Say if a further ``fit`` starts the method anew, and write the start message."""
-        trainer, has_outer = self._trainer, getattr(self, "make_outer", None) is not None
+        trainer, has_outer = self._trainer, self.make_outer is not None
         if has_outer and trainer.global_step and not trainer.ckpt_path and not self._num_steps:
             rank_zero_info(
                 f"{type(self).__name__}: a further `fit` resets the outer optimizer, like the inner one. Pass "

@@ -192,7 +192,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
 
     def _repeat_initial_weights(self) -> None:
         """Apply ``initial_weights`` to parameters that hooks or the first forward pass have initialized anew."""
-        if self.exchange is None or any(replica.num_steps for replica in self.replicas):
+        is_new = not any(replica.num_steps for replica in self.replicas)
+        if self.exchange is None or not (is_new and self._needs_equal_start):
             return
         self._layout.reshard(self._module)
         setup, self.exchange.traffic = (

@@ -230,7 +230,7 @@ class CommittedModel(MeanModel):
         shared = [x for x in self._outer.weights if x not in values]
         self._back_up([*shared, *values], [*self._outer.whole(shared), *values.values()])
         self.put_shared(shared)
-        copy_all_(list(map(elements, values)), list(values.values()))
+        copy_all_(list(map(elements, values)), list(map(real, values.values())))
         replaced = {*shared, *values}
         others = [x for x in (*self._parameters, *self._buffers) if x not in replaced]
         varying = set(self.exchange.differing(others, self._step) if self.exchange else ())

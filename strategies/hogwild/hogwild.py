@@ -240,8 +240,9 @@ class HogwildStrategy(EqualReplicasStrategy):
                     f"processes: set it to {exchange.num_ranks}."
                 )
 
-    def _repeat_initial_weights(self) -> None:
-        """Do nothing: the shared memory starts with the weights of rank 0, and all ranks write to it."""
+    @property
+    def _needs_equal_start(self) -> bool:
+        return False  # the shared memory starts with the weights of rank 0
 
     def _schedules(self) -> list[DiminishingLR]:
         found = [config.scheduler for config in self._trainer.lr_scheduler_configs]

@@ -227,6 +227,10 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
     def _validates_common_model(self) -> bool:
         return self.eval_model != "local"
 
+    @property
+    def _needs_equal_start(self) -> bool:
+        return True  # as the anchor
+
     def _reset(self) -> None:
         self._anchors: list[Anchor] = []  # by replica, then by fragment
         self._delayed: list[DelayedRounds] = []

@@ -298,7 +298,9 @@ def test_collectives_and_bytes(tmp_path, monkeypatch, settings, num_collectives)
         # At the start each rank's hash of the layout, of all tensors of the module and of those of the optimizer.
         # Between them, the checksums of the four tensors.
         hashes = [["all_gather", 4 * 8], ["all_reduce", 4 * 16], ["all_gather", 4 * 8]]
-        assert counted["calls"] == hashes + [["all_reduce", size]] * num_collectives
+        # A run that ends with a round compares one hash of the weights, which a hook may have changed since.
+        end = [["all_reduce", 8 * 8]] * (settings["period"] in (1, 7))
+        assert counted["calls"] == hashes + [["all_reduce", size]] * num_collectives + end
         assert counted["bytes"] == num_collectives * 2 * 3 / 4 * size
 
 

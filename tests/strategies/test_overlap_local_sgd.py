@@ -352,7 +352,8 @@ def test_messages_and_bytes(tmp_path, monkeypatch, settings, num_means):
     # Without the eight bytes per batch by which ranks agree on SIGTERM.
     Run(tmp_path, overlap(sigterm_every_n_batches=0, **settings), Counted(sgd), ranks=4)
     started, num_bytes = torch.load(tmp_path / "counted")
-    assert started.pop(0) == (4 * 16, False)  # checksums of the four initial tensors
+    # Checksums of the four initial tensors: in `setup`, after `on_train_start` and after the first forward pass.
+    assert [started.pop(0) for _ in range(3)] == [(4 * 16, False)] * 3
     assert started == [(SIZE, True)] * num_means + [(SIZE, False)]  # and the mean at the end
     assert num_bytes == (num_means + 1) * SIZE * 1.5
 

@@ -191,7 +191,7 @@ class RankCheckpoints:
         trainer = attached_trainer(rank.module)
         if weights_only is None and not is_download(path):
             weights_only = default_weights_only(trainer)
-        load = partial(self._load, rank, path, weights_only, is_common)
+        load = partial(self._load, rank, path, weights_only, is_common=is_common)
         if trainer is None or not self.is_awaited or trainer.ckpt_path != path:
             return load(ALONE)  # called by the user, possibly on one rank only
         self.is_awaited = False
@@ -204,8 +204,9 @@ class RankCheckpoints:
         rank: Rank,
         path: CheckpointPath,
         weights_only: bool | None,
-        is_common: bool,
         readers: Readers,
+        *,
+        is_common: bool = False,
     ) -> Checkpoint:
         trainer, layout = attached_trainer(rank.module), rank.layout
         is_fit = trainer is not None and trainer.state.fn == TrainerFn.FITTING and not is_common

@@ -137,4 +137,7 @@ def _is_copy(entry: Any, original: Any) -> bool:
         return False
     # Shards only: comparing DTensors is a collective.
     entry, original = local_part(entry), local_part(original)
-    return torch.equal(original.to(entry), entry)
+    original = original.to(entry)
+    if entry.itemsize == 1:  # `equal` may not support float8
+        return torch.equal(original.view(torch.uint8), entry.view(torch.uint8))
+    return torch.equal(original, entry)

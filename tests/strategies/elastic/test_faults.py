@@ -198,7 +198,7 @@ def test_nan_in_all_replicas_stops_the_run_and_keeps_the_last_checkpoint(job, sa
     settings = {"callbacks": [At(12, poison), saver], "val_check_interval": 7}
     for replica in [job.replica(i, enable_checkpointing=True, **settings) for i in range(2)]:
         assert "The weights of replicas 0, 1 are not finite at step 16" in replica.outcome()
-        assert "ModelCheckpoint keeps its earlier files" in replica.output
+        assert "Earlier checkpoints are kept" in replica.output
     files = list((job.folder / "saved").iterdir())
     assert [torch.load(file)["global_step"] for file in files] == [7] * 4
 
