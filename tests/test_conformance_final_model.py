@@ -62,6 +62,7 @@ LEFT_OUT = {
         "StochasticWeightAveraging",
         "tuner_after",
     ): "Lightning rejects the callback's extra epoch",
+    ("DDP", "BackboneFinetuning"): "DDP itself does not average the layers that are unfrozen",
     ("DDP", "late initialization"): "DDP itself trains different models",
 }
 
@@ -84,11 +85,6 @@ def check(folder, rank, names, ending):
     # DDP itself cannot broadcast all of them.
     dtypes = [torch.float32, torch.int64, torch.bool] if "DDP" in names[0] else DTYPES
     job = Job(folder, rank, num_ranks, make, CHANGES[names[1]], dtypes)
-    if errors := [error for parts, error in REJECTED.items() if matches(parts, names)]:
-        with pytest.raises(ValueError, match=errors[0]):
-            job.start().fit()
-        assert job.trainer.global_step == 0
-        return {}, True
     ending(job)
     state = {
         k: x.reshape(-1).view(torch.uint8).tolist() for k, x in job.module.state_dict().items()
@@ -108,7 +104,9 @@ def test_the_model_after_fit_is_the_validated_one(tmp_path, name, shift):
     """Each case has every change and every ending; all shifts together have every pair of them."""
     endings = 3 * ENDINGS
     cases = {(name, x, end.__name__): end for x, end in zip(CHANGES, endings[shift:], strict=False)}
-    cases = {x: end for x, end in cases.items() if not any(matches(y, x) for y in LEFT_OUT)}
+    cases = {
+        x: end for x, end in cases.items() if not any(matches(y, x) for y in LEFT_OUT | REJECTED)
+    }
 
     def work(rank):
         return {
@@ -119,3 +117,24 @@ def test_the_model_after_fit_is_the_validated_one(tmp_path, name, shift):
     ranks = on_ranks(tmp_path, SUBJECTS[name][1], work)
     assert [x for x in cases if ranks[0][x][0] != ranks[-1][x][0]] == [], "the ranks differ"
     assert [x for x in cases if not all(each[x][1] for each in ranks)] == [], "not validated"
+
+
+@pytest.mark.parametrize(
+    ("name", "change", "error"),
+    [
+        (name, change, error)
+        for (part, change), error in REJECTED.items()
+        for name in SUBJECTS
+        if part in name
+    ],
+)
+def test_what_is_rejected_is_rejected_before_the_first_step(tmp_path, name, change, error):
+    make, num_ranks = SUBJECTS[name]
+
+    def work(rank):
+        job = Job(tmp_path, rank, num_ranks, make, CHANGES[change])
+        with pytest.raises(ValueError, match=error):
+            job.start().fit()
+        return job.trainer.global_step
+
+    assert on_ranks(tmp_path, num_ranks, work) == [0] * num_ranks

@@ -131,15 +131,13 @@ def is_unedited(tensor: Tensor, placed: Tensor) -> Tensor:
 def add_edit_(own: Tensor, tensor: Tensor, placed: Tensor) -> Tensor:
     """Apply to a rank's own values the change from ``placed`` to ``tensor``; unedited ones keep every bit.
 
-    An element that was set to zero, as by pruning, becomes zero on every rank.
-
     Example:
-        >>> add_edit_(torch.tensor([1.0, 2.0, 2.0]), torch.tensor([3.0, 1.5, 0.0]), placed=torch.full([3], 3.0))
-        tensor([1.0000, 0.5000, 0.0000])
+        >>> add_edit_(torch.tensor([1.0, 2.0]), torch.tensor([3.0, 0.0]), placed=torch.tensor([3.0, 3.0]))
+        tensor([ 1., -1.])
     """
     for mine, now, before in chunks(*map(elements, (own, tensor, placed))):
         edited = now
         if now.is_floating_point() and now.itemsize > 1:  # float8 has no arithmetic
-            edited = now + (mine - before.to(now)).nan_to_num_(0.0, 0.0, 0.0).mul_(now != 0)
+            edited = now + (mine - before.to(now)).nan_to_num_(0.0, 0.0, 0.0)
         mine.copy_(mine.where(is_unedited(now, before), edited))
     return own

@@ -474,7 +474,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
     def on_train_end(self) -> None:
         """Leave the same weights in all replicas."""
         self._layout.reshard(self._module)
-        self._rounds.swap_out(keeps_edits=True)
+        self._rounds._continue_from_edits(self._running.anywhere)
         if not self._average_finally():
             self._raise_if_timed_out()
             raise sigterm_exception(self._trainer, EXIT_CODE)

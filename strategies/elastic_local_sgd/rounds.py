@@ -20,7 +20,7 @@ from lightning_sgd.functional.distributed.outer_optimizer import (
     fragment_of,
 )
 from lightning_sgd.strategies._base.common_model import BufferPolicy, MeanModel
-from lightning_sgd.strategies._base.hook_edits import _have_means
+from lightning_sgd.strategies._base.hook_edits import _have_means, is_unedited
 from lightning_sgd.strategies._base.outer_rounds import OuterRounds, load_outer_states
 from lightning_sgd.strategies._base.replica import Replica, copy_all_
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
@@ -238,6 +238,13 @@ class CommittedModel(MeanModel):
 
     def _compare_places(self) -> None:
         """Do nothing: the quorum has compared them."""
+
+    def _continue_from_edits(self, anywhere: Callable[[bool], bool]) -> None:
+        """Restore this rank's own weights, unless hooks have edited the final ones: then these are averaged anew."""
+        edits = (not is_unedited(x, placed).all() for x, placed in self._placed.items())
+        if anywhere(any(edits)):
+            self._own = None
+        self.swap_out()
 
     def finalize(self) -> None:
         """Put the final weights in place."""

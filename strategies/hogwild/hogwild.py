@@ -416,11 +416,12 @@ class HogwildStrategy(EqualReplicasStrategy):
     def finalize(self) -> None:
         """Make the weights identical on all ranks, even if a callback replaced them."""
         self._finish_training()
-        if self.can_exchange and self.exchange is not None:
+        can_exchange = self.can_exchange
+        super().finalize()  # averages what hooks have swapped in on all ranks, as for validation
+        if can_exchange and self.exchange is not None:
             mine = weights_fingerprint(self._module)
             if not self.exchange.all_equal(mine, self._num_steps):
                 broadcast_weights(self.exchange, self._module)
-        super().finalize()
 
     def on_train_end(self) -> None:
         """Compare the delays with those that a schedule was made for, and write the end message."""

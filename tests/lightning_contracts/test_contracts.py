@@ -13,7 +13,7 @@ import pytest
 import torch
 from lightning.fabric.plugins.environments import LightningEnvironment
 from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint, StochasticWeightAveraging
 from lightning.pytorch.demos.boring_classes import (
     BoringDataModule,
     BoringModel,
@@ -691,3 +691,34 @@ def test_the_fit_loop_makes_each_iterator_inside_the_context(patches, reload, is
     assert len(made) >= 3
     assert all(made)
     assert not in_hooks
+
+
+def test_the_fit_loop_runs_without_its_end_if_no_step_is_left(patches):
+    events, trainer = [], make_trainer()
+    for name in "run", "on_run_end":
+        record(patches, trainer.fit_loop, name, events)
+    for _ in range(2):
+        trainer.fit(BoringModel())
+    assert events == ["run", "on_run_end", "run"]
+
+
+def test_backward_and_clipping_pass_through_the_precision_plugin(patches):
+    class Clipping(ManualOptimBoringModel):
+        def on_after_backward(self):
+            self.clip_gradients(self.optimizers(), 1.0, "norm")
+
+    events, trainer, model = [], make_trainer(limit_train_batches=1), Clipping()
+    for name in "pre_backward", "post_backward", "clip_gradients":
+        record(patches, trainer.precision_plugin, name, events)
+    trainer.fit(model)
+    assert events == ["pre_backward", "post_backward", "clip_gradients"]
+
+
+def test_only_the_statistics_epoch_of_swa_skips_the_backward_pass():
+    seen, model = [], BoringModel()
+    model.layer = torch.nn.Sequential(torch.nn.BatchNorm1d(32), model.layer)
+    model.train_dataloader = lambda: DataLoader(torch.randn(4, 32), 2)
+    reader = LambdaCallback(on_train_batch_end=lambda x, *_: seen.append(loops._skips_backward(x)))
+    callbacks = [StochasticWeightAveraging(0.1, 1, device=None), reader]
+    Trainer(**QUIET, callbacks=callbacks).fit(model)
+    assert seen == [False, False, True, True]

@@ -1,5 +1,6 @@
 """Drift correction against a loop in plain PyTorch and NumPy, and against the minimizer of a quadratic."""
 
+import warnings
 from functools import partial
 
 import numpy as np
@@ -246,3 +247,55 @@ def test_sparse_gradients_are_rejected(tmp_path):
 def test_drift_correction_needs_rounds(strategy):
     with pytest.raises(ValueError, match="false without a period"):
         strategy(period=None)
+
+
+class Clipping(Quadratic):
+    """Clips by itself, as ``how`` says."""
+
+    def __init__(self, how):
+        super().__init__()
+        self.how, self.automatic_optimization = how, how == "on_after_backward"
+
+    def training_step(self, batch, batch_idx):
+        loss = super().training_step(batch, batch_idx)
+        if self.automatic_optimization:
+            return loss
+        (optimizer := self.optimizers()).zero_grad()
+        self.manual_backward(loss)
+        if self.how == "torch":
+            clip_grad_norm_(self.parameters(), 1.0)
+        elif self.how in CLIP:
+            self.clip_gradients(optimizer, 1.0, self.how)
+        optimizer.step()
+        return None
+
+    def on_after_backward(self):
+        if self.automatic_optimization:
+            clip_grad_norm_(self.parameters(), 1.0)
+
+
+@pytest.mark.ranks
+@pytest.mark.parametrize("algorithm", CLIP)
+def test_manual_clipping_follows_the_correction_as_the_trainers_does(tmp_path, algorithm):
+    def work(rank):
+        train = partial(fit, tmp_path, rank, 2, LOCAL, max_epochs=20, limit_val_batches=0)
+        clipped = train(Quadratic, gradient_clip_val=1.0, gradient_clip_algorithm=algorithm)
+        return train(partial(Clipping, algorithm)), clipped
+
+    for manual, automatic in on_ranks(tmp_path, 2, work):
+        assert torch.equal(manual["trace"], automatic["trace"])
+        assert manual["final"].tolist() == pytest.approx([3, -3], abs=0.01)
+
+
+@pytest.mark.ranks
+def test_other_edits_before_the_correction_warn_once(tmp_path):
+    def count(rank, how):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            fit(tmp_path, rank, 2, LOCAL, partial(Clipping, how), limit_val_batches=0)
+        return sum("cancels the correction" in str(each.message) for each in caught)
+
+    def work(rank):
+        return [count(rank, how) for how in ("torch", "on_after_backward", "never")]
+
+    assert on_ranks(tmp_path, 2, work) == [[1, 1, 0], [0, 0, 0]]
