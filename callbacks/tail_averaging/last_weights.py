@@ -7,10 +7,12 @@ would change.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from itertools import starmap
 
 import torch
 from torch import Tensor, nn
 
+from lightning_sgd._tensors.devices import chunks
 from lightning_sgd._tensors.shards import full_tensor, is_sharded
 from lightning_sgd.functional.distributed.flat_buffers import real
 
@@ -33,9 +35,14 @@ def has_weights(tensors: Mapping[str, Tensor], samples: Mapping[str, Tensor]) ->
 def _has_all_values(tensors: Mapping[str, Tensor], values: Mapping[str, Tensor]) -> bool:
     """Compare every element, as :func:`has_weights` does some; a collective if the tensors are sharded."""
     pairs = ((full_tensor(tensors[name].detach()), full_tensor(x)) for name, x in values.items())
-    is_complete = values.keys() <= tensors.keys()
-    return is_complete and all(
-        _is_cast_of(real(new).to(old.device), real(old)) for new, old in pairs
+    return values.keys() <= tensors.keys() and all(starmap(_has_all, pairs))
+
+
+def _has_all(tensor: Tensor, value: Tensor) -> bool:
+    # Piecewise, and in float64 only on the CPU: this runs while the optimizer's state is still on the device.
+    return tensor.shape == value.shape and all(
+        new.equal(old.to(new)) or _is_cast_of(new.cpu(), old.cpu())
+        for new, old in chunks(real(tensor), real(value))
     )
 
 

@@ -35,7 +35,8 @@ from lightning_sgd._run.log import announce
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import HasReplicas, SharesWeights
 from lightning_sgd._run.tail_start import expect_tail_start, is_before_tail, num_steps_before_tail
-from lightning_sgd._tensors.shards import copy_into, refuse_flattened_model
+from lightning_sgd._tensors.distributed import reduce_max
+from lightning_sgd._tensors.shards import copy_into, is_sharded, refuse_flattened_model
 from lightning_sgd.callbacks._monitoring.worker_results import WorkerResults
 from lightning_sgd.callbacks._training._renamed_keys import RenamedKeys
 from lightning_sgd.callbacks.tail_averaging._own_average import OwnAverage
@@ -262,9 +263,8 @@ class TailAveraging(TrainerCallback):
             self._restore(self._worker_results.peek())
         self._is_resumed = False
         if stage == TrainerFn.FITTING:
-            self._take_average_back(
-                trainer, pl_module
-            )  # before a strategy or a checkpoint sets any weights
+            # Before a strategy or a checkpoint sets any weights.
+            self._take_average_back(trainer, pl_module)
             self._before_fit = self._last_step, self._last_weights
             # Now, to run inside the wrapper in which a strategy puts the common model in place.
             self._loop_patches.remove()
@@ -406,18 +406,15 @@ class TailAveraging(TrainerCallback):
         self._loop_patches.remove()
         self._before_fit = None
         self._end_evaluation()
-        if (
-            trainer.state.fn != TrainerFn.FITTING or self._weights.is_sharded
-        ):  # other ranks may not come
+        if trainer.state.fn != TrainerFn.FITTING:
+            return
+        if any(map(is_sharded, named_tensors(pl_module).values())):  # other ranks may not come
             return
         if not self._last_weights:
             self._weights._prune(pl_module)
             self._note_weights(pl_module)
-        if (
-            self._saves_average(trainer)
-            and self._keep(pl_module)
-            and self._statistics._is_stale(self._weights.num_updates)
-        ):
+        is_kept = self._saves_average(trainer) and self._keep(pl_module)
+        if is_kept and self._statistics._is_stale(self._weights.num_updates):
             rank_zero_info(
                 "TailAveraging: the module holds the average, but its batch statistics were not recomputed after the "
                 "interruption. Resume the run, or call `torch.optim.swa_utils.update_bn`."
@@ -605,14 +602,14 @@ class TailAveraging(TrainerCallback):
             for each in (self._last_iterate, self._last_weights)
         )
         last = self._last_iterate
-        is_intact = bool(last) and not self._has_other_weights(pl_module)
+        is_edited = bool(last) and self._has_other_weights(pl_module)
         self._last_iterate = {}
         # Together, because an edit on rank 0 reaches all ranks when the strategy broadcasts its weights.
-        agree = trainer.strategy.reduce_boolean_decision
-        if agree(is_intact, all=True):
+        has_last, lacks_last, has_edit = reduce_max(trainer, [bool(last), not last, is_edited])
+        if not (lacks_last or has_edit):
             _load(pl_module, last)
             self._note_weights(pl_module)
-        elif agree(bool(last), all=False):
+        elif has_last:
             if self._weights.is_of(pl_module) and not trainer.ckpt_path:
                 rank_zero_info(_RESTARTS)
             self._reset()
@@ -638,16 +635,13 @@ class TailAveraging(TrainerCallback):
             self._last_weights = sample_weights(tensors or self._own_tensors(pl_module), names)
 
     def _has_samples(self, tensors: Mapping[str, Tensor]) -> bool:
-        return self._last_weights.keys() <= tensors.keys() and has_weights(
-            tensors, self._last_weights
-        )
+        samples = self._last_weights
+        return samples.keys() <= tensors.keys() and has_weights(tensors, samples)
 
     def _has_other_weights(self, pl_module: LightningModule) -> bool:
         """Compare some elements of the weights; all of them where the last iterate may replace the kept average."""
-        own, buffers = (
-            self._own_tensors(pl_module),
-            dict(pl_module.named_buffers(remove_duplicate=False)),
-        )
+        own = self._own_tensors(pl_module)
+        buffers = dict(pl_module.named_buffers(remove_duplicate=False))
         kept = self._weights.values() if self._last_iterate else {}
         kept = {name: x for name, x in kept.items() if name not in buffers}
         return not (self._has_samples(own) and _has_all_values(own, kept))

@@ -78,8 +78,9 @@ class _UserClipping:
     def _after_backward(self, original: Callable[..., Any], *args: Any) -> Any:
         for replica in self._replicas:
             if replica.num_steps >= self._warmup_steps:
-                used = (x for x in replica.tensors if x.grad is not None)
-                self._versions[replica] = {x: Version(x.grad) for x in used}
+                self._versions[replica] = {
+                    x: Version(x.grad) for x in replica.tensors if x.grad is not None
+                }
         return original(*args)  # calls `on_after_backward`
 
     def _clip(

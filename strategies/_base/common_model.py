@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import compress, filterfalse
+from itertools import compress
 from typing import Any, Literal, TypeAlias
 
 import torch
@@ -140,9 +140,8 @@ class CommonModel(ABC):
 
     def watch_edits(self) -> None:
         """Note the checksums of the model; :meth:`combine_edits` acts from now until the next :meth:`swap_out`."""
-        self._unedited = (
-            checksums(self._weights()) if self._combines_weights and self.roll_call else []
-        )
+        is_watched = self._combines_weights and self.roll_call is not None
+        self._unedited = checksums(self._weights()) if is_watched else []
 
     def combine_edits(self) -> None:
         """Restore a common model after hooks have swapped in each rank's own, such as its EMA; a collective."""
@@ -298,14 +297,9 @@ class MeanModel(CommonModel):
         return unique(list(self._named_buffers().values()))
 
     @property
-    def _varying(self) -> set[Tensor]:
-        return set(self._varying_buffers)
-
-    @property
     def _varying_buffers(self) -> list[Tensor]:
-        return unique(
-            [x for name, x in self._named_buffers().items() if name in self._varying_names]
-        )
+        named = self._named_buffers()
+        return unique([x for name, x in named.items() if name in self._varying_names])
 
     def _names(self, buffers: Sequence[Tensor]) -> set[str]:
         wanted = set(buffers)
@@ -313,7 +307,7 @@ class MeanModel(CommonModel):
 
     def _presumed_constant(self) -> list[Tensor]:
         """List the frozen parameters, and the buffers that have not differed yet."""
-        changing = self._varying.union(*(replica.tensors for replica in self.replicas))
+        changing = set(self._varying_buffers).union(*(replica.tensors for replica in self.replicas))
         return [x for x in (*self._parameters, *self._buffers) if x not in changing]
 
     def settle(self, replica: Replica, before: Sequence[Tensor], module: Module) -> None:
@@ -356,8 +350,7 @@ class MeanModel(CommonModel):
         if self.exchange is not None:
             if replica.index == 0 and self.buffer_policy != "local":
                 self._follow_new_buffers()
-                varying = self._varying
-                self._compare_in_round([x for x in self._buffers if x not in varying])
+                self._compare_in_round(_without(self._buffers, self._varying_buffers))
                 self._average_buffers(self._varying_buffers, Purpose.ROUND)
                 self._buffers_diverged = False
             self._average_state(self.exchange, replica)
@@ -409,16 +402,15 @@ class MeanModel(CommonModel):
         if self.exchange is None:
             return
         # After the weights, whose tag detects a rank that is in another exchange.
-        compared, params = self._presumed_constant(), set(self._parameters)
+        compared = self._presumed_constant()
         differing = self.exchange.differing(compared, self._step)
-        self.identical = list(filterfalse(set(differing).__contains__, compared))
+        self.identical = _without(compared, differing)
         self._back_up([*differing, *self._varying_buffers])
+        buffers = _without(differing, self._parameters)
         if self.buffer_policy != "local":
-            self._take_discrete([x for x in differing if x not in params], Purpose.CONSENSUS)
+            self._take_discrete(buffers, Purpose.CONSENSUS)
             self._average_buffers(self._varying_buffers, Purpose.CONSENSUS)
-        _combine_(
-            self.exchange, [x for x in differing if x in params], Purpose.CONSENSUS, self._step
-        )
+        _combine_(self.exchange, _without(differing, buffers), Purpose.CONSENSUS, self._step)
 
     def _compare_in_round(self, buffers: Sequence[Tensor]) -> list[Tensor]:
         """Take masks that differ from rank 0, and return the buffers that must be averaged; integers stay local."""
@@ -432,7 +424,7 @@ class MeanModel(CommonModel):
         discrete = _discrete(self.exchange, differing, self._step)
         for buffer in discrete:
             self.exchange._broadcast_(buffer, purpose, self._step)
-        others = list(filterfalse(set(discrete).__contains__, differing))
+        others = _without(differing, discrete)
         self._varying_names |= self._names(others)
         return others
 
@@ -552,3 +544,8 @@ class AgreedBuffers(CommonModel):
     def _gather(self, exchange: AllToAll, mine: Tensor, tensors: Sequence[Tensor]) -> Tensor:
         same = layout(("", tensor) for tensor in tensors)
         return exchange.gather_rows(mine, Purpose.CONSENSUS, self.step(), same)
+
+
+def _without(tensors: Sequence[Tensor], others: Sequence[Tensor]) -> list[Tensor]:
+    excluded = set(others)
+    return [tensor for tensor in tensors if tensor not in excluded]

@@ -39,6 +39,7 @@ from lightning_sgd.functional.distributed.outer_optimizer import (
 from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.strategies._base.checkpoints.contents import KEY
+from lightning_sgd.strategies._base.checkpoints.saved_weights import SavedWeights
 from lightning_sgd.strategies._base.outer_rounds import read_outer_settings, refuse_on_shards
 from lightning_sgd.strategies._base.parameter_averaging import (
     ParameterAveragingStrategy,
@@ -520,10 +521,13 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         self, checkpoint: dict[str, Any], filepath: CheckpointPath, storage_options: Any = None
     ) -> None:
         """Write the last round's model and this replica's state, unless its weights are not finite."""
-        # After a timeout the file is new, and the replica that resumes from it recovers from a peer.
         is_training = self.common_model is not None and self._rounds.is_diverged
-        if not is_training or self._timed_out is not None or self._may_save():
+        # A dictionary that the user has made may be saved by rank 0 alone. After a timeout the file is new, and the
+        # replica that resumes from it recovers from a peer.
+        is_checked = is_training and self._checkpoints.written.state and self._timed_out is None
+        if not is_checked or self._may_save():
             super().save_checkpoint(checkpoint, filepath, storage_options)
+        self._checkpoints.written = SavedWeights({})
 
     def _may_save(self) -> bool:
         """Tell whether a checkpoint could be resumed from, so that it may replace an earlier one."""

@@ -58,7 +58,7 @@ def _side_stream(tensors: Iterable[Tensor]) -> AbstractContextManager[object]:
     device = next((x.device for x in tensors if x.device.type == "cuda"), None)
     if device is None:
         return nullcontext()
-    stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]  # of torch
+    stream = torch.cuda.Stream(device)
     stream.wait_stream(torch.cuda.current_stream(device))
     return torch.cuda.stream(stream)
 

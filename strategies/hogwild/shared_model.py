@@ -122,7 +122,9 @@ def _refuse_unfreezing(trainer: Trainer, optimizers: Sequence[Optimizer]) -> Non
         is_due = is_instance(callback, BackboneFinetuning) and (
             trainer.current_epoch <= callback.unfreeze_backbone_at_epoch < end
         )
-        if is_due and not listed.issuperset(trainer.lightning_module.backbone.parameters()):
+        if is_due and not listed.issuperset(
+            trainer.lightning_module.get_submodule("backbone").parameters()
+        ):
             _refuse_added_parameters()
 
 

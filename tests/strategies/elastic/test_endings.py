@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 import torch
-from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint, ModelPruning
+from lightning.pytorch.callbacks import ModelCheckpoint, ModelPruning
 from lightning.pytorch.loggers import CSVLogger
 from support.elastic import MARKS, At, Net, assert_identical, die
 
