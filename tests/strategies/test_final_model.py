@@ -108,6 +108,23 @@ def test_pruning_removes_as_many_weights_as_on_one_device(tmp_path):
     assert on_ranks(tmp_path, 2, work) == [[24 + 18 + 14] * 5] * 2  # a quarter of 96, 72 and 54
 
 
+def test_a_replaced_state_dict_is_combined_by_name_in_any_order(tmp_path):
+    """That of ``ModelPruning`` depends on the process's hash seed, which forked ranks share."""
+
+    def replace(trainer, module, checkpoint):
+        entries = list(module.state_dict().items())[:: 1 - 2 * trainer.global_rank]
+        checkpoint["state_dict"] = {name: x + trainer.global_rank for name, x in entries}
+
+    def work(rank):
+        callbacks = [LambdaCallback(on_save_checkpoint=replace)]
+        run = fit(tmp_path, rank, LOCAL, Plain(), callbacks=callbacks)
+        run.save_checkpoint(tmp_path / "last.ckpt")
+        return {name: x + 0.5 for name, x in run.model.state_dict().items()}
+
+    expected, _ = on_ranks(tmp_path, 2, work)
+    torch.testing.assert_close(torch.load(tmp_path / "last.ckpt")["state_dict"], expected)
+
+
 def test_a_hook_after_the_last_round_leaves_the_mean(tmp_path):
     class Shifted(Plain):
         def on_train_epoch_end(self):

@@ -118,9 +118,10 @@ def without_common(
 
 def mean_over_ranks(state: Mapping[str, Any], exchange: Collectives, step: int) -> dict[str, Any]:
     """Combine the tensors of a state dictionary over the ranks, which call this together."""
-    tensors = [x for x in state.values() if isinstance(x, Tensor)]
-    mean = with_copies(dict(state), exchange.differing(tensors, step))
-    copies = unique([x for name, x in mean.items() if x is not state[name]])
+    # Sorted: ModelPruning orders its entries by a set of strings, and so differently in each process.
+    names = sorted(name for name, x in state.items() if isinstance(x, Tensor))
+    mean = with_copies(dict(state), exchange.differing([state[name] for name in names], step))
+    copies = unique([mean[name] for name in names if mean[name] is not state[name]])
     _combine_(exchange, copies, Purpose.CONSENSUS, step)
     return mean
 
