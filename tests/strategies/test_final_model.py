@@ -245,25 +245,26 @@ def test_different_weights_name_their_cause(tmp_path, cause, advice):
 
 @pytest.mark.drill
 @pytest.mark.filterwarnings("ignore::UserWarning")
-@pytest.mark.parametrize("strategy", [LOCAL, ELASTIC, MEAN, ShardedStepStrategy], ids=range(4))
+@pytest.mark.parametrize(
+    "strategy",
+    [LOCAL, ELASTIC, partial(MEAN, robust_metrics=True), ShardedStepStrategy],
+    ids=range(4),
+)
 def test_a_failing_rank_saves_without_asking_the_others(tmp_path, strategy):
     """``ModelCheckpoint`` calls ``reduce_boolean_decision``, which rank 1 would never answer."""
 
     def fail(trainer, *_):
         if (trainer.global_rank, trainer.global_step) == (0, 1):
-            collective = torch.distributed.all_reduce
-            torch.distributed.all_reduce = lambda *x, **y: (
-                (tmp_path / "asked").touch(),
-                collective(*x, **y),
-            )[1]
+            for name in "all_reduce", "all_gather", "all_gather_into_tensor":
+                setattr(torch.distributed, name, lambda *_, **__: (tmp_path / "asked").touch())
             raise KeyError("the cause")
 
     def work(rank):
-        saver = ModelCheckpoint(tmp_path, "failed", save_on_exception=True)
+        saver = ModelCheckpoint(tmp_path, "failed", save_last=True, save_on_exception=True)
         callbacks = [LambdaCallback(on_train_batch_start=fail), saver]
         fit(tmp_path, rank, strategy, Plain(), callbacks=callbacks, enable_checkpointing=True)
 
     outcomes = run_as_torchrun(work, 2, tmp_path)
     assert outcomes[0].error == "KeyError: 'the cause'"
     assert not (tmp_path / "asked").exists()
-    assert torch.load(tmp_path / "failed.ckpt")["global_step"] == 1
+    assert torch.load(tmp_path / "last.ckpt")["global_step"] == 1
