@@ -421,7 +421,7 @@ class MeanModel(CommonModel):
     def _take_discrete(self, differing: Sequence[Tensor], purpose: Purpose) -> list[Tensor]:
         """Take integers and masks from rank 0; note and return the other buffers."""
         assert self.exchange is not None
-        discrete = _discrete(self.exchange, differing, self._step)
+        discrete = _discrete(self.exchange, differing, self._named_buffers(), self._step)
         for buffer in discrete:
             self.exchange._broadcast_(buffer, purpose, self._step)
         others = _without(differing, discrete)

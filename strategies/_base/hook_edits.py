@@ -79,16 +79,21 @@ def _is_mask(tensor: Tensor) -> Tensor:
     return ((values == 0) | (values == 1)).all()
 
 
-def _have_means(tensors: Sequence[Tensor]) -> list[bool]:
-    """Tell which of this rank's tensors are floating-point and no masks, with one synchronization."""
-    floating = [x for x in tensors if elements(x).is_floating_point()]
+def _have_means(tensors: Sequence[Tensor], named: Mapping[str, Tensor]) -> list[bool]:
+    """Tell which of this rank's tensors are floating-point and no masks; running statistics by name, not by a read."""
+    known = {x for name, x in named.items() if name.endswith(("running_mean", "running_var"))}
+    floating = [x for x in tensors if elements(x).is_floating_point() and x not in known]
     is_mask = dict(zip(floating, to_host(list(map(_is_mask, floating))), strict=True))
-    return [is_sharded(x) or not is_mask.get(x, True) for x in tensors]
+    return [x in known or is_sharded(x) or not is_mask.get(x, True) for x in tensors]
 
 
-def _discrete(exchange: Collectives, tensors: Sequence[Tensor], step: int) -> list[Tensor]:
+def _discrete(
+    exchange: Collectives, tensors: Sequence[Tensor], named: Mapping[str, Tensor], step: int
+) -> list[Tensor]:
     """Return the tensors that have no mean: integers, and masks on every rank. All ranks call this together."""
-    flags = exchange.wait_any(exchange.start_any(_have_means(tensors), step)) if tensors else []
+    if not tensors:
+        return []
+    flags = exchange.wait_any(exchange.start_any(_have_means(tensors, named), step))
     return [x for x, has_mean in zip(tensors, flags, strict=True) if not has_mean]
 
 
@@ -96,7 +101,7 @@ def _combine_(
     exchange: Collectives, tensors: Sequence[Tensor], purpose: Purpose, step: int
 ) -> None:
     """Replace tensors by their mean over the ranks; integers and masks by those of rank 0, as DDP does."""
-    discrete = set(_discrete(exchange, tensors, step))
+    discrete = set(_discrete(exchange, tensors, {}, step))
     for tensor in tensors:  # one by one: a float64 buffer for a whole model may not fit
         if tensor in discrete:
             exchange._broadcast_(tensor, purpose, step)

@@ -198,11 +198,8 @@ class CommittedModel(MeanModel):
     def _mean_of(self, tensors: Sequence[Tensor]) -> dict[Tensor, Tensor]:
         """Average tensors over all ranks, in float64; integers and masks are those of the first replica."""
         is_contributor = self.link.rank in self.link.contributors
-        flags = (
-            self.link.largest([x and is_contributor for x in _have_means(tensors)])
-            if tensors
-            else []
-        )
+        mine = [x and is_contributor for x in _have_means(tensors, self._named_buffers())]
+        flags = self.link.largest(mine) if tensors else []
         discrete = [x for x, has_mean in zip(tensors, flags, strict=True) if not has_mean]
         means = {x: self.link._first_of(x, Purpose.ROUND, self._step) for x in discrete}
         tensors = list(compress(tensors, flags))

@@ -101,12 +101,14 @@ class RaisesOrStalls(Callback):
         self.ended = folder / "ended"
 
     def on_train_batch_start(self, trainer, *_):
-        if trainer.global_rank == 1:
+        # Not in the first step, in which the ranks compare their weights.
+        if (trainer.global_rank, trainer.global_step) == (1, 1):
             wait_until(self.ended.exists)
             os._exit(0)
 
-    def on_train_batch_end(self, *_):
-        raises()
+    def on_train_batch_end(self, trainer, *_):
+        if trainer.global_step == 2:
+            raises()
 
 
 def fail_with_a_pending_mean(folder):
