@@ -80,7 +80,8 @@ def _is_mask(tensor: Tensor) -> Tensor:
 
 
 def _have_means(tensors: Sequence[Tensor], named: Mapping[str, Tensor]) -> list[bool]:
-    """Tell which of this rank's tensors are floating-point and no masks; running statistics by name, not by a read."""
+    """Tell which of this rank's tensors are floating-point and not masks."""
+    # Batch norm statistics are never masks, and reading them would synchronize with the device.
     known = {x for name, x in named.items() if name.endswith(("running_mean", "running_var"))}
     floating = [x for x in tensors if elements(x).is_floating_point() and x not in known]
     is_mask = dict(zip(floating, to_host(list(map(_is_mask, floating))), strict=True))

@@ -207,7 +207,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
 
     @property
     def _needs_equal_start(self) -> bool:
-        """Whether more than a plain mean follows, which works from any weights."""
+        """Whether the method assumes equal initial weights; plain averaging does not."""
         has_origin = self.make_outer is not None or self.compression is not None
         return has_origin or self.warmup_steps > 0 or self._replica_size > 1
 

@@ -229,7 +229,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
 
     @property
     def _needs_equal_start(self) -> bool:
-        return True  # as the anchor
+        return True  # all ranks must start with the same anchor
 
     def _reset(self) -> None:
         self._anchors: list[Anchor] = []  # by replica, then by fragment

@@ -93,13 +93,17 @@ def test_a_buffer_that_only_one_rank_registers_stays_local(tmp_path):
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_pruning_removes_as_many_weights_as_on_one_device(tmp_path):
+    def make(strategy, pruning):
+        return strategy(timeout=HANG_TIMEOUT), [pruning]
+
     def work(rank):
         counts = []
         for index, strategy in enumerate(
             [LOCAL, DILOCO, ELASTIC, GossipPGAStrategy, OverlapLocalSGDStrategy]
         ):
-            make = lambda other, s=strategy: (s(timeout=HANG_TIMEOUT), [other])  # noqa: E731
-            job = Job(tmp_path / str(index), rank, 2, make, CHANGES["ModelPruning"])
+            job = Job(
+                tmp_path / str(index), rank, 2, partial(make, strategy), CHANGES["ModelPruning"]
+            )
             job.start().fit()
             weights = job.module.backbone[0].weight, job.module.adapter.weight
             counts.append(sum(int((x == 0).sum()) for x in weights))

@@ -16,7 +16,6 @@ from lightning_sgd.catalogue import plugins
 pytestmark = [
     pytest.mark.ranks,
     pytest.mark.filterwarnings("ignore:Checkpoint directory .* is not empty"),
-    pytest.mark.filterwarnings("ignore:The buffer `.*_mask` is new"),
     pytest.mark.filterwarnings("ignore:ScheduleFreeSGD gets signs"),
 ]
 

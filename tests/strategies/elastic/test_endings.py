@@ -1,5 +1,6 @@
 """What separate jobs hold, save and log at the end, and after a restart or a NaN."""
 
+import sys
 from contextlib import contextmanager
 from threading import current_thread, main_thread
 from unittest import mock
@@ -71,7 +72,7 @@ def test_a_restarted_replica_logs_on_the_steps_of_its_peers(job):
     class Steps(CSVLogger):
         def log_metrics(self, metrics, step=None):
             if "comm/bytes_per_step" in metrics:
-                print("logged", step)  # noqa: T201
+                sys.stdout.write(f"logged {step}\n")
 
     def start(index, *callbacks):
         logger = Steps(job.folder / "logs")
