@@ -20,8 +20,8 @@ from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._monitoring.extra_batches import can_draw, draws_from_all_rows
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
-from lightning_sgd.callbacks._monitoring.look_schedule import PLANNED
-from lightning_sgd.callbacks._monitoring.module_state import SMALL_BYTES
+from lightning_sgd.callbacks._monitoring.recorders._batch_sources import Successive
+from lightning_sgd.callbacks._monitoring.recorders._example_source import ASSUMPTION, Examples
 from lightning_sgd.callbacks._monitoring.recorders.noise_recorder import NoiseRecorder
 from lightning_sgd.callbacks._monitoring.step_monitor import Source, StepMonitor
 from lightning_sgd.data.effective_batch import samples_per_step
@@ -47,8 +47,6 @@ WINDOW_FACTOR = 3
 """Measurements with ``auto`` are more frequent and less precise, so more of them are pooled."""
 NUM_REVIEWED = 100
 """Steps from which the estimates can count against their source."""
-GRACE_SECONDS = 3.0
-"""Time beyond the budget that ``auto`` may spend on extra passes, without which a fast model gets hardly any."""
 _TIGHT = 3.0
 """Largest ratio between the ends of an interval whose estimate supports advice."""
 _MARGIN = 10
@@ -88,8 +86,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
 
     Cost: by default, small parts of the gradients of training are copied. Extra passes take up to ``num_batches``
     forward and backward passes per measurement, split over the ranks; to fit ``max_overhead``, a measurement shrinks
-    to as few as 2 gradients, and the final one to 8. ``auto`` may exceed the budget by 4 s in all. Training stays
-    bitwise identical.
+    to as few as 2 gradients, and the final one to 8. Training stays bitwise identical.
 
     Args:
         num_batches: Extra batches per full measurement [m].
@@ -113,8 +110,8 @@ class CriticalBatchSizeMonitor(StepMonitor):
         save_figure: Save a figure to the log directory and to loggers that support figures. Requires the
             ``report`` extra.
         source: Where the gradients come from. ``auto`` follows the training steps, through their ranks, micro-batches
-            or succession. It takes extra passes if none of these is valid, or if they leave the noise scale of a
-            small, fast model uncertain, and it means ``extra`` if ``num_batches``, ``batch_size``, ``train_mode`` or
+            or succession. If none of these is valid, it takes extra passes, or else per-example gradients, which assume
+            independent rows. It means ``extra`` if ``num_batches``, ``batch_size``, ``train_mode`` or
             ``loss_fn`` differs from its default. ``extra`` are passes over extra batches; ``microbatches`` and
             ``ranks`` are the gradients of one step per measurement.
 
@@ -182,7 +179,16 @@ class CriticalBatchSizeMonitor(StepMonitor):
 
     def make_recorder(self) -> NoiseRecorder:
         """Create the sums over training steps."""
-        return NoiseRecorder(self._num_recorded, self.log_layers, self.collector.seed)
+        return NoiseRecorder(
+            self._num_recorded, self.log_layers, self.collector.seed, self._can_draw
+        )
+
+    def more_gradients(self) -> str:
+        """Return what to change for a narrower interval."""
+        if not self._follows_steps:
+            return super().more_gradients()
+        other = super().more_gradients() if self._uses_collector else "use `source='extra'`"
+        return "use a larger batch" + f" or {other.removeprefix('use ')}" * self._can_take_passes
 
     def reset(self) -> None:
         """Clear the results."""
@@ -221,10 +227,12 @@ class CriticalBatchSizeMonitor(StepMonitor):
 
     def describe_findings(self) -> str:
         """Return the noise scale, and the batch size that follows from it."""
-        scale = self.noise_scale
-        assert scale is not None  # there is a measurement
+        if (scale := self.noise_scale) is None:  # its source was rejected, and no other followed
+            return "no valid noise scale." + action(" Use `accumulate_grad_batches=2`.")
         times = self.times[-len(self._looks[""]) :]
-        found = describe_noise_scale(scale, times)
+        found = describe_noise_scale(scale, times) + ASSUMPTION * (
+            Examples.name in self._trainable[:1]
+        )
         # The noise scale of the initial weights is far below that of later steps.
         if times[0] == 0 and len(times) < ENOUGH_LOOKS:
             return f"{found}."
@@ -265,10 +273,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
     def _look_at_steps(self, trainer: Trainer, recorder: NoiseRecorder) -> dict[str, float]:
         """Take what was recorded since the last measurement, and give up the source if the estimates call for it."""
         noises, step = recorder.take(trainer), trainer.global_step
-        size, step_seconds = reduce_max(
-            trainer, [recorder.batch_size, self._seconds() / max(step, 1)]
-        )
-        recorder.batch_size = 0
+        (size,), recorder.batch_size = reduce_max(trainer, [recorder.batch_size]), 0
         if not noises:
             return {}
         self.batch_of_step = samples_per_step(trainer, int(size))
@@ -281,42 +286,27 @@ class CriticalBatchSizeMonitor(StepMonitor):
             noises = {name: _with_replacement(x, len(loader.dataset)) for name, x in noises.items()}
         self._advance_window(step, [str(recorder.source), *recorder.names])
         values = self._record(step, noises)
-        pooled, scale = weighted_noise(self._looks[""]), self._scale_of("")
-        # Not in the first steps of training, where the noise scale is small but soon grows.
-        is_late = step >= NUM_REVIEWED and len(self._looks[""]) >= 3
-        is_small = is_late and scale.high < self.batch_of_step
+        pooled = weighted_noise(self._looks[""])
         is_negative = pooled.gradient_sq < -4 * math.sqrt(pooled.var_gradient_sq)
-        if recorder.source == "successive" and (is_negative or is_small):
-            recorder.obstacle = "successive gradients differ more by the updates than by noise"
-        elif (
-            is_late
-            and scale.high > _TIGHT * scale.low
-            and self._has_cheap_passes(trainer, step_seconds)
-        ):
-            recorder.obstacle = "the training steps leave the noise scale uncertain"
-        return values
+        # Not in the first steps of training, where the noise scale is small but soon grows.
+        is_late = step >= NUM_REVIEWED and len(self._looks[""]) >= 3 and not self._is_final
+        is_small = is_late and self._scale_of("").high < self.batch_of_step
+        if recorder.source == Successive.name and (is_negative or is_small):
+            recorder.reject("successive gradients differ more by the updates than by noise")
+        elif recorder.source == Examples.name and is_negative:
+            recorder.reject("the gradients of the examples of a batch depend on each other")
+        else:
+            return values
+        self._looks.clear()
+        self.history.discard(step)
+        return {}
 
-    def _has_cheap_passes(self, trainer: Trainer, step_seconds: float) -> bool:
-        """Return whether ten full measurements with extra passes take little time and memory."""
-        module, budget = trainer.lightning_module, self.schedule.max_overhead
-        steps = (
-            10 * self.collector.num_gradients / trainer.world_size / trainer.accumulate_grad_batches
-        )
-        steps -= (budget or 0) * min(self._run_length, 10 * trainer.global_step)
-        is_fast = budget is None or steps * step_seconds <= GRACE_SECONDS
-        is_small = sum(p.nbytes for p in module.parameters() if p.requires_grad) <= SMALL_BYTES
-        return is_fast and is_small and self.collector.obstacle(trainer, module) is None
+    def _can_draw(self, trainer: Trainer) -> bool:
+        obstacle = self.collector.obstacle(trainer, trainer.lightning_module)
+        return obstacle is None and can_draw(trainer.train_dataloader)
 
-    def _agreed_progress(self, trainer: Trainer) -> tuple[float, float]:
-        """Add the training time that would pay for the grace; most of it late, where the final window lies."""
-        seconds, progress = super()._agreed_progress(trainer)
-        if self._is_auto and (budget := self.schedule.max_overhead):
-            seconds += (
-                GRACE_SECONDS
-                / (PLANNED * budget)
-                * min(progress or trainer.global_step / 500, 1.0) ** 2
-            )
-        return seconds, progress
+    def _has_result(self) -> bool:
+        return self.noise_scale is not None
 
     def _advance_window(self, step: int, trainable: list[str]) -> None:
         """Drop the estimates that should not be pooled with those of this step."""

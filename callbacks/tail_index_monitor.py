@@ -18,6 +18,7 @@ from lightning_sgd._tensors.distributed import gather_texts
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
 from lightning_sgd.callbacks._monitoring.recorders.gradient_window import (
+    NUM_STEPS,
     GradientWindow,
     gives_votes,
 )
@@ -173,6 +174,16 @@ class TailIndexMonitor(StepMonitor):
     def make_recorder(self) -> GradientWindow:
         """Create the window of successive gradients."""
         return GradientWindow(self._num_recorded, self.seed)
+
+    def more_gradients(self) -> str:
+        """Return what to change for a larger sample than the last one."""
+        if self._uses_collector:
+            return super().more_gradients()
+        if self._source.num_recorded < NUM_STEPS:
+            return "train for longer"
+        if self._can_take_passes:
+            return f"set `num_batches={4 * NUM_STEPS}` and `max_overhead=None`"
+        return "average the logged values"
 
     def reset(self) -> None:
         """Clear the results."""

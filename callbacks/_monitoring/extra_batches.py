@@ -43,6 +43,7 @@ from lightning_sgd._tensors.batches import (
 )
 from lightning_sgd._tensors.devices import seed_torch, to_host
 from lightning_sgd._tensors.distributed import reduce_max
+from lightning_sgd.callbacks._monitoring._generators import generators_kept
 from lightning_sgd.callbacks._monitoring.module_state import iterator_in, module_state_kept
 from lightning_sgd.data.resumable import RepeatableSampler, ResumableDataLoader
 from lightning_sgd.sampling.priority_loader import PriorityDataLoader
@@ -338,7 +339,10 @@ def _replaced(module: nn.Module, replacements: dict[nn.Parameter, nn.Parameter])
 
 @contextmanager
 def side_effect_free(
-    module: LightningModule, train_mode: bool, loader: DataLoader[Any] | None = None
+    module: LightningModule,
+    train_mode: bool,
+    loader: DataLoader[Any] | None = None,
+    loss_fn: LossFunction | None = None,
 ) -> Iterator[None]:
     """Set up the conditions of a training step; restore afterwards what passes change, and discard what they log.
 
@@ -349,7 +353,12 @@ def side_effect_free(
     modes = observer.modes if observer else {}
     owners = observer.preprocessors(TRAIN) + observer.preprocessors(VALIDATION) if observer else []
     datamodule = None if loader is None else getattr(trainer, "datamodule", None)
-    with module_state_kept(module, loader, owners, datamodule), Patches() as patches:
+    code = loader, loss_fn, getattr(trainer, "datamodule", None), *getattr(trainer, "callbacks", ())
+    with (
+        module_state_kept(module, loader, owners, datamodule),
+        generators_kept(module, *code),
+        Patches() as patches,
+    ):
         patches.replace(module, "log", _log_nothing)
         patches.replace(module, "log_dict", _log_nothing)
         if trainer is not None:  # steps and transfer hooks branch on `trainer.training`

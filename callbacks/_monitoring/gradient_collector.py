@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import closing, nullcontext
 from functools import partial
 from itertools import islice
 from statistics import median_low
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+from typing import Any, Literal, Protocol, TypeAlias
 
 import torch
 from lightning.pytorch import LightningModule, Trainer
@@ -33,6 +33,7 @@ from lightning_sgd.callbacks._monitoring.extra_batches import (
     obstacle_to_extra_batches,
     side_effect_free,
 )
+from lightning_sgd.callbacks._monitoring.look_schedule import LookSchedule
 from lightning_sgd.callbacks._monitoring.messages import UNCOUNTED, Trouble
 from lightning_sgd.callbacks._monitoring.module_state import snapshot_bytes, training_devices
 from lightning_sgd.callbacks._monitoring.recorders.recorder import count_samples, plain_name
@@ -47,15 +48,22 @@ from lightning_sgd.functional.noise.gradient_sample import (
 )
 from lightning_sgd.functional.noise.gradient_sketch import BLOCK, CountSketch
 
-if TYPE_CHECKING:
-    from lightning_sgd.callbacks._monitoring.gradient_monitor import GradientMonitor
-
 __all__ = ["GradientCollector", "GradientSource", "LossFunction", "holds_whole_model"]
 
 GradientSource: TypeAlias = Literal["extra", "microbatches", "ranks"]
 
 NUM_TIMED = 2
 """Passes per rank that are timed before a sample is sized. The first one may include compilation."""
+
+
+class _Budget(Protocol):
+    """What extra passes ask of the monitor that pays for them."""
+
+    schedule: LookSchedule
+
+    def num_affordable(self, trainer: Trainer, pass_seconds: float) -> int: ...
+
+    def progress(self, items: Iterable[float], total: int) -> Iterator[float]: ...
 
 
 class GradientCollector:
@@ -166,7 +174,7 @@ class GradientCollector:
             self.steps.abandon()
 
     def sample(
-        self, trainer: Trainer, pl_module: LightningModule, budget: GradientMonitor | None = None
+        self, trainer: Trainer, pl_module: LightningModule, budget: _Budget | None = None
     ) -> GradientSample | None:
         """Return gradients at one point, the same on all ranks; ``None`` where there is an obstacle.
 
@@ -226,7 +234,7 @@ class GradientCollector:
     # Gradients of extra batches.
 
     def _own_gradients(
-        self, trainer: Trainer, pl_module: LightningModule, budget: GradientMonitor | None
+        self, trainer: Trainer, pl_module: LightningModule, budget: _Budget | None
     ) -> Tensor:
         """Return a row for each of this rank's batches: its gradient, then its size or -1; NaN without a loss."""
         coordinates = self.coordinates(pl_module)
@@ -257,7 +265,7 @@ class GradientCollector:
         drawn = partial(extra_batches, trainer, loader, size, len(table), generator)
         batches = drawn() if is_drawn else self.kept.replay(trainer)
         source = loader if is_drawn else None
-        with side_effect_free(pl_module, self.train_mode, source), closing(batches):
+        with side_effect_free(pl_module, self.train_mode, source, self.loss_fn), closing(batches):
             passes: Iterator[float] = map(fill, table, batches)
             seconds = list(islice(passes, NUM_TIMED))
             self._pass_seconds = min(seconds, default=0.0)

@@ -13,9 +13,8 @@ from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.utilities import rank_zero_info
 from torch.optim import Optimizer
 
-from lightning_sgd._inputs.validation import expect_one_of
+from lightning_sgd._inputs.validation import expect_one_of, warn_no_effect
 from lightning_sgd._lightning.loops import is_accumulating
-from lightning_sgd._run._message import detail
 from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd._tensors.shards import refuse_flattened_model
@@ -27,7 +26,7 @@ from lightning_sgd.callbacks._monitoring.gradient_collector import (
 )
 from lightning_sgd.callbacks._monitoring.gradient_monitor import GradientMonitor
 from lightning_sgd.callbacks._monitoring.look_schedule import Sizes
-from lightning_sgd.callbacks._monitoring.recorders.recorder import Recorder
+from lightning_sgd.callbacks._monitoring.recorders.recorder import Collected, Recorder
 
 Source: TypeAlias = Literal["auto", "extra", "microbatches", "ranks"]
 
@@ -41,16 +40,18 @@ class StepMonitor(GradientMonitor):
     """Measure from a :class:`Recorder` with ``source="auto"``, and as a :class:`GradientMonitor` otherwise.
 
     If the recorder rejects the run, extra passes take over. They also continue a checkpoint that was made with them.
-
-    Attributes:
-        recorder: Follows the training steps; ``None`` while gradients come from the collector.
     """
 
-    recorder: Recorder | None = None
+    _source: Recorder = Collected()
     _is_auto = False
     _pools_passes = False  # whether extra passes that take over keep the short interval
-    _rejection: str | None = None
+    _can_take_passes = True  # known at the end, for the advice
     _recording_seconds = 0.0
+
+    @property
+    def recorder(self) -> Recorder | None:
+        """What follows the training steps; ``None`` while gradients come from the collector."""
+        return None if self._uses_collector else self._source
 
     def choose_source(self, source: Source, *, wants_passes: bool) -> GradientSource:
         """Return the collector's source, given whether an argument of extra passes is set; call it first."""
@@ -65,46 +66,49 @@ class StepMonitor(GradientMonitor):
     @property
     def recording_seconds(self) -> float:
         """Time that following the steps has taken, besides the measurements."""
-        return self._recording_seconds + (self.recorder.hook_seconds if self.recorder else 0.0)
+        return self._recording_seconds + self._source.hook_seconds
 
     def reset(self) -> None:
         """Clear the results, and begin with the recorder again."""
         super().reset()
-        self.recorder = self.make_recorder() if self._is_auto else None
-        self._rejection, self._recording_seconds = None, 0.0
+        self._source = self.make_recorder() if self._is_auto else Collected()
+        self._recording_seconds = 0.0
 
     def refuse_shards(self, pl_module: LightningModule) -> None:
         """Accept FSDP2 if the steps are recorded."""
-        if self.recorder is None and self._rejection is None:
+        if not self._follows_steps:
             super().refuse_shards(pl_module)
         refuse_flattened_model(pl_module, type(self).__name__)
 
     def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
         """Return why nothing can be measured; ``None`` if something can."""
-        if self.recorder is not None:
+        if not self._uses_collector:
             return obstacle_in_module(pl_module)
         obstacle = super().obstacle(trainer, pl_module)
         return f"{self._rejection}; {obstacle}" if obstacle and self._rejection else obstacle
 
     def can_measure(self, trainer: Trainer, pl_module: LightningModule) -> bool:
         """Return whether a measurement could give a result now."""
-        is_ready = self.recorder is None or self.recorder.has_sample(self._is_final)
-        return is_ready and super().can_measure(trainer, pl_module)
+        return self._source.has_sample(self._is_final) and super().can_measure(trainer, pl_module)
 
     def describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Name the source."""
-        if self.recorder is not None:
-            return self.recorder.describe()
-        sample = super().describe_sample(trainer, pl_module)
-        return sample + detail(f" (because {self._rejection})") if self._rejection else sample
+        collected = super().describe_sample(trainer, pl_module) if self._uses_collector else ""
+        return collected + self._source.describe()
 
-    def more_gradients(self) -> str:
-        """Return what to change for a larger sample than the last one."""
-        return "train for longer" if self._follows_steps else super().more_gradients()
+    def conclude(self, trainer: Trainer, pl_module: LightningModule) -> str:
+        """Return the end message, and warn if a default monitor has no result and has not said so."""
+        self._can_take_passes = self.collector.obstacle(trainer, pl_module) is None
+        message = super().conclude(trainer, pl_module)
+        is_silent = self._follows_steps and not self._has_result() and not self._warning
+        is_trial = trainer.fast_dev_run or not trainer.global_step  # type: ignore[attr-defined]  # set by a connector
+        if is_silent and not is_trial and trainer.is_global_zero:
+            warn_no_effect(f"{type(self).__name__} has no result: {message}")
+        return message
 
     def steps_between_looks(self, trainer: Trainer) -> float:
         """Return the interval in optimizer steps, also to an earlier callback's startup checks."""
-        if self.recorder is not None and self._last_count is None:
+        if not self._uses_collector and self._last_count is None:
             self._plan(trainer)
         return super().steps_between_looks(trainer)
 
@@ -115,15 +119,15 @@ class StepMonitor(GradientMonitor):
         # EarlyStopping fails without its value, and the steps give none before the first interval.
         watched = (getattr(each, "monitor", None) for each in trainer.callbacks)  # type: ignore[attr-defined]  # set by a connector
         key = next((key for key in watched if key in self.metric_keys), None)
-        if key and self.recorder is not None and not self._restored and holds_whole_model(trainer):
-            self.recorder, self._rejection = None, f"a callback needs `{key}` from the start"
+        if key and self._is_auto and not self._restored and holds_whole_model(trainer):
+            self._source = Collected(f"a callback needs `{key}` from the start")
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Set the default interval, which depends on the source and the length of the run."""
         if self._unsupported:  # only now: DeepSpeed restores a checkpoint after `on_fit_start`
-            self.recorder = None
+            self._source = Collected()
         self._plan(trainer)
-        if self.recorder is not None and self._last_count is None:  # nothing to measure yet
+        if not self._uses_collector and self._last_count is None:  # nothing to measure yet
             self._last_count = self._count(trainer)
             self.schedule.skip(self._last_count)
         super().on_train_start(trainer, pl_module)
@@ -133,13 +137,13 @@ class StepMonitor(GradientMonitor):
     ) -> None:
         """Prepare for the forward pass."""
         super().on_train_batch_start(trainer, pl_module, batch, batch_idx)
-        if self.recorder is not None:  # hooks of the user may copy the module or freeze layers
+        if not self._uses_collector:  # hooks of the user may copy the module or freeze layers
             self._before_step(trainer, self._record_with, lambda x: x.begin_batch(trainer, batch))
 
     def on_before_backward(self, trainer: Trainer, pl_module: LightningModule, *args: Any) -> None:
         """Prepare for the backward pass."""
         super().on_before_backward(trainer, pl_module, *args)
-        self._record_with(lambda recorder: recorder.before_backward(trainer))
+        self._record_with(lambda recorder: recorder.before_backward(trainer, *args))
 
     def on_after_backward(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Record the backward pass."""
@@ -157,16 +161,16 @@ class StepMonitor(GradientMonitor):
     ) -> None:
         """Finish the record, name the source once it is known, and measure if it is due."""
         self._record_with(lambda recorder: recorder.end_batch(trainer))
-        if self.recorder is not None and self.recorder.obstacle:
-            self._fall_back(trainer, pl_module, self.recorder.obstacle)
-        elif self._is_waiting and self.recorder is not None:
+        if self._source.obstacle:
+            self._fall_back(trainer, pl_module, self._source.obstacle)
+        elif self._is_waiting and not self._uses_collector:
             self._start(trainer, pl_module)
         super().on_train_batch_end(trainer, pl_module, *args, **kwargs)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Measure what is left, and print the end message."""
         self._record_with(lambda recorder: recorder.remove_hooks())
-        if self._is_waiting and self.recorder is not None:
+        if self._is_waiting and not self._uses_collector:
             super()._start(trainer, pl_module)
         super().on_train_end(trainer, pl_module)
 
@@ -179,37 +183,44 @@ class StepMonitor(GradientMonitor):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the schedule and the recorder."""
-        state = super().state_dict()
-        if self.recorder is not None:
-            state["recorder"] = self.recorder.state_dict() | {"seconds": self.recording_seconds}
-        return state | ({"rejection": self._rejection} if self._rejection else {})
+        own = self._source.state_dict()
+        if not self._uses_collector:
+            own = {"recorder": own | {"seconds": self.recording_seconds}}
+        return super().state_dict() | own
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
         super().load_state_dict(state_dict)
-        saved: Mapping[str, Any] | None = state_dict.get("recorder")
-        self.recorder, self._rejection = None, state_dict.get("rejection")
-        if saved is not None and self._is_auto:
-            self.recorder, self._recording_seconds = self.make_recorder(), saved["seconds"]
-            self.recorder.load_state_dict(dict(saved))
+        self._source = Collected()
+        if self._is_auto and "recorder" in state_dict:
+            state_dict = state_dict["recorder"]
+            self._source, self._recording_seconds = self.make_recorder(), state_dict["seconds"]
+        self._source.load_state_dict(dict(state_dict))
+
+    @property
+    def _uses_collector(self) -> bool:
+        return isinstance(self._source, Collected)
+
+    @property
+    def _rejection(self) -> str | None:
+        return self._source.reason if isinstance(self._source, Collected) else None
 
     @property
     def _follows_steps(self) -> bool:
         """Whether ``auto`` chose the source, which a checkpoint of explicit extra passes prevents."""
-        return self.recorder is not None or self._rejection is not None
+        return not self._uses_collector or self._rejection is not None
 
-    @property
-    def _uses_collector(self) -> bool:
-        return self.recorder is None
+    def _has_result(self) -> bool:
+        return bool(self.times)
 
     def _peak_bytes(self, trainer: Trainer, pl_module: LightningModule) -> int:
-        return 0 if self.recorder else super()._peak_bytes(trainer, pl_module)
+        return super()._peak_bytes(trainer, pl_module) if self._uses_collector else 0
 
     def _log(self, trainer: Trainer, values: Mapping[str, float], num_uncounted: int) -> None:
-        if self.recorder is not None:  # for the end message, which then looks for divergence
-            lost = messages.Trouble(trainer.global_step, "too few finite gradients were recorded")
+        if not self._uses_collector:  # for the end message, which then looks for divergence
+            lost = messages.Trouble(trainer.global_step, self._source.trouble)
             self.collector.trouble = None if values else lost
-            self._pace(trainer, self.recorder)
+            self._pace(trainer, self._source)
         super()._log(trainer, values, num_uncounted)
 
     def _pace(self, trainer: Trainer, recorder: Recorder) -> None:
@@ -222,15 +233,14 @@ class StepMonitor(GradientMonitor):
             recorder.stride = min(max(math.ceil(ratio), 1), MAX_INTERVAL)
 
     def _record_with(self, call: Callable[[Recorder], None]) -> None:
-        if self.recorder is not None:
-            begin = time.perf_counter()
-            call(self.recorder)
-            self._recording_seconds += time.perf_counter() - begin
+        begin = time.perf_counter()
+        call(self._source)
+        self._recording_seconds += time.perf_counter() - begin
 
     def _plan(self, trainer: Trainer) -> None:
         if not self._is_auto:
             return
-        self.takes_passes = self.recorder is None
+        self.takes_passes = self._uses_collector
         sizes = self._sizes(trainer.world_size) if self.takes_passes else Sizes()
         is_pooled = self._pools_passes and self._rejection is not None
         # The variance of the estimate of ‖G‖² falls with the square of the number of gradients.
@@ -244,10 +254,10 @@ class StepMonitor(GradientMonitor):
 
     def _fall_back(self, trainer: Trainer, pl_module: LightningModule, reason: str) -> None:
         self._recording_seconds = self.recording_seconds + self.schedule.spent
-        self.recorder, self._rejection = None, reason
+        self._source = Collected(reason)
         self._plan(trainer)
         self.schedule.reset()
-        if not self._is_waiting:
+        if not self._is_waiting and self.obstacle(trainer, pl_module) is None:
             rank_zero_info(f"{type(self).__name__}: changing to extra passes, because {reason}.")
             self._has_spoken = True
         self._is_waiting = False
@@ -257,8 +267,7 @@ class StepMonitor(GradientMonitor):
 
     def _start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Hold the start message back until it can name the source."""
-        is_open = self.recorder is not None and not self.recorder.is_settled
-        self._is_waiting = is_open and self.obstacle(trainer, pl_module) is None
+        self._is_waiting = not self._source.is_settled and self.obstacle(trainer, pl_module) is None
         if not self._is_waiting:
             super()._start(trainer, pl_module)
 

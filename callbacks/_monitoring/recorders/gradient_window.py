@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict, deque
 from copy import deepcopy
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from itertools import accumulate, pairwise
 from typing import Any, TypeAlias
@@ -29,7 +29,7 @@ from lightning_sgd.callbacks._monitoring.recorders.recorder import (
 from lightning_sgd.functional.noise._sparse import _select
 from lightning_sgd.functional.noise.gradient_sample import GradientSample, flattened, num_reals
 from lightning_sgd.functional.noise.spikes import NormHistory
-from lightning_sgd.functional.noise.step_noise import stride_for, strided
+from lightning_sgd.functional.noise.step_noise import _noisy_columns, stride_for, strided
 
 NUM_STEPS, MIN_STEPS, MIN_FINAL_STEPS = 64, 16, 4
 
@@ -123,7 +123,9 @@ class GradientWindow(Recorder):
         ends = pairwise(accumulate(widths.values(), initial=0))
         layers = {name: slice(*pair) for name, pair in zip(widths, ends, strict=True)}
         sample = GradientSample(self._stacked(), 0, layers, trainer.global_step).finite()
-        return sample if len(sample.rows) >= (MIN_FINAL_STEPS if is_final else MIN_STEPS) else None
+        if len(sample.rows) < (MIN_FINAL_STEPS if is_final else MIN_STEPS):
+            return None
+        return replace(sample, rows=sample.rows * _noisy_columns(sample.rows))
 
     def state_dict(self) -> dict[str, Any]:
         """Return the window and the norms."""

@@ -1,131 +1,79 @@
-"""Estimate the noise scale from the gradients of whole batches that the training steps compute anyway."""
+"""Estimate the noise scale from the gradients that the training steps compute anyway."""
 
 from __future__ import annotations
 
-import math
+from collections.abc import Callable
 from typing import Any
 
 import torch
 from lightning.pytorch import Trainer
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
-from torch.optim import SGD, Adam, AdamW, Optimizer
+from torch.optim import Optimizer
 
-from lightning_sgd._run._message import detail
-from lightning_sgd._tensors._rendezvous import reduce_step
+from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._tensors.distributed import reduce_max, reduce_sum
 from lightning_sgd._tensors.shards import local_part
+from lightning_sgd.callbacks._monitoring.recorders._batch_sources import (
+    MIN_MOMENTUM,
+    Microbatches,
+    Ranks,
+    Source,
+    Successive,
+    momentum_of,
+)
+from lightning_sgd.callbacks._monitoring.recorders._example_source import Examples
 from lightning_sgd.callbacks._monitoring.recorders.recorder import (
     ModuleIndex,
     Recorder,
-    count_samples,
-    flat_gradient,
     inverse_loss_scale,
+    samples_by_loader,
     trained_by,
 )
 from lightning_sgd.callbacks._monitoring.recorders.taps import Taps
 from lightning_sgd.callbacks._monitoring.replicas import is_synchronous
 from lightning_sgd.data.effective_batch import samples_per_step
-from lightning_sgd.functional.noise._sparse import _sketch
-from lightning_sgd.functional.noise.gradient_sample import flattened, num_reals
 from lightning_sgd.functional.noise.noise_scale import GradientNoise
-from lightning_sgd.functional.noise.step_noise import (
-    NUM_MOMENTS,
-    batch_terms,
-    mean_noise,
-    moments_of,
-    stride_for,
-    strided,
-    successive_terms,
-)
-from lightning_sgd.functional.precision import accumulation_dtype, widest_dtype
+from lightning_sgd.functional.noise.step_noise import NUM_MOMENTS, mean_noise, moments_of
+from lightning_sgd.functional.precision import widest_dtype
 
-MIN_MOMENTUM = 0.5
-"""Below this, successive gradients are too far apart to be extrapolated."""
 NUM_INDEXED = 16
 """Steps after which layers that were added to the module are noticed."""
 SAVED = "is_settled stride names batch_size num_steps num_recorded _num_pending"
-
-
-class _Microbatches:
-    """Compare the gradients that one step accumulates."""
-
-    name, words = "microbatches", "the gradients of the micro-batches of the training steps"
-    is_shared = False  # whether all ranks compute the same terms
-
-    def __init__(self) -> None:
-        self.rows: list[Tensor] = []  # that later batches are compared with
-
-    def first_step(self, step: int, stride: int) -> int | None:
-        """Return the first of the steps that are recorded with this one; ``None`` if it is skipped."""
-        return None if step % stride else step
-
-    def add(
-        self, trainer: Trainer, row: Tensor, size: int, has_stepped: bool, stride: int
-    ) -> Tensor | None:
-        """Return the terms by coordinate that a batch completes, if any; ``size`` is 0 without a gradient."""
-        counts = [row.new_full((1,), each) for each in (1.0, 1 / max(size, 1))]
-        sums = sum(self.rows, torch.cat([row, row.square(), *counts]) * bool(size))
-        self.rows = [] if has_stepped else [sums]
-        if not has_stepped:
-            return None
-        if self.is_shared:
-            reduce_step([(sums, None)], stride)
-        total, squares = sums[:-2].view(2, -1)
-        return batch_terms(total, squares, sums[-2], sums[-1])
-
-
-class _Ranks(_Microbatches):
-    """Compare the gradients of all ranks and micro-batches, with one small all-reduce per recorded step."""
-
-    name, words, is_shared = "ranks", "the gradients of each rank in the training steps", True
-
-
-class _Successive(_Microbatches):
-    """Compare each rank's gradients of three successive steps."""
-
-    name, words = "successive", "successive training steps" + detail(", corrected for momentum")
-
-    def first_step(self, step: int, stride: int) -> int | None:
-        length, period = (32, 32) if stride == 1 else (8, 8 * stride)
-        return step - step % period if step % period < length else None
-
-    def add(
-        self, trainer: Trainer, row: Tensor, size: int, has_stepped: bool, stride: int
-    ) -> Tensor | None:
-        if not has_stepped:
-            return None
-        rows = [*(each.to(row.device) for each in self.rows), row if size else row * math.nan]
-        self.rows = rows[-2:]
-        return successive_terms(rows, _momentum(trainer), size) if len(rows) == 3 else None
-
-
-_SOURCES = {kind.name: kind for kind in (_Ranks, _Microbatches, _Successive)}
+_SOURCES = {kind.name: kind for kind in (Ranks, Microbatches, Successive, Examples)}
 
 
 class NoiseRecorder(Recorder):
-    """Sum estimates of Tr(Σ) and ‖G‖² over training steps, from the first of the sources above that is valid.
+    """Sum estimates of Tr(Σ) and ‖G‖² over training steps, from the first source that is valid.
+
+    ``can_draw`` tells whether extra passes could draw whole batches, which then go before per-example gradients.
 
     Attributes:
         names: The trainable parameters.
         batch_size: Samples of the largest batch since the last :meth:`take`; in manual optimization, of all batches
             of a step.
+        rejected: By source, why this run has contradicted its assumptions.
     """
 
-    def __init__(self, num_coordinates: int | None, by_layer: bool, seed: int) -> None:
+    def __init__(
+        self,
+        num_coordinates: int | None,
+        by_layer: bool,
+        seed: int,
+        can_draw: Callable[[Trainer], bool],
+    ) -> None:
         self.num_coordinates, self.by_layer, self.seed = num_coordinates, by_layer, seed
-        self.is_settled = self._is_tapped = False
+        self.is_settled = self._is_tapped = self._misses_backward = False
         self.names: list[str] = []
-        self._source: _Microbatches | None = None
-        self._taps = Taps()
+        self.rejected: dict[str, str] = {}
+        self._source: Source | None = None
+        self._taps, self._can_draw = Taps(), can_draw
         self._index: ModuleIndex | None = None
         self.batch_size = self._num_pending = self._stale_at = 0
         self._num_batches = self._size = self._began_at = 0  # of the step and the batch in progress
         self._first_step: int | None = None  # decides on the coordinates
         self._params: dict[str, nn.Parameter] = {}
-        self._widths, self._strides, self._owners = (dict[str, int]() for _ in range(3))
-        self._weights = torch.empty(0)  # of each coordinate: the number of those that it stands for
-        self._parts: dict[str, Tensor] = {}  # of the backward pass in progress
+        self._owners: dict[str, int] = {}
         self._staged: dict[str, Tensor] = {}  # gradients that no optimizer has taken yet
         self._stepped: dict[str, Tensor] = {}
         self._moments: Tensor | None = None
@@ -166,23 +114,23 @@ class NoiseRecorder(Recorder):
             return
         if type(self._source) is not kind or list(params) != self.names:
             self.is_settled &= type(self._source) is kind
-            self._source, self.names = kind(), list(params)
-            self._moments, self._num_pending, self._strides = None, 0, {}
+            self._source, self.names = kind(self.num_coordinates), list(params)
+            self._moments, self._num_pending = None, 0
         assert self._source is not None
         if first != self._first_step:
             self._source.rows, self._first_step = [], first
         if not module.automatic_optimization:
             owners = {id(p): id(x.param_groups) for x in trainer.optimizers for p in trained_by(x)}
             self._owners |= {name: owners[id(p)] for name, p in params.items() if id(p) in owners}
-        if not self._strides:
-            self._choose_coordinates(trainer.strategy.root_device)
-        self._size, self._is_tapped = count_samples(batch, trainer.train_dataloader), True
-        if not _reads_grad(trainer):
-            self._taps.attach(self._index, self._record)
+        sizes = samples_by_loader(batch, trainer.train_dataloader)
+        self._size, self._is_tapped = sum(sizes), True
+        self._source.attach(trainer, self._taps, self._index, sizes, self.seed + 7919 * first)
 
-    def before_backward(self, trainer: Trainer) -> None:
+    def before_backward(self, trainer: Trainer, loss: Tensor) -> None:
         """Start recording; other callbacks may compute gradients of their own before."""
-        self._taps.is_recording, self._parts = self._is_tapped, {}
+        if self._is_tapped and self._source is not None and not self.is_settled:
+            self._source.before_backward(loss)
+        self._taps.is_recording = self._is_tapped
         for name, part in self._staged.items():  # forget what `zero_grad` has discarded
             gradient = self._params[name].grad
             part.mul_(0 if gradient is None else local_part(gradient).any())
@@ -190,23 +138,23 @@ class NoiseRecorder(Recorder):
     def after_backward(self, trainer: Trainer) -> None:
         """Stop recording, and undo Lightning's division of the loss and the scale of a GradScaler."""
         self._taps.stop()
-        parts, self._parts = self._parts, {}
         if is_automatic := trainer.lightning_module.automatic_optimization:
             self.remove_hooks()  # before other callbacks see them
-        if self._is_tapped and _reads_grad(trainer):
-            flats = ((name, flat_gradient(param)) for name, param in self._params.items())
-            parts = {name: self._part(name, flat) for name, flat in flats if flat is not None}
-        if not parts:
+        if not self._is_tapped or self._source is None:
+            return
+        if not (parts := self._source.collect(trainer, self._params)):
             return
         factor = trainer.accumulate_grad_batches * inverse_loss_scale(trainer)
         if is_automatic:  # the later passes of LBFGS are at other weights
-            self._stepped = self._stepped or {"": self._row(parts) * factor}
+            self._stepped = self._stepped or {"": self._source.join(parts) * factor}
             return
         for name, part in parts.items():
             self._staged[name] = self._staged.get(name, 0) + part * factor
 
     def before_step(self, trainer: Trainer, optimizer: Optimizer) -> None:
         """In manual optimization, keep the gradients that this optimizer takes."""
+        if self._is_tapped and not (self.is_settled or self._staged or self._stepped):
+            self._misses_backward = any(p.grad is not None for p in trained_by(optimizer))
         for name in list(self._staged):
             if self._owners.get(name) == id(optimizer.param_groups):
                 self._stepped.setdefault(name, self._staged.pop(name))
@@ -217,19 +165,18 @@ class NoiseRecorder(Recorder):
         parts, self._stepped, self._staged = self._stepped, {}, {}
         num_stepped = trainer.global_step - self._began_at
         if self._is_tapped and self._source is not None:
-            if not self.is_settled and reduce_max(trainer, [float(not self._size)])[0]:
-                self.obstacle = "the samples of a training batch cannot be counted"
-            if self.source == "successive" and num_stepped not in (0, len(trainer.optimizers)):
-                self.obstacle = "the optimizers do not step once per batch"
-            self.is_settled = self.obstacle is None
             num = 1 if trainer.lightning_module.automatic_optimization else self._num_batches
             self.batch_size = max(self.batch_size, num * self._size)
-            row = parts[""] if "" in parts else self._row(parts)
+            row = parts[""] if "" in parts else self._source.join(parts)
             size = self._size if parts else 0
             terms = self._source.add(trainer, row, size, num_stepped > 0, self.stride)
             if terms is not None:
-                self._add(terms * self._weights)
+                self._add(terms, self._source.widths)
             self.num_recorded += num_stepped > 0
+            if self.source == Successive.name and num_stepped not in (0, len(trainer.optimizers)):
+                self.reject("the optimizers do not step once per batch")
+            elif not self.is_settled:
+                self._settle(trainer, self._source)
         if num_stepped:
             self.num_steps, self._num_batches = self.num_steps + 1, 0
 
@@ -237,8 +184,17 @@ class NoiseRecorder(Recorder):
         """Leave the module as it was."""
         self._taps.remove()
 
+    def reject(self, reason: str) -> None:
+        """Drop the source and its sums; the next step chooses another one, or sets ``obstacle``."""
+        self.rejected[str(self.source)] = self.trouble = reason
+        self._source, self._moments, self._num_pending, self.is_settled = None, None, 0, False
+
     def take(self, trainer: Trainer) -> dict[str, GradientNoise]:
         """Return the means since the last call, by parameter and for all of them under ``""``; a collective."""
+        if self._source is not None and (reason := self._source.check(trainer)):
+            self.reject(reason)
+            return {}
+        self.trouble = Recorder.trouble
         keys, device = ["", *(self.names if self.by_layer else ())], trainer.strategy.root_device
         moments = torch.zeros(NUM_MOMENTS, len(keys), dtype=widest_dtype(device), device=device)
         if self._moments is not None:
@@ -255,84 +211,69 @@ class NoiseRecorder(Recorder):
             **{name.lstrip("_"): getattr(self, name) for name in SAVED.split()},
             "source": self.source,
             "first_step": self._first_step,
-            "earlier": [row.cpu() for row in self._source.rows] if self._source else [],
+            **(self._source.state_dict() if self._source else {"earlier": []}),
+            **({"rejected": dict(self.rejected)} if self.rejected else {}),
             "moments": None if self._moments is None else self._moments.cpu(),
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restore :meth:`state_dict`; the sums of per-example gradients in a checkpoint of 0.2.0 are dropped."""
+        """Restore :meth:`state_dict`; the unchecked per-example sums in a checkpoint of 0.2.0 are dropped."""
         for name in SAVED.split():
             setattr(self, name, state_dict[name.lstrip("_")])
         self._first_step, self._moments = state_dict.get("first_step", 0), state_dict["moments"]
+        self.rejected = dict(state_dict.get("rejected", {}))
         if (kind := _SOURCES.get(state_dict["source"])) is not None:
-            self._source = kind()
-            self._source.rows = list(state_dict["earlier"])
+            self._source = kind(self.num_coordinates)
+            self._source.load_state_dict(state_dict)
         else:
             self._moments, self._num_pending = None, 0
 
-    def _choose(self, trainer: Trainer, index: ModuleIndex) -> type[_Microbatches] | None:
+    def _choose(self, trainer: Trainer, index: ModuleIndex) -> type[Source] | None:
         """Return the source for this step, or set ``obstacle``."""
-        if trainer.world_size > 1 and any(each.training for each in index.sync_norms):
+        norms = [each for each in index.batch_norms if each.training or each.running_mean is None]
+        if trainer.world_size > 1 and any(isinstance(each, nn.SyncBatchNorm) for each in norms):
             self.obstacle = "SyncBatchNorm makes the gradients of all ranks depend on each other"
-        elif trainer.world_size > 1 and is_synchronous(trainer):
+            return None
+        if trainer.world_size > 1 and is_synchronous(trainer):
             if samples_per_step(trainer, 1) >= trainer.world_size * trainer.accumulate_grad_batches:
-                return _Ranks
+                return Ranks
             self.obstacle = "tensor-parallel ranks compute parts of one gradient"
-        elif trainer.accumulate_grad_batches > 1:
-            return _Microbatches
-        elif _momentum(trainer) >= MIN_MOMENTUM:
-            return _Successive
-        else:
-            self.obstacle = "a step has one gradient, and the optimizer no heavy-ball momentum"
+            return None
+        if trainer.accumulate_grad_batches > 1:
+            return Microbatches
+        is_new = self._source is None and not self.rejected
+        if momentum_of(trainer) < MIN_MOMENTUM:
+            reason = "a step has one gradient, and the optimizer no heavy-ball momentum"
+            if is_new and self._can_draw(trainer):
+                self.obstacle = reason
+                return None
+        elif self.source != Successive.name and num_training_steps(trainer) < 3:
+            reason = "the run has fewer than 3 steps"
+        elif not (reason := self.rejected.get(Successive.name, "")):
+            return Successive
+        coupled = norms and "batch normalization makes the examples of a batch depend on each other"
+        if not (other := coupled or self.rejected.get(Examples.name)):
+            return Examples
+        self.obstacle = f"{reason}, and {other}"
         return None
 
-    def _choose_coordinates(self, device: torch.device) -> None:
-        """Take equally many of each parameter: small ones often hold much of the gradient's norm."""
-        num = self.num_coordinates and max(self.num_coordinates // len(self._params), 1)
-        sizes = {name: num_reals(param) for name, param in self._params.items()}
-        self._strides = {name: stride_for(size, num or size) for name, size in sizes.items()}
-        self._widths = {name: size // self._strides[name] for name, size in sizes.items()}
-        pairs = zip(self._widths.values(), self._strides.values(), strict=True)
-        self._weights = torch.cat([torch.full((n,), float(x), device=device) for n, x in pairs])
+    def _settle(self, trainer: Trainer, source: Source) -> None:
+        """Check the source's first batch on all ranks."""
+        flags = [float(not self._size), float(self._misses_backward)]
+        is_uncounted, misses_backward = reduce_max(trainer, flags)
+        if is_uncounted:
+            self.obstacle = "the samples of a training batch cannot be counted"
+        elif misses_backward:
+            self.obstacle = "the step computes its gradients without `self.manual_backward`"
+        elif reason := source.check(trainer):
+            self.reject(reason)
+            assert self._index is not None
+            self._choose(trainer, self._index)  # now, for this may be the last step
+        else:
+            self.is_settled = True
 
-    def _part(self, name: str, gradient: Tensor) -> Tensor:
-        """Take coordinates of a flat or sparse gradient; other ones in each group of steps, so that none is missed."""
-        stride, draw = self._strides[name], self.seed + 7919 * (self._first_step or 0)
-        if gradient.is_sparse and stride > 1:
-            return _sketch(gradient, self._widths[name], draw) / math.sqrt(stride)
-        return strided(flattened(gradient) if gradient.is_sparse else gradient, stride, draw)
-
-    def _record(self, name: str, gradient: Tensor) -> None:
-        part = self._part(name, gradient if gradient.is_sparse else flattened(gradient))
-        self._parts[name] = self._parts.get(name, 0) + part.to(accumulation_dtype(part.dtype))
-
-    def _row(self, parts: dict[str, Tensor]) -> Tensor:
-        device, widths = self._weights.device, self._widths.items()
-        row = [
-            parts[x].to(device) if x in parts else torch.zeros(n, device=device) for x, n in widths
-        ]
-        return torch.cat(row).detach().float()
-
-    def _add(self, terms: Tensor) -> None:
-        layers = terms.split(list(self._widths.values()), dim=1) if self.by_layer else ()
+    def _add(self, terms: Tensor, widths: dict[str, int]) -> None:
+        layers = terms.split(list(widths.values()), dim=1) if self.by_layer else ()
         moments = moments_of(torch.stack([x.sum(1) for x in (terms, *layers)], dim=1))
         self._moments = moments if self._moments is None else moments + self._moments.to(moments)
         self._num_pending += 1
-
-
-def _reads_grad(trainer: Trainer) -> bool:
-    """Return whether ``grad`` is the gradient of one batch; reading it is cheaper than hooks."""
-    is_alone = trainer.world_size == trainer.accumulate_grad_batches == 1
-    return is_alone and trainer.lightning_module.automatic_optimization
-
-
-def _momentum(trainer: Trainer) -> float:
-    """Return the heavy-ball momentum with which all weights move; 0 if they move in another way."""
-    found = {
-        float(g["betas"][0] if "betas" in g else g["momentum"] * (not g["nesterov"]))
-        if type(optimizer) in (SGD, Adam, AdamW)
-        else 0.0
-        for optimizer in trainer.optimizers
-        for g in optimizer.param_groups
-    }
-    return found.pop() if len(found) == 1 else 0.0

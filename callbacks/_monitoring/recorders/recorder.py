@@ -8,11 +8,15 @@ from typing import Any
 import torch
 from lightning.pytorch import Trainer
 from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim import Optimizer
 
+from lightning_sgd._run._message import detail
 from lightning_sgd._tensors.batches import batch_size_of
 from lightning_sgd._tensors.shards import is_fsdp_unit, local_part
 from lightning_sgd.functional.noise.gradient_sample import flattened
+
+_AFFINE = "weight", "bias"
 
 
 class Recorder(ABC):
@@ -21,6 +25,7 @@ class Recorder(ABC):
     Attributes:
         is_settled: Whether the source of the gradients is known, which may take the first step.
         obstacle: Why the steps of this run are no valid source, equal on all ranks; ``None`` if they are.
+        trouble: Why a measurement gave no result, if it did not.
         stride: One step in so many is recorded, to fit the time budget.
         num_steps: Optimizer steps so far.
         num_recorded: How many of them were recorded.
@@ -28,6 +33,7 @@ class Recorder(ABC):
 
     is_settled = True
     obstacle: str | None = None
+    trouble = "too few finite gradients were recorded"
     stride, num_steps, num_recorded = 1, 0, 0
 
     @property
@@ -46,19 +52,16 @@ class Recorder(ABC):
     def begin_batch(self, trainer: Trainer, batch: Any) -> None:  # noqa: B027  # optional
         """Prepare for the forward pass."""
 
-    def before_backward(self, trainer: Trainer) -> None:  # noqa: B027  # optional
+    def before_backward(self, trainer: Trainer, loss: Tensor) -> None:  # noqa: B027  # optional
         """Prepare for a backward pass of training."""
 
-    @abstractmethod
-    def after_backward(self, trainer: Trainer) -> None:
+    def after_backward(self, trainer: Trainer) -> None:  # noqa: B027  # optional
         """Take note of a backward pass of training."""
 
-    @abstractmethod
-    def before_step(self, trainer: Trainer, optimizer: Optimizer) -> None:
+    def before_step(self, trainer: Trainer, optimizer: Optimizer) -> None:  # noqa: B027  # optional
         """Take note of an optimizer step, before gradients are clipped."""
 
-    @abstractmethod
-    def end_batch(self, trainer: Trainer) -> None:
+    def end_batch(self, trainer: Trainer) -> None:  # noqa: B027  # optional
         """Add the batch to the summary."""
 
     def remove_hooks(self) -> None:  # noqa: B027  # optional
@@ -71,6 +74,33 @@ class Recorder(ABC):
     @abstractmethod
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
+
+
+class Collected(Recorder):
+    """Leave the steps to the monitor's collector, which takes extra passes or serves an explicit source.
+
+    Attributes:
+        reason: Why ``auto`` has chosen extra passes; ``None`` if the user has chosen the source.
+    """
+
+    def __init__(self, reason: str | None = None) -> None:
+        self.reason = reason
+
+    def describe(self) -> str:
+        """Return the reason, to follow the collector's description."""
+        return detail(f" (because {self.reason})") if self.reason else ""
+
+    def has_sample(self, is_final: bool) -> bool:
+        """Return true: the collector makes one when it is asked."""
+        return True
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the reason."""
+        return {"rejection": self.reason} if self.reason else {}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Restore :meth:`state_dict`."""
+        self.reason = state_dict.get("rejection")
 
 
 def inverse_loss_scale(trainer: Trainer) -> Tensor | float:
@@ -86,12 +116,19 @@ class ModuleIndex:
     """The parameters and layers of a module. Listing them takes longer than recording a step, so it is done rarely.
 
     Tied parameters are listed once, and the modules that FSDP2 gathers by the prefix of their parameters.
+    ``layers`` maps each module with a ``weight`` to the full names of that and of its ``bias``.
     """
 
     def __init__(self, module: nn.Module) -> None:
         self.parameters = {plain_name(name): param for name, param in module.named_parameters()}
         parts = {f"{name}.".lstrip("."): part for name, part in module.named_modules()}
-        self.sync_norms = [part for part in parts.values() if isinstance(part, nn.SyncBatchNorm)]
+        self.batch_norms = [part for part in parts.values() if isinstance(part, _BatchNorm)]
+        names = {id(param): name for name, param in self.parameters.items()}
+        self.layers = {
+            part: {x: names[id(p)] for x in _AFFINE if (p := part._parameters.get(x)) is not None}
+            for part in parts.values()
+            if part._parameters.get("weight") is not None
+        }
         self.fsdp_units = {plain_name(key): x for key, x in parts.items() if is_fsdp_unit(x)}
 
     def trainable(self) -> dict[str, nn.Parameter]:
@@ -117,6 +154,11 @@ def flat_gradient(param: Tensor) -> Tensor | None:
 
 def count_samples(batch: Any, loaders: Any) -> int:
     """Return the number of samples from all data loaders; 0 if that of one is unknown."""
+    return sum(samples_by_loader(batch, loaders))
+
+
+def samples_by_loader(batch: Any, loaders: Any) -> list[int]:
+    """Return the number of samples from each data loader; nothing if one is unknown."""
     loaders = getattr(loaders, "iterables", loaders)  # of a CombinedLoader
     if isinstance(loaders, dict) and isinstance(batch, dict):
         pairs = [(batch.get(key), loader) for key, loader in loaders.items()]
@@ -125,7 +167,7 @@ def count_samples(batch: Any, loaders: Any) -> int:
     else:
         pairs = [(batch, loaders)]
     sizes = [batch_size_of(part, loader) or 0 for part, loader in pairs if part is not None]
-    return sum(sizes) if all(sizes) else 0
+    return sizes if all(sizes) else []
 
 
 def trained_by(optimizer: Optimizer) -> list[Tensor]:

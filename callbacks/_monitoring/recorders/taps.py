@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any
+from typing import Any, TypeAlias, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -13,6 +13,9 @@ from torch.utils.hooks import RemovableHandle
 
 from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.callbacks._monitoring.recorders.recorder import ModuleIndex, plain_name
+
+_T = TypeVar("_T")
+_Keep: TypeAlias = "Callable[[Tensor, Tensor], Callable[[Tensor], None] | None]"
 
 
 class Taps:
@@ -36,7 +39,8 @@ class Taps:
             for name, param in named:
                 if name in waiting and param.requires_grad and not is_sharded(param):
                     waiting.remove(name)
-                    self._handles.append(param.register_hook(partial(self._hook, record, name)))
+                    hook = partial(self._hook, partial(record, name))
+                    self._handles.append(param.register_hook(hook))
 
         def tap_unit(prefix: str, unit: nn.Module, _: Any) -> None:
             tap((prefix + plain_name(name), param) for name, param in unit.named_parameters())
@@ -46,6 +50,19 @@ class Taps:
         for prefix, unit in index.fsdp_units.items():
             hook = partial(torch.compiler.disable(tap_unit), prefix)
             self._handles.append(unit.register_forward_pre_hook(hook))
+
+    def attach_output(self, layer: nn.Module, keep: _Keep) -> None:
+        """Call ``keep`` with the input and output of a layer, and then its result with the output's gradient."""
+
+        def after_layer(_: nn.Module, args: tuple[Any, ...], output: Any) -> None:
+            if torch.compiler.is_compiling():  # adds nothing to the graph, and leaves the layer out
+                return
+            is_plain = args and type(args[0]) is type(output) is Tensor and not output.is_nested
+            if is_plain and output.requires_grad and (record := self._call(keep, args[0], output)):
+                self._handles.append(output.register_hook(partial(self._hook, record)))
+
+        # Before the hooks of FSDP2 and of the user, which may free the weights or replace the output.
+        self._handles.append(layer.register_forward_hook(after_layer, prepend=True))
 
     def stop(self) -> None:
         """Stop recording, and raise the error of a hook, which would otherwise have aborted the backward pass."""
@@ -59,11 +76,16 @@ class Taps:
             self._handles.pop().remove()
         self.is_recording = False
 
-    def _hook(self, record: Callable[[str, Tensor], None], name: str, grad: Tensor | None) -> None:
+    def _hook(self, record: Callable[[Tensor], None], grad: Tensor | None) -> None:
         if self.is_recording and grad is not None:
-            begin = time.perf_counter()
-            try:
-                record(name, grad.detach())
-            except Exception as error:
-                self._error, self.is_recording = error, False
+            self._call(record, grad.detach())
+
+    def _call(self, function: Callable[..., _T], *tensors: Tensor) -> _T | None:
+        begin = time.perf_counter()
+        try:
+            return None if self._error else function(*tensors)
+        except Exception as error:
+            self._error = error
+            return None
+        finally:
             self.seconds += time.perf_counter() - begin

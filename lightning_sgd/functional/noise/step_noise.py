@@ -75,6 +75,22 @@ def successive_terms(rows: Sequence[Tensor], momentum: float, batch_size: int) -
     return torch.stack([batch_size * (last.square() - signal), signal])
 
 
+def _noisy_columns(rows: Tensor) -> Tensor:
+    """Return a mask of the coordinates whose successive gradients, shape (m, s), differ by noise.
+
+    Others follow the weights, as a dead unit does under an L2 penalty. Their differences add up, which looks like a
+    tail index of 1. Of 64 independent values, 7 in a row are monotonic with a probability of 2%, and 21 alternate with
+    one of 0.5%, whatever their distribution.
+    """
+    signs = rows.diff(dim=0).sign()
+    is_noisy = torch.ones(rows.shape[1], dtype=torch.bool, device=rows.device)
+    alternation = 1 - 2 * (torch.arange(len(signs), device=rows.device)[:, None] % 2)
+    for values, length in ((signs, 6), (signs * alternation, 20)):
+        if len(values) >= length:
+            is_noisy &= (values.unfold(0, length, 1).sum(2).abs() < length).all(0)
+    return is_noisy
+
+
 def moments_of(terms: Tensor) -> Tensor:
     """Return the summands of :func:`mean_noise`, shape (6, n), for terms of shape (2, n); zeros if not finite."""
     trace, signal = terms.to(widest_dtype(terms.device))

@@ -1,0 +1,126 @@
+"""Restore the random generators that extra passes draw from, wherever the user keeps them."""
+
+from __future__ import annotations
+
+import random
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from functools import cache, partial
+from types import CodeType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from lightning_sgd._lightning.namespaces import KNOWN_PACKAGES
+from lightning_sgd.callbacks._monitoring.copy_on_write import restore_all
+from lightning_sgd.callbacks._monitoring.module_state import (
+    _GENERATORS,
+    _is_no_state,
+    _undo_generator,
+)
+
+_MAX_ENTRIES = 64
+"""Longer containers hold data."""
+
+
+@contextmanager
+def generators_kept(module: nn.Module, *others: object) -> Iterator[None]:
+    """Restore each ``torch.Generator`` that the block draws from, and all generators that the objects' code names.
+
+    Draws from those of NumPy and Python cannot be intercepted, so these are looked for in globals, closures and
+    class attributes.
+    """
+    package = type(module).__module__.partition(".")[0]
+    named = list(map(_undo_generator, _named_generators([module, *others], package)))
+    watcher = _DrawWatcher()
+    try:
+        with watcher:
+            yield
+    finally:
+        # The named ones last: the block may have seeded them before its first draw.
+        restore_all([*watcher.undo.values(), *named])
+
+
+class _DrawWatcher(TorchDispatchMode):
+    supports_higher_order_operators = True
+
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]  # untyped in torch
+        self.undo: dict[int, Callable[[], object]] = {}
+
+    @classmethod
+    def ignore_compile_internals(cls) -> bool:
+        return True
+
+    def __torch_dispatch__(
+        self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        for each in (*args, kwargs and kwargs.get("generator")):
+            # By address: the dispatcher may wrap one generator in several objects.
+            if type(each) is torch.Generator and each._cdata not in self.undo:  # type: ignore[attr-defined]  # missing from the stub
+                self.undo[each._cdata] = _undo_generator(each)  # type: ignore[attr-defined]  # as above
+        return func(*args, **(kwargs or {}))
+
+
+def _named_generators(roots: list[Any], package: str) -> Iterator[Any]:
+    seen: dict[int, Any] = {}
+    while roots:
+        value = roots.pop()
+        if id(value) in seen:
+            continue
+        seen[id(value)] = value
+        if not issubclass(type(value), _GENERATORS):
+            roots += _referents(value, package)
+        elif not isinstance(value, random.SystemRandom):  # has no state
+            yield value
+
+
+def _referents(value: Any, package: str) -> Iterable[Any]:
+    """Return what an object holds, or what a function or class of the user names."""
+    kind = type(value)
+    if kind in (list, tuple, dict):
+        return (value.values() if kind is dict else value) if len(value) <= _MAX_ENTRIES else ()
+    if kind in (MethodType, staticmethod, classmethod):
+        return value.__func__, getattr(value, "__self__", None)
+    if kind is property:
+        return (value.fget,)
+    if kind is partial:
+        return value.func, value.args, value.keywords
+    if kind is FunctionType:
+        return _named_by(value) if _is_users(value.__module__, package) else ()
+    if issubclass(kind, type):
+        is_users = _is_users(value.__module__, package)
+        return (*vars(value).values(), *value.__bases__) if is_users else ()
+    if issubclass(kind, Tensor) or (
+        _is_no_state(value) and not _is_users(kind.__module__, package)
+    ):
+        return ()
+    children = value._modules.values() if issubclass(kind, nn.Module) else ()
+    return kind, *getattr(value, "__dict__", {}).values(), *children
+
+
+def _named_by(function: FunctionType) -> list[Any]:
+    names = _names_in(function.__code__)
+    found = [function.__globals__.get(name) for name in names]
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # not assigned yet
+            found.append(cell.cell_contents)
+    found += [vars(x).get(name) for x in found if type(x) is ModuleType for name in names]
+    return [*found, function.__defaults__, vars(function)]
+
+
+def _names_in(code: CodeType) -> set[str]:
+    return set(code.co_names).union(*(_names_in(x) for x in code.co_consts if type(x) is CodeType))
+
+
+@cache
+def _is_users(module: str | None, package: str) -> bool:
+    """Return whether code is the user's: in the package of the LightningModule, or not installed."""
+    name, file = str(module), str(getattr(sys.modules.get(str(module)), "__file__", ""))
+    top = name.partition(".")[0]
+    if name.startswith(KNOWN_PACKAGES) or top in sys.stdlib_module_names:
+        return False
+    return top == package or "-packages" not in file
