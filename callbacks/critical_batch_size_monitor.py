@@ -23,7 +23,7 @@ from lightning_sgd.callbacks._monitoring.history import TimeSeries
 from lightning_sgd.callbacks._monitoring.recorders._batch_sources import Successive
 from lightning_sgd.callbacks._monitoring.recorders._example_source import ASSUMPTION, Examples
 from lightning_sgd.callbacks._monitoring.recorders.noise_recorder import NoiseRecorder
-from lightning_sgd.callbacks._monitoring.step_monitor import Source, StepMonitor
+from lightning_sgd.callbacks._monitoring.step_monitor import FREE_SECONDS, Source, StepMonitor
 from lightning_sgd.data.effective_batch import samples_per_step
 from lightning_sgd.functional.noise.gradient_sample import GradientSample
 from lightning_sgd.functional.noise.noise_scale import (
@@ -300,6 +300,13 @@ class CriticalBatchSizeMonitor(StepMonitor):
         self._looks.clear()
         self.history.discard(step)
         return {}
+
+    def _agreed_progress(self, trainer: Trainer) -> tuple[float, float]:
+        """Add the training time that would pay for reading the sums, so that a fast model gets all its points."""
+        seconds, progress = super()._agreed_progress(trainer)
+        if not self._uses_collector and (budget := self.schedule.max_overhead):
+            seconds += FREE_SECONDS / budget
+        return seconds, progress
 
     def _can_draw(self, trainer: Trainer) -> bool:
         obstacle = self.collector.obstacle(trainer, trainer.lightning_module)

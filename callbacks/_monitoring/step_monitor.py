@@ -99,12 +99,14 @@ class StepMonitor(GradientMonitor):
     def conclude(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return the end message, and warn if a default monitor has no result and has not said so."""
         self._can_take_passes = self.collector.obstacle(trainer, pl_module) is None
-        message = super().conclude(trainer, pl_module)
         is_silent = self._follows_steps and not self._has_result() and not self._warning
         is_trial = trainer.fast_dev_run or not trainer.global_step  # type: ignore[attr-defined]  # set by a connector
         if is_silent and not is_trial and trainer.is_global_zero:
-            warn_no_effect(f"{type(self).__name__} has no result: {message}")
-        return message
+            trouble = self.collector.trouble
+            short = f"the run ended at step {trainer.global_step}; train for longer"
+            reason = self.obstacle(trainer, pl_module) or (trouble.reason if trouble else short)
+            warn_no_effect(f"{type(self).__name__} has no result, because {reason}.")
+        return super().conclude(trainer, pl_module)
 
     def steps_between_looks(self, trainer: Trainer) -> float:
         """Return the interval in optimizer steps, also to an earlier callback's startup checks."""

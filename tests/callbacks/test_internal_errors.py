@@ -22,6 +22,7 @@ from lightning_sgd import NoEffectWarning
 from lightning_sgd.catalogue import plugins
 
 RECORDER = "lightning_sgd.callbacks._monitoring.recorders.noise_recorder"
+STRIDED = "lightning_sgd.callbacks._monitoring.recorders._batch_sources.strided"
 MONITORS = [each.name for each in plugins() if each.name.endswith("Monitor")]
 STOPPED = "has stopped after an internal error, and training continues: TypeError"
 BUG = chr
@@ -56,7 +57,7 @@ def test_each_monitor_stops_with_one_warning(name, caplog):
 
 @pytest.mark.parametrize("source", ["auto", "microbatches"])
 def test_an_error_in_a_hook_on_a_gradient_lets_the_backward_pass_finish(source):
-    target = {"auto": f"{RECORDER}.strided"}.get(
+    target = {"auto": STRIDED}.get(
         source, "lightning_sgd.functional.noise.gradient_sketch.CountSketch.part"
     )
     with mock.patch(target, BUG), pytest.warns(NoEffectWarning, match=STOPPED):
@@ -65,7 +66,7 @@ def test_an_error_in_a_hook_on_a_gradient_lets_the_backward_pass_finish(source):
 
 
 def test_the_warning_is_an_error_in_these_tests():
-    with mock.patch(f"{RECORDER}.count_samples", BUG), pytest.raises(NoEffectWarning):
+    with mock.patch(f"{RECORDER}.samples_by_loader", BUG), pytest.raises(NoEffectWarning):
         weights(noise())
 
 
@@ -111,7 +112,7 @@ def test_a_failed_collective_raises():
 
 def test_a_failed_assertion_is_an_internal_error():
     monitor = noise()
-    unset = mock.patch.object(type(monitor), "noise_scale", None)
+    unset = mock.patch(f"{RECORDER}.NoiseRecorder._choose", return_value=lambda _: None)
     with unset, pytest.warns(NoEffectWarning, match="continues: AssertionError"):
         assert_equal(weights(monitor), weights(), "the weights")
 
@@ -232,8 +233,8 @@ def test_an_attribute_whose_length_raises_is_measured_as_usual(name):
 
 
 FAULTS = {
-    "before each step's collective": ({}, f"{RECORDER}.count_samples"),
-    "in a hook on a gradient": ({}, f"{RECORDER}.strided"),
+    "before each step's collective": ({}, f"{RECORDER}.samples_by_loader"),
+    "in a hook on a gradient": ({}, STRIDED),
     "after a measurement's last collective": (
         {},
         "lightning_sgd.callbacks.critical_batch_size_monitor._pooled_scale",

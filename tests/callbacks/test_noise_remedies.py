@@ -174,6 +174,42 @@ def test_following_the_remedies_leads_to_a_measurement(kind, name, caplog):
     pytest.fail(f"still nothing is measured: {caplog.messages[-1]}")
 
 
+def test_the_remedy_for_an_uncertain_tail_index_narrows_it():
+    """The window holds 64 steps however long the run is."""
+
+    def fit(steps, **settings):
+        torch.manual_seed(0)
+        monitor = TailIndexMonitor(save_figure=False, **settings)
+        trainer(monitor, steps=steps).fit(Regression(), rows(batch_size=8, shuffle=True))
+        return monitor.more_gradients(), monitor.values["coordinate_error"][-1]
+
+    (first, short), (second, full) = fit(16), fit(80)
+    assert first == "train for longer"
+    settings = {k: ast.literal_eval(v) for k, v in re.findall(r"`(\w+)=(\w+)`", second)}
+    assert fit(80, **settings)[1] < 0.7 * full < 0.7 * short
+
+
+@pytest.mark.parametrize(
+    ("remedy", "size", "source"), [("a larger batch", 64, "auto"), ("`source='extra'`", 2, "extra")]
+)
+def test_the_remedies_for_an_unbounded_noise_scale_bound_it(remedy, size, source):
+    def fit(size, source, num_batches=16):
+        torch.manual_seed(0)
+        monitor = CriticalBatchSizeMonitor(
+            num_batches, save_figure=False, source=source, max_overhead=None
+        )
+        data = TensorDataset(torch.randn(4096, WIDTH), torch.randn(4096))
+        trainer(monitor, steps=24).fit(Regression(momentum=0.9), DataLoader(data, size))
+        return monitor
+
+    wide = fit(2, "auto")
+    assert wide.noise_scale.high == float("inf")
+    assert remedy in wide.describe_findings()
+    if "raise `num_batches`" in (narrow := fit(size, source)).describe_findings():
+        narrow = fit(size, source, 128)
+    assert narrow.noise_scale.high < float("inf")
+
+
 @each_monitor
 @pytest.mark.parametrize("settings", [{}, {"source": "extra"}, {"source": "microbatches"}], ids=str)
 def test_under_deepspeed_a_monitor_warns_and_stays_idle(kind, settings, monkeypatch):

@@ -44,14 +44,16 @@ STRATEGIES = {
     "Sign": (sgd.StochasticSignStrategy, "ranks"),
     "Byzantine": (partial(sgd.ByzantineStrategy, "mean", num_byzantine=0), "ranks"),
 }
+WITHOUT_MOMENTUM = "FSDP2 in a replica", "Local SGD"
+STRATEGIES |= {f"{x}, plain SGD": (STRATEGIES[x][0], "per-example") for x in WITHOUT_MOMENTUM}
 AVERAGING = "FSDP2", "FSDP2 in a replica", "Sharded step"
 
 
 class Halves(Regression):
     """The mean of two equal outputs, so that each rank has a row of the weight; each gets half of the gradient."""
 
-    def __init__(self, is_sharded):
-        super().__init__(nn.Sequential(nn.Linear(WIDTH, 2, bias=False)), lr=1e-9, momentum=0.9)
+    def __init__(self, is_sharded, momentum):
+        super().__init__(nn.Sequential(nn.Linear(WIDTH, 2, bias=False)), 1e-9, momentum)
         nn.init.constant_(self.net[0].weight, 0.25)
         self.is_sharded = is_sharded
 
@@ -74,7 +76,7 @@ def fit(name):
     monitors, norms = (noise(every_n_steps=20), tail(every_n_steps=20)), Norms()
     callbacks = (*monitors, norms) if name == "DDP" else monitors
     run = trainer(*callbacks, steps=40, devices=2, strategy=STRATEGIES[name][0]())
-    run.fit(Halves("FSDP2" in name), stream(128))
+    run.fit(Halves("FSDP2" in name, 0.0 if "plain" in name else 0.9), stream(128))
     return {
         "source": monitors[0].recorder.source,
         "batch": monitors[0].batch_of_step,

@@ -28,7 +28,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
-from lightning_sgd import CriticalBatchSizeMonitor, TailIndexMonitor
+from lightning_sgd import CriticalBatchSizeMonitor, NovoGrad, TailIndexMonitor
 from lightning_sgd.functional.noise.example_gradients import Block
 
 
@@ -65,8 +65,21 @@ def test_the_noise_scale_of_a_stream_matches_the_closed_form(source, size, setti
     assert any("noise scale from" in line and source in line for line in caplog.messages)
 
 
-@pytest.mark.parametrize("momentum", [0.9, 0.5])
-def test_successive_steps_give_the_noise_scale_of_moving_weights(momentum):
+@pytest.mark.parametrize(
+    ("kind", "settings"),
+    [
+        (torch.optim.SGD, {"lr": 0.02, "momentum": 0.9}),
+        (torch.optim.SGD, {"lr": 0.02, "momentum": 0.5}),
+        (torch.optim.SGD, {"lr": 0.02, "momentum": 0.9, "nesterov": True}),
+        (torch.optim.RMSprop, {"lr": 0.02, "momentum": 0.9, "alpha": 0.9}),
+        (torch.optim.Adamax, {"lr": 0.25}),
+        (torch.optim.RAdam, {"lr": 0.2, "betas": (0.9, 0.99)}),
+        (NovoGrad, {"lr": 2.0}),
+        (type("Subclass", (torch.optim.AdamW,), {}), {"lr": 0.2}),
+    ],
+    ids=lambda x: getattr(x, "__name__", ""),
+)
+def test_successive_steps_give_the_noise_scale_of_moving_weights(kind, settings):
     """The gradient is w plus standard normal noise. The plain product of successive ones gives 20% less for ‖w‖²."""
     width, squares = 10000, []
 
@@ -76,11 +89,12 @@ def test_successive_steps_give_the_noise_scale_of_moving_weights(momentum):
             return self.weight @ (self.weight / 2 + batch[0][0])
 
         def configure_optimizers(self):
-            return torch.optim.SGD(self.parameters(), 0.02, momentum)
+            return kind(self.parameters(), **settings)
 
     trainer(monitor := noise(every_n_steps=100), steps=100).fit(
         Quadratic(width), stream(1, (width,))
     )
+    assert (monitor.recorder.source, len(squares)) == ("successive", 100)
     assert monitor.values["gradient_sq"] == [pytest.approx(sum(squares[3:]) / 97, rel=0.06)]
     assert monitor.values["noise_trace"] == [pytest.approx(width, rel=0.02)]
 
@@ -108,18 +122,13 @@ def test_the_tiles_of_a_layer_hold_the_gradients_of_single_examples(layer, shape
     torch.testing.assert_close(square, sum(weight.square().sum() for weight, _ in each))
 
 
-@pytest.mark.parametrize(
-    ("momentum", "steps", "reason"),
-    [(0.0, 4, "no heavy-ball momentum"), (0.9, 120, "leave the noise scale uncertain")],
-)
-def test_extra_passes_take_over_from_the_steps(momentum, steps, reason):
+def test_extra_passes_take_over_without_momentum():
     data = torch.utils.data.TensorDataset(torch.randn(256, WIDTH), torch.randn(256))
-    module, run = Regression(momentum=momentum), trainer(monitor := noise(), steps=steps)
-    nn.init.constant_(module.net.weight, 0.05)
+    module, run = Regression(), trainer(monitor := noise(), steps=4)
     run.fit(module, DataLoader(data, 2, shuffle=True))
     assert "extra batches" in monitor.describe_start(run, module)
-    assert reason in monitor.describe_start(run, module)
-    assert monitor.times[-1] == steps
+    assert "no heavy-ball momentum" in monitor.describe_start(run, module)
+    assert monitor.times[-1] == 4
 
 
 def test_batches_of_one_sample_are_measured():
@@ -196,6 +205,23 @@ def test_the_tail_index_of_stable_noise_around_a_drifting_gradient(alpha):
     run = trainer(monitor, steps=64, gradient_clip_val=1.0)
     run.fit(Given(600), DataLoader(rows, batch_size=None))
     assert monitor.values["coordinate"] == [pytest.approx(alpha, abs=0.08)]
+
+
+@pytest.mark.parametrize("kind", ["drift", "drift between rare gradients", "oscillation"])
+def test_coordinates_that_follow_the_weights_do_not_look_heavy_tailed(kind):
+    """As dead units under an L2 penalty; with them the index of this Gaussian noise is below 1.4."""
+    generator = torch.Generator().manual_seed(0)
+    rows, steps = torch.randn(64, 1000, generator=generator), torch.arange(64.0)[:, None]
+    is_active = torch.rand(64, 500, generator=generator) < 0.2
+    rows[:, :500] = {
+        "drift": 0.99**steps,
+        "drift between rare gradients": 1e-3 * 0.99**steps + rows[:, :500] * is_active,
+        "oscillation": (-1) ** steps + 0.01 * rows[:, :500],
+    }[kind]
+    trainer(monitor := tail(every_n_steps=64), steps=64).fit(
+        Given(1000), DataLoader(rows, batch_size=None)
+    )
+    assert monitor.values["coordinate"] == [pytest.approx(2, abs=0.1)]
 
 
 @pytest.mark.usefixtures("verbose")
@@ -323,4 +349,7 @@ def test_the_startup_checks_name_the_interval_of_a_later_monitor(tmp_path, caplo
     module = TwoOptimizers(lambda params: torch.optim.SGD(params, lr=0.01))
     plain_trainer(tmp_path, callbacks=monitors, max_epochs=6).fit(module, batches())
     assert "CriticalBatchSizeMonitor every 4 of" in caplog.text
-    assert {each.more_gradients() for each in monitors} == {"train for longer"}
+    assert [each.more_gradients() for each in monitors] == [
+        "train for longer",
+        "use a larger batch",
+    ]

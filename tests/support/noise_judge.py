@@ -1,7 +1,8 @@
 """Judge the noise monitors on generated programs: ``PYTHONPATH=tests python -m support.noise_judge``.
 
 Even seeds run at fixed weights, odd ones train. The reference takes the gradients of whole batches, drawn independently
-from the program's loader, at weights from the steps that the monitor's finding names.
+from the program's loader, at weights from the steps that the monitor's finding names. Seeds of 2 and 3 modulo 4 get
+their batches as a stream, from which extra passes cannot draw.
 """
 
 from __future__ import annotations
@@ -36,6 +37,15 @@ TAIL_TOLERANCE = 0.3
 class Verdict(NamedTuple):
     outcome: str
     details: str
+    source: str = ""
+
+
+class Stream:
+    def __init__(self, loader):
+        self.loader = loader
+
+    def __iter__(self):
+        yield from self.loader
 
 
 class Snapshots(Callback):
@@ -99,14 +109,16 @@ def judge(seed, **settings):
         torch.manual_seed(0)
         with our_warnings() as warned:
             trainer = Trainer(callbacks=[noise, tail, snapshots], **arguments)
-            trainer.fit(module, loader)
+            trainer.fit(module, Stream(loader) if seed % 4 >= 2 else loader)
         oracle = BruteForce(trainer, module, loader, program.load()["BATCH_SIZE"])
-        return [
+        verdicts = [
             Verdict(DECLINED, own[0])
             if (own := [text for text in warned if type(monitor).__name__ in text])
             else check(monitor, oracle, snapshots)
             for monitor, check in ((noise, judge_noise_scale), (tail, judge_tail_index))
         ]
+    sources = noise.recorder.source if noise.recorder else "extra passes", "steps"
+    return [x._replace(source=name) for x, name in zip(verdicts, sources, strict=True)]
 
 
 def judge_noise_scale(monitor, oracle, snapshots):
@@ -146,11 +158,13 @@ def main():
     for seed in range(options.first, options.first + options.count):
         weights = "moving" if seed % 2 else "fixed"
         for name, verdict in zip(("noise scale", "tail index"), judge(seed), strict=True):
-            counts[name, weights, verdict.outcome] += 1
+            counts[name, str(verdict.source), weights, verdict.outcome] += 1
             if options.verbose or verdict.outcome != RIGHT:
-                say(f"{seed} {name}, {weights}, {verdict.outcome}: {verdict.details}")
-    for (name, weights, outcome), count in sorted(counts.items()):
-        say(f"{count:5} {name}, {weights} weights: {outcome}")
+                say(
+                    f"{seed} {name} from {verdict.source}, {weights}, {verdict.outcome}: {verdict.details}"
+                )
+    for (name, source, weights, outcome), count in sorted(counts.items()):
+        say(f"{count:5} {name} from {source}, {weights} weights: {outcome}")
     return int(any(outcome == WRONG for *_, outcome in counts))
 
 

@@ -22,7 +22,6 @@ from lightning_sgd.callbacks._monitoring.recorders.taps import Taps
 from lightning_sgd.functional.layers import is_linear
 from lightning_sgd.functional.noise._example_blocks import AffineBlock, random_block
 from lightning_sgd.functional.noise.example_gradients import Block, num_groups
-from lightning_sgd.functional.noise.gradient_sample import flattened
 from lightning_sgd.functional.noise.step_noise import batch_terms
 from lightning_sgd.sampling.loss_graph import LossGraph, metadata_of
 
@@ -36,8 +35,7 @@ _MAX_PROBED = 2**22
 class Examples(Source):
     """Form the gradients of groups of examples from the inputs and output gradients of layers.
 
-    Each part has one row per group, and a last one with the real gradient, to which the others must add up. A
-    parameter without a supported layer has only the norm of its gradient there.
+    Each part has one row per group, and a last one with the real gradient, to which the others must add up.
     """
 
     name, words = (
@@ -50,6 +48,7 @@ class Examples(Source):
         self._sizes: list[int] = []
         self._blocks: dict[str, Block] = {}
         self._groups, self._can_probe, self._is_coupled, self._is_checked = 0, False, False, False
+        self._unsupported = ""  # a parameter that has a gradient, and no block
         self._squares = torch.zeros(2)  # of what the groups leave unexplained, and of all rows
 
     def attach(
@@ -104,6 +103,9 @@ class Examples(Source):
         reasons = {
             "a batch has a single example": self._groups < 2 and not self._is_checked,
             "the loss makes the examples of a batch depend on each other": self._is_coupled,
+            f"{self._unsupported or 'a parameter'} has no per-example gradients": bool(
+                self._unsupported
+            ),
             "per-example gradients do not add up to the gradient": error > _TOLERANCE**2 * total,
         }
         self._is_checked, flags = True, reduce_max(trainer, list(map(float, reasons.values())))
@@ -143,15 +145,13 @@ class Examples(Source):
 
     def _record(self, name: str, gradient: Tensor) -> None:
         if block := self._blocks.get(name):
-            real = block.select(gradient)
+            self._add_rows(name, slice(-1, None), block.select(gradient)[None], gradient.ndim == 1)
         else:
-            values = gradient.coalesce().values() if gradient.is_sparse else gradient
-            real = flattened(values).norm(dtype=torch.promote_types(values.real.dtype, torch.float))
-        self._add_rows(name, slice(-1, None), real.reshape(1, -1), gradient.ndim == 1)
+            self._unsupported = f"`{name}`"
 
     def _add_rows(self, name: str, where: slice, rows: Tensor, is_vector: bool) -> None:
         """Scale the rows so that their squares estimate those of the whole parameter."""
-        down, across = block.num_tiles if (block := self._blocks.get(name)) else (1, 1)
+        down, across = self._blocks[name].num_tiles
         if name not in self._parts:
             self._parts[name] = rows.new_zeros(self._groups + 1, rows.shape[1], dtype=torch.float)
         self._parts[name][where].add_(rows, alpha=math.sqrt(down if is_vector else down * across))
