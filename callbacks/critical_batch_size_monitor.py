@@ -20,7 +20,6 @@ from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._monitoring.extra_batches import can_draw, draws_from_all_rows
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
-from lightning_sgd.callbacks._monitoring.recorders._batch_sources import Successive
 from lightning_sgd.callbacks._monitoring.recorders._example_source import ASSUMPTION, Examples
 from lightning_sgd.callbacks._monitoring.recorders.noise_recorder import NoiseRecorder
 from lightning_sgd.callbacks._monitoring.step_monitor import FREE_SECONDS, Source, StepMonitor
@@ -187,8 +186,10 @@ class CriticalBatchSizeMonitor(StepMonitor):
         """Return what to change for a narrower interval."""
         if not self._follows_steps:
             return super().more_gradients()
-        other = super().more_gradients() if self._uses_collector else "use `source='extra'`"
-        return "use a larger batch" + f" or {other.removeprefix('use ')}" * self._can_take_passes
+        if self._uses_collector:
+            return f"use a larger batch or {super().more_gradients()}"
+        extra = " or `source='extra'` with `max_overhead=None`"
+        return "use a larger batch" + extra * (self._can_take_passes and not self._is_per_example)
 
     def reset(self) -> None:
         """Clear the results."""
@@ -230,9 +231,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
         if (scale := self.noise_scale) is None:  # its source was rejected, and no other followed
             return "no valid noise scale." + action(" Use `accumulate_grad_batches=2`.")
         times = self.times[-len(self._looks[""]) :]
-        found = describe_noise_scale(scale, times) + ASSUMPTION * (
-            Examples.name in self._trainable[:1]
-        )
+        found = describe_noise_scale(scale, times) + ASSUMPTION * self._is_per_example
         # The noise scale of the initial weights is far below that of later steps.
         if times[0] == 0 and len(times) < ENOUGH_LOOKS:
             return f"{found}."
@@ -286,16 +285,10 @@ class CriticalBatchSizeMonitor(StepMonitor):
             noises = {name: _with_replacement(x, len(loader.dataset)) for name, x in noises.items()}
         self._advance_window(step, [str(recorder.source), *recorder.names])
         values = self._record(step, noises)
-        pooled = weighted_noise(self._looks[""])
-        is_negative = pooled.gradient_sq < -4 * math.sqrt(pooled.var_gradient_sq)
         # Not in the first steps of training, where the noise scale is small but soon grows.
         is_late = step >= NUM_REVIEWED and len(self._looks[""]) >= 3 and not self._is_final
         is_small = is_late and self._scale_of("").high < self.batch_of_step
-        if recorder.source == Successive.name and (is_negative or is_small):
-            recorder.reject("successive gradients differ more by the updates than by noise")
-        elif recorder.source == Examples.name and is_negative:
-            recorder.reject("the gradients of the examples of a batch depend on each other")
-        else:
+        if recorder.review(trainer, weighted_noise(self._looks[""]), is_small):
             return values
         self._looks.clear()
         self.history.discard(step)
@@ -307,6 +300,10 @@ class CriticalBatchSizeMonitor(StepMonitor):
         if not self._uses_collector and (budget := self.schedule.max_overhead):
             seconds += FREE_SECONDS / budget
         return seconds, progress
+
+    @property
+    def _is_per_example(self) -> bool:
+        return self._trainable[:1] == [Examples.name]
 
     def _can_draw(self, trainer: Trainer) -> bool:
         obstacle = self.collector.obstacle(trainer, trainer.lightning_module)

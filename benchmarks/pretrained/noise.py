@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from benchmarks.pretrained.workloads import FineTune
 
-NUM_STEPS, NUM_REFERENCES, NUM_BATCHES = 1000, 8, 64
+NUM_STEPS, NUM_REFERENCES, NUM_BATCHES, BATCH_SIZE = 1000, 8, 64, 8
 
 
 def real_samples(module: FineTune, fashion_mnist: Path) -> dict[str, Any]:
@@ -89,6 +89,7 @@ def reference(module: FineTune, snapshots: list[list[Tensor]]) -> tuple[float, f
 def overhead(module: FineTune, fashion_mnist: Path) -> Iterator[str]:
     """Yield the table of the monitors at their defaults, timed inside their hooks."""
     module.samples = StackDataset(**real_samples(module, fashion_mnist))
+    module.batch_size = BATCH_SIZE
     rank, snapshots, profiler = RankMonitor(), Snapshots(), SimpleProfiler()
     # The seed tells the two monitors of a kind apart in checkpoints.
     sources: tuple[dict[str, Any], ...] = {"source": "auto"}, {"source": "extra", "seed": 1}
@@ -120,8 +121,8 @@ def overhead(module: FineTune, fashion_mnist: Path) -> Iterator[str]:
             found = statistics.mean(alpha for step, alpha in pairs if step > NUM_STEPS // 2)
             result = f"{found:.2f} | {index:.2f} | {found - index:+.2f}"
         else:
-            found = monitor.values["noise_scale"][-1]
-            result = f"{found:.0f} | {scale:.0f} | {found / scale:.2f}×"
+            found, low, high = (monitor.values[key][-1] for key in ("noise_scale", "low", "high"))
+            result = f"{found:.0f} ({low:.0f} to {high:.0f}) | {scale:.0f} | {found / scale:.2f}×"
         cost = f"{len(monitor.times)} | {seconds(monitor) / training:.1%}"
         yield f"| {type(monitor).__name__} | {source} | {cost} | {result} |"
     yield f"| RankMonitor | | {rank.schedule.num_later + 1} | {seconds(rank) / training:.1%} | | | |"

@@ -190,24 +190,20 @@ def test_the_remedy_for_an_uncertain_tail_index_narrows_it():
 
 
 @pytest.mark.parametrize(
-    ("remedy", "size", "source"), [("a larger batch", 64, "auto"), ("`source='extra'`", 2, "extra")]
+    ("remedy", "size", "source"), [("a larger batch", 64, "auto"), ("`source='extra'`", 4, "extra")]
 )
 def test_the_remedies_for_an_unbounded_noise_scale_bound_it(remedy, size, source):
-    def fit(size, source, num_batches=16):
+    def fit(size, source):
         torch.manual_seed(0)
-        monitor = CriticalBatchSizeMonitor(
-            num_batches, save_figure=False, source=source, max_overhead=None
-        )
+        monitor = CriticalBatchSizeMonitor(save_figure=False, source=source, max_overhead=None)
         data = TensorDataset(torch.randn(4096, WIDTH), torch.randn(4096))
         trainer(monitor, steps=24).fit(Regression(momentum=0.9), DataLoader(data, size))
         return monitor
 
-    wide = fit(2, "auto")
+    wide = fit(4, "auto")
     assert wide.noise_scale.high == float("inf")
     assert remedy in wide.describe_findings()
-    if "raise `num_batches`" in (narrow := fit(size, source)).describe_findings():
-        narrow = fit(size, source, 128)
-    assert narrow.noise_scale.high < float("inf")
+    assert fit(size, source).noise_scale.high < float("inf")
 
 
 @each_monitor

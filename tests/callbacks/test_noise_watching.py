@@ -123,11 +123,20 @@ def test_the_speed_of_a_step_does_not_select_the_source(seconds, monkeypatch):
     assert (monitor.recorder.source, len(module.calls())) == ("successive", 200)
 
 
-def test_a_run_that_contradicts_successive_steps_is_still_only_watched():
+def test_a_noise_scale_below_the_batch_size_alone_does_not_change_the_source():
     module = regression(partial(torch.optim.Adam, lr=0.0))
-    trainer(monitor := noise(), steps=160).fit(module, rows(512))
-    assert (monitor.recorder.source, len(module.calls())) == ("per-example", 160)
+    trainer(monitor := noise(), steps=160).fit(module, rows(128, 2**15))
+    assert (monitor.recorder.source, len(module.calls())) == ("successive", 160)
     assert monitor.noise_scale.value == pytest.approx(TRACE / GRADIENT_SQ, rel=0.2)
+
+
+def test_a_run_that_contradicts_successive_steps_is_still_only_watched():
+    """The weights oscillate without decay, and ‖w‖² dwarfs the targets: the noise scale is d + 1."""
+    module = regression(partial(torch.optim.SGD, lr=0.3, momentum=0.99))
+    nn.init.constant_(module.net.weight, 100.0)
+    trainer(monitor := noise(), steps=160).fit(module, rows(512, 2**16))
+    assert (monitor.recorder.source, len(module.calls())) == ("per-example", 160)
+    assert monitor.noise_scale.value == pytest.approx(WIDTH + 1, rel=0.2)
 
 
 class Tied(nn.Sequential):

@@ -95,7 +95,9 @@ def test_successive_steps_give_the_noise_scale_of_moving_weights(kind, settings)
         Quadratic(width), stream(1, (width,))
     )
     assert (monitor.recorder.source, len(squares)) == ("successive", 100)
-    assert monitor.values["gradient_sq"] == [pytest.approx(sum(squares[3:]) / 97, rel=0.06)]
+    # Adamax divides a large gradient by itself, so that its first move is shorter than assumed.
+    tolerance = 0.08 if kind is torch.optim.Adamax else 0.06
+    assert monitor.values["gradient_sq"] == [pytest.approx(sum(squares[3:]) / 97, rel=tolerance)]
     assert monitor.values["noise_trace"] == [pytest.approx(width, rel=0.02)]
 
 

@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 from lightning_sgd._run._message import detail
 from lightning_sgd._tensors._rendezvous import reduce_step
+from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._monitoring.recorders.recorder import ModuleIndex, flat_gradient
 from lightning_sgd.callbacks._monitoring.recorders.taps import Taps
 from lightning_sgd.functional.noise._sparse import _sketch
@@ -38,11 +39,13 @@ class Source:
 
     Attributes:
         is_shared: Whether all ranks compute the same terms.
+        contradiction: What a significantly negative ‖G‖² shows; ``None`` if the source assumes nothing.
         rows: What later batches are compared with.
         widths: By parameter, its number of columns in the terms.
     """
 
     name, words, is_shared = "", "", False
+    contradiction: str | None = None
 
     def __init__(self, num_coordinates: int | None) -> None:
         self.rows: list[Tensor] = []
@@ -94,6 +97,10 @@ class Source:
     def check(self, trainer: Trainer) -> str | None:
         """Return which assumption the steps since the last call have violated, equal on all ranks."""
         return None
+
+    def is_dominated_by_updates(self, trainer: Trainer) -> bool:
+        """Return whether the gradients that it compares differ much because the weights do."""
+        return False
 
     def state_dict(self) -> dict[str, Any]:
         """Return what the next steps depend on."""
@@ -153,6 +160,13 @@ class Successive(Source):
     """Compare each rank's gradients of three successive steps."""
 
     name, words = "successive", "successive training steps" + detail(", corrected for momentum")
+    contradiction = "successive gradients differ more by the updates than by noise"
+
+    def __init__(self, num_coordinates: int | None) -> None:
+        super().__init__(num_coordinates)
+        self._recent = torch.zeros(
+            2
+        )  # moving sums of the variance of a batch, and of its correction
 
     def first_step(self, step: int, stride: int) -> int | None:
         """Record runs of steps, each with other coordinates."""
@@ -169,7 +183,25 @@ class Successive(Source):
         self.rows = rows[-2:]
         if len(rows) < 3:
             return None
-        return successive_terms(rows, momentum_of(trainer), size) * self._weights
+        terms = successive_terms(rows, momentum_of(trainer), size) * self._weights
+        trace, signal = terms.sum(1)
+        new = torch.stack([trace / max(size, 1), signal - (rows[1] * row * self._weights).sum()])
+        self._recent = 0.98 * self._recent.to(new) + new.nan_to_num(0.0, 0.0, 0.0)
+        return terms
+
+    def is_dominated_by_updates(self, trainer: Trainer) -> bool:
+        """Return whether the correction for the updates is more than a quarter of the variance; a collective."""
+        variance, correction = self._recent.tolist()
+        return bool(reduce_max(trainer, [float(abs(correction) > variance / 4)])[0])
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the last gradients and the moving sums."""
+        return super().state_dict() | {"recent": self._recent.cpu()}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Restore :meth:`state_dict`; checkpoints of 0.3.0 have no moving sums."""
+        super().load_state_dict(state_dict)
+        self._recent = state_dict.get("recent", self._recent)
 
 
 def momentum_of(trainer: Trainer) -> float:

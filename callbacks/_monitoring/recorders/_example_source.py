@@ -42,6 +42,7 @@ class Examples(Source):
         "per-example",
         "per-example gradients" + detail(" of the training steps") + ASSUMPTION,
     )
+    contradiction = "the gradients of the examples of a batch depend on each other"
 
     def __init__(self, num_coordinates: int | None) -> None:
         super().__init__(num_coordinates)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -174,7 +175,7 @@ class NoiseRecorder(Recorder):
                 self._add(terms, self._source.widths)
             self.num_recorded += num_stepped > 0
             if self.source == Successive.name and num_stepped not in (0, len(trainer.optimizers)):
-                self.reject("the optimizers do not step once per batch")
+                self._reject("the optimizers do not step once per batch")
             elif not self.is_settled:
                 self._settle(trainer, self._source)
         if num_stepped:
@@ -184,15 +185,22 @@ class NoiseRecorder(Recorder):
         """Leave the module as it was."""
         self._taps.remove()
 
-    def reject(self, reason: str) -> None:
-        """Drop the source and its sums; the next step chooses another one, or sets ``obstacle``."""
-        self.rejected[str(self.source)] = self.trouble = reason
-        self._source, self._moments, self._num_pending, self.is_settled = None, None, 0, False
+    def review(self, trainer: Trainer, pooled: GradientNoise, is_small: bool) -> bool:
+        """Return whether the pooled estimates are valid, and otherwise reject their source; a collective.
+
+        ``is_small`` means that the gradient outweighs its noise, which an error in ‖G‖² then distorts.
+        """
+        assert self._source is not None
+        is_negative = pooled.gradient_sq < -4 * math.sqrt(pooled.var_gradient_sq)
+        is_suspect = is_negative or (is_small and self._source.is_dominated_by_updates(trainer))
+        if is_suspect and self._source.contradiction:
+            self._reject(self._source.contradiction)
+        return self._source is not None
 
     def take(self, trainer: Trainer) -> dict[str, GradientNoise]:
         """Return the means since the last call, by parameter and for all of them under ``""``; a collective."""
         if self._source is not None and (reason := self._source.check(trainer)):
-            self.reject(reason)
+            self._reject(reason)
             return {}
         self.trouble = Recorder.trouble
         keys, device = ["", *(self.names if self.by_layer else ())], trainer.strategy.root_device
@@ -257,6 +265,11 @@ class NoiseRecorder(Recorder):
         self.obstacle = f"{reason}, and {other}"
         return None
 
+    def _reject(self, reason: str) -> None:
+        """Drop the source and its sums; the next step chooses another one, or sets ``obstacle``."""
+        self.rejected[str(self.source)] = self.trouble = reason
+        self._source, self._moments, self._num_pending, self.is_settled = None, None, 0, False
+
     def _settle(self, trainer: Trainer, source: Source) -> None:
         """Check the source's first batch on all ranks."""
         flags = [float(not self._size), float(self._misses_backward)]
@@ -266,7 +279,7 @@ class NoiseRecorder(Recorder):
         elif misses_backward:
             self.obstacle = "the step computes its gradients without `self.manual_backward`"
         elif reason := source.check(trainer):
-            self.reject(reason)
+            self._reject(reason)
             assert self._index is not None
             self._choose(trainer, self._index)  # now, for this may be the last step
         else:
