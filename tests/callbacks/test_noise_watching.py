@@ -257,6 +257,14 @@ def test_invalid_per_example_gradients_are_declined_in_the_first_step(name):
     assert (monitor.recorder, bool(monitor.times)) == (None, True)  # whole batches, repeated
 
 
+def test_a_frozen_layer_as_wide_as_the_batch_is_no_matrix_of_similarities():
+    net = nn.Sequential(
+        wide(), nn.Linear(4, 32, bias=False).requires_grad_(False), nn.Linear(32, 1)
+    )
+    trainer(monitor := noise(), steps=1).fit(Counted(net, squares, is_manual=True), rows(32))
+    assert monitor.times == [1]
+
+
 def test_a_term_that_begins_later_ends_the_measurements():
     def loss(net, *batch):
         return (penalized if module.global_step >= 10 else squares)(net, *batch)

@@ -159,9 +159,9 @@ class Examples(Source):
 
 
 def _couples(loss: Tensor, size: int, can_probe: bool) -> bool:
-    """Return whether the loss has a matrix of similarities, or second derivatives between examples."""
+    """Return whether the loss is of a matrix of similarities, or has second derivatives between examples."""
     graph = LossGraph(loss, size)
-    for node in graph.layers:
+    for node in graph.layers & {edge.node for edge in graph.outputs}:
         has_weight = len(graph.data[node]) < sum(x is not None for x, _ in node.next_functions)
         like = metadata_of(GradientEdge(node, 0))
         is_square = not like.is_nested_tensor and like.shape in ([size] * 2, [2 * size] * 2)
