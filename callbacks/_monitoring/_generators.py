@@ -59,9 +59,9 @@ class _DrawWatcher(TorchDispatchMode):
         self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
         for each in (*args, kwargs and kwargs.get("generator")):
-            # By address: the dispatcher may wrap one generator in several objects.
-            if type(each) is torch.Generator and each._cdata not in self.undo:  # type: ignore[attr-defined]  # missing from the stub
-                self.undo[each._cdata] = _undo_generator(each)  # type: ignore[attr-defined]  # as above
+            if type(each) is torch.Generator:  # one generator may come in several Python objects
+                address = each._cdata  # type: ignore[attr-defined]  # missing from torch's stub
+                self.undo[address] = self.undo.get(address) or _undo_generator(each)
         return func(*args, **(kwargs or {}))
 
 

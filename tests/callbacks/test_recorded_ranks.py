@@ -87,12 +87,22 @@ def fit(name):
     }
 
 
+def with_a_single_example_on_one_rank(rank):
+    batches = [(torch.randn(n, WIDTH), torch.randn(n)) for n in (8, 1 if rank else 8, 8)]
+    run = trainer(
+        monitor := noise(every_n_steps=1), steps=3, devices=2, strategy=sgd.LocalSGDStrategy()
+    )
+    run.fit(Regression(), iter(batches))
+    return monitor.recorder.source, monitor.times
+
+
 def everything(rank):
     gathers = mock.patch("torch.distributed.tensor.DTensor.full_tensor", side_effect=AssertionError)
     with warnings.catch_warnings(), torchrun(rank, 2):
         warnings.simplefilter("ignore")
         with gathers:
             found = {"FSDP2": fit("FSDP2")}
+        found["uneven"] = with_a_single_example_on_one_rank(rank)
         return found | {name: fit(name) for name in STRATEGIES if name not in found}
 
 
@@ -116,3 +126,7 @@ def test_all_ranks_find_the_closed_form(found, name):
 @pytest.mark.parametrize("name", ["DDP", *AVERAGING])
 def test_norms_are_those_of_the_whole_mean_gradient(found, name):
     assert found[0][name]["norms"] == pytest.approx(found[0]["DDP"]["expected norms"], rel=1e-5)
+
+
+def test_ranks_measure_together_although_one_has_no_examples_to_compare(found):
+    assert [each["uneven"] for each in found] == [("per-example", [1, 2, 3])] * 2

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import math
 import re
+from functools import cache
 from typing import Any
 
 import torch
@@ -211,14 +212,18 @@ def momentum_of(trainer: Trainer) -> float:
 
 
 def _momentum(optimizer: Optimizer, group: dict[str, Any]) -> float:
-    """Recognize an update rule by the name of its class, or of the one whose ``step`` it inherits."""
-    kind = type(optimizer)
-    owner = getattr(inspect.unwrap(kind.step), "__qualname__", "").removesuffix(".step")
-    if not (_HEAVY_BALL.fullmatch(kind.__name__) or _HEAVY_BALL.fullmatch(owner)):
+    if not _has_known_rule(type(optimizer)):
         return 0.0
     beta = float(group["betas"][0] if "betas" in group else group.get("momentum", 0.0))
     # Nesterov's method moves by 1 + β times a gradient, then by β².
     return beta**2 / (1 + beta) if group.get("nesterov") else beta
+
+
+@cache
+def _has_known_rule(kind: Any) -> bool:
+    """Recognize an update rule by the name of its class, or of the one whose ``step`` it inherits."""
+    owner = getattr(inspect.unwrap(kind.step), "__qualname__", "").removesuffix(".step")
+    return bool(_HEAVY_BALL.fullmatch(kind.__name__) or _HEAVY_BALL.fullmatch(owner))
 
 
 def _reads_grad(trainer: Trainer) -> bool:

@@ -91,7 +91,10 @@ class Examples(Source):
     ) -> Tensor | None:
         """Compare the groups with each other, and their sum with the real gradient."""
         if not size or self._groups < 2:
-            return None
+            # All ranks must count the step, or they would measure at different ones.
+            shape, device = (2, sum(self.widths.values())), trainer.strategy.root_device
+            is_needed = has_stepped and trainer.world_size > 1
+            return torch.full(shape, math.nan, device=device) if is_needed else None
         total, own = row[:-1].sum(0), row[:-1].square().sum(0)
         squares = torch.stack([(total - row[-1]).square().sum(), row.square().sum()])
         self._squares = self._squares.to(squares) + squares.where(squares.isfinite().all(), 0.0)

@@ -127,9 +127,9 @@ class NoiseRecorder(Recorder):
         self._size, self._is_tapped = sum(sizes), True
         self._source.attach(trainer, self._taps, self._index, sizes, self.seed + 7919 * first)
 
-    def before_backward(self, trainer: Trainer, loss: Tensor) -> None:
+    def before_backward(self, trainer: Trainer, loss: Tensor | None = None) -> None:
         """Start recording; other callbacks may compute gradients of their own before."""
-        if self._is_tapped and self._source is not None and not self.is_settled:
+        if self._is_tapped and self._source and loss is not None and not self.is_settled:
             self._source.before_backward(loss)
         self._taps.is_recording = self._is_tapped
         for name, part in self._staged.items():  # forget what `zero_grad` has discarded
@@ -154,6 +154,8 @@ class NoiseRecorder(Recorder):
 
     def before_step(self, trainer: Trainer, optimizer: Optimizer) -> None:
         """In manual optimization, keep the gradients that this optimizer takes."""
+        if trainer.lightning_module.automatic_optimization:
+            return
         if self._is_tapped and not (self.is_settled or self._staged or self._stepped):
             self._misses_backward = any(p.grad is not None for p in trained_by(optimizer))
         for name in list(self._staged):

@@ -52,7 +52,7 @@ class Recorder(ABC):
     def begin_batch(self, trainer: Trainer, batch: Any) -> None:  # noqa: B027  # optional
         """Prepare for the forward pass."""
 
-    def before_backward(self, trainer: Trainer, loss: Tensor) -> None:  # noqa: B027  # optional
+    def before_backward(self, trainer: Trainer, loss: Tensor | None = None) -> None:  # noqa: B027  # optional
         """Prepare for a backward pass of training."""
 
     def after_backward(self, trainer: Trainer) -> None:  # noqa: B027  # optional
