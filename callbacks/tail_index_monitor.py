@@ -27,7 +27,10 @@ from lightning_sgd.callbacks._monitoring.step_monitor import (
     StepMonitor,
 )
 from lightning_sgd.functional.noise.gradient_sample import GradientSample
-from lightning_sgd.functional.noise.gradient_tail_index import gradient_tail_index
+from lightning_sgd.functional.noise.gradient_tail_index import (
+    _over_pair_orders,
+    gradient_tail_index,
+)
 from lightning_sgd.functional.noise.spikes import SPARED, NormHistory
 from lightning_sgd.functional.noise.tail_index import SIGMAS
 
@@ -327,6 +330,10 @@ class TailIndexMonitor(StepMonitor):
             "pooled_shuffled": found.pooled_shuffled,
             "zero_fraction": found.coordinate.zero_fraction,
         }
+        if not self._uses_collector:
+            values["coordinate"], values["coordinate_error"] = _over_pair_orders(
+                sample.rows, generator
+            )
         profiles = {
             "coordinate": list(found.coordinate.profile),
             "pooled": list(found.pooled_profile.profile),

@@ -28,8 +28,9 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
-from lightning_sgd import CriticalBatchSizeMonitor, NovoGrad, TailIndexMonitor
+from lightning_sgd import CriticalBatchSizeMonitor, NovoGrad, TailIndexMonitor, dyadic_tail_index
 from lightning_sgd.functional.noise.example_gradients import Block
+from lightning_sgd.functional.noise.gradient_tail_index import _over_pair_orders
 
 
 def mlp(*middle):
@@ -224,6 +225,17 @@ def test_coordinates_that_follow_the_weights_do_not_look_heavy_tailed(kind):
         Given(1000), DataLoader(rows, batch_size=None)
     )
     assert monitor.values["coordinate"] == [pytest.approx(2, abs=0.1)]
+
+
+def test_averaging_over_pair_orders_reduces_the_error_of_one_dimensional_noise():
+    """The error is that of 1/α, which is ½ for Gaussian noise."""
+    generator = torch.Generator().manual_seed(0)
+    windows = torch.randn(60, 64, 1, generator=generator)
+    single = [dyadic_tail_index(x[0::2] - x[1::2], dim=0).alpha for x in windows]
+    averaged = [_over_pair_orders(x, generator)[0] for x in windows]
+    single, averaged = (1 / torch.tensor(x) - 0.5 for x in (single, averaged))
+    assert averaged.norm() < 0.8 * single.norm()
+    assert abs(averaged.mean()) < 0.04
 
 
 @pytest.mark.usefixtures("verbose")

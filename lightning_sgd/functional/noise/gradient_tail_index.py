@@ -17,6 +17,7 @@ from lightning_sgd.functional.noise.gradient_sample import GradientSample, pair_
 from lightning_sgd.functional.noise.tail_index import (
     MIN_ROW_BLOCKS,
     TailIndexResult,
+    _inverse,
     default_levels,
     dyadic_tail_index,
     largest_divisor,
@@ -100,6 +101,23 @@ def _by_nonzero_entries(rows: Tensor) -> TailIndexResult:
     widths = packed.count_nonzero(dim=1)
     found = _by_coordinate(packed[widths > widths[:1] // 4], levels)
     return replace(found, zero_fraction=float((pair_differences(rows) == 0).float().mean()))
+
+
+def _over_pair_orders(
+    rows: Tensor, generator: torch.Generator, num: int = 8
+) -> tuple[float, float]:
+    """Return the index by coordinate and its standard error, averaged over random orders and signs of the pairs.
+
+    If the noise has few dimensions, much of the error depends on which pairs share a sum, and the spread over one set
+    of blocks often misses that. Pairs stay together, because their difference removes the drift of the gradient.
+    """
+    found, num_pairs = [], len(rows) // 2
+    for _ in range(num):
+        pairs = torch.randperm(num_pairs, generator=generator)[:, None]
+        order = 2 * pairs + torch.rand(num_pairs, 2, generator=generator).argsort(dim=1)
+        found.append(_by_nonzero_entries(rows[order.flatten()]))
+    variance = sum((each.standard_error / each.alpha**2) ** 2 for each in found) / num
+    return _inverse(sum(1 / each.alpha for each in found) / num, math.sqrt(variance))
 
 
 def _paper(entries: Tensor) -> TailIndexResult:
