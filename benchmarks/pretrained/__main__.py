@@ -117,6 +117,7 @@ def main() -> None:
         metavar="FOLDER",
         help="for --overhead",
     )
+    parser.add_argument("--batch-size", type=int, help="per rank, instead of the model's own")
     parser.add_argument("--output", type=Path, metavar="FOLDER", help="keep the tables as Markdown")
     args = parser.parse_args()
     if args.overhead and "minilm" in args.models:
@@ -132,6 +133,7 @@ def main() -> None:
     for model in args.models:
         torch.manual_seed(0)
         module = WORKLOADS[model]()
+        module.batch_size = args.batch_size or module.batch_size
         gc.freeze()  # a full collection in a forked rank would copy the parent's pages
         tables = [compare(module, *group) for group in groups if group[0]]
         lines = []

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from benchmarks.pretrained.workloads import FineTune
 
-NUM_STEPS, NUM_REFERENCES, NUM_BATCHES, BATCH_SIZE = 1000, 8, 64, 8
+NUM_STEPS, NUM_REFERENCES, NUM_BATCHES = 1000, 8, 64
 
 
 def real_samples(module: FineTune, fashion_mnist: Path) -> dict[str, Any]:
@@ -89,7 +89,6 @@ def reference(module: FineTune, snapshots: list[list[Tensor]]) -> tuple[float, f
 def overhead(module: FineTune, fashion_mnist: Path) -> Iterator[str]:
     """Yield the table of the monitors at their defaults, timed inside their hooks."""
     module.samples = StackDataset(**real_samples(module, fashion_mnist))
-    module.batch_size = BATCH_SIZE
     rank, snapshots, profiler = RankMonitor(), Snapshots(), SimpleProfiler()
     # The seed tells the two monitors of a kind apart in checkpoints.
     sources: tuple[dict[str, Any], ...] = {"source": "auto"}, {"source": "extra", "seed": 1}
