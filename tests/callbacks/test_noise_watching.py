@@ -284,6 +284,15 @@ def test_a_monitor_without_a_result_warns():
         trainer(tail(), steps=3).fit(regression(), rows())
 
 
+def test_a_stream_whose_samples_cannot_be_counted_is_reported_in_the_first_steps():
+    module = Counted(wide(), lambda net, inputs, _: net(inputs).square().mean())
+    batches = ((torch.randn(4, WIDTH), torch.ones(5)) for _ in range(40))
+    run = trainer(noise(), steps=40)
+    with pytest.raises(NoEffectWarning, match="is idle: .*set the monitor's `batch_size`"):
+        run.fit(module, batches)
+    assert run.global_step <= 3
+
+
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_per_example_gradients_leave_training_unchanged_and_resume_exactly(tmp_path):
     def fit(*callbacks, first=0, **settings):
