@@ -5,14 +5,18 @@ from __future__ import annotations
 import random
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import cache, partial
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._python_dispatch import (
+    TorchDispatchMode,
+    _get_current_dispatch_mode,
+    _pop_mode_temporarily,
+)
 
 from lightning_sgd._lightning.namespaces import KNOWN_PACKAGES
 from lightning_sgd.callbacks._monitoring.copy_on_write import restore_all
@@ -42,6 +46,12 @@ def generators_kept(module: nn.Module, *others: object) -> Iterator[None]:
     finally:
         # The named ones last: the block may have seeded them before its first draw.
         restore_all([*watcher.undo.values(), *named])
+
+
+def draws_unwatched() -> AbstractContextManager[Any]:
+    """Stop intercepting calls while samples are loaded, which takes several of them for each sample."""
+    is_watching = isinstance(_get_current_dispatch_mode(), _DrawWatcher)
+    return _pop_mode_temporarily() if is_watching else nullcontext()
 
 
 class _DrawWatcher(TorchDispatchMode):

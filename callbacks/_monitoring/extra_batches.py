@@ -43,7 +43,7 @@ from lightning_sgd._tensors.batches import (
 )
 from lightning_sgd._tensors.devices import seed_torch, to_host
 from lightning_sgd._tensors.distributed import reduce_max
-from lightning_sgd.callbacks._monitoring._generators import generators_kept
+from lightning_sgd.callbacks._monitoring._generators import draws_unwatched, generators_kept
 from lightning_sgd.callbacks._monitoring.module_state import iterator_in, module_state_kept
 from lightning_sgd.data.resumable import RepeatableSampler, ResumableDataLoader
 from lightning_sgd.sampling.priority_loader import PriorityDataLoader
@@ -401,7 +401,8 @@ def load_samples(loader: DataLoader[Any], indices: list[int]) -> Any:
     dataset: Any = loader.dataset
     reads_batches = getattr(loader, "reads_batches", False)
     whole = dataset.__getitem__ if reads_batches else getattr(dataset, "__getitems__", None)
-    return loader.collate_fn(whole(indices) if whole else [dataset[index] for index in indices])
+    with draws_unwatched():
+        return loader.collate_fn(whole(indices) if whole else [dataset[index] for index in indices])
 
 
 @foreign_code

@@ -284,6 +284,7 @@ def test_a_monitor_without_a_result_warns():
         trainer(tail(), steps=3).fit(regression(), rows())
 
 
+@pytest.mark.filterwarnings("error:.*is idle")
 def test_a_stream_whose_samples_cannot_be_counted_is_reported_in_the_first_steps():
     module = Counted(wide(), lambda net, inputs, _: net(inputs).square().mean())
     batches = ((torch.randn(4, WIDTH), torch.ones(5)) for _ in range(40))
@@ -366,3 +367,18 @@ def test_extra_passes_restore_generators_outside_of_the_module(make, name):
     (found, num_calls), (expected, _) = fit(make(save_figure=False)), fit()
     assert num_calls > 4
     assert_equal(found, expected, "the weights")
+
+
+def test_extra_passes_restore_a_generator_that_the_data_set_names():
+    class Augmented(TensorDataset):
+        def __getitem__(self, index):
+            inputs, target = super().__getitem__(index)
+            return inputs + torch.randn(WIDTH, generator=TORCH), target
+
+    def fit(*callbacks):
+        TORCH.manual_seed(0)
+        module, data = regression(partial(SGD, lr=0.05)), Augmented(*rows(8, 64).dataset.tensors)
+        trainer(*callbacks, steps=4).fit(module, DataLoader(data, 8))
+        return module.state_dict()
+
+    assert_equal(fit(noise()), fit(), "the weights")

@@ -212,7 +212,8 @@ def momentum_of(trainer: Trainer) -> float:
 
 
 def _momentum(optimizer: Optimizer, group: dict[str, Any]) -> float:
-    if not _has_known_rule(type(optimizer)):
+    kind: type = type(optimizer)
+    if not _has_known_rule(kind):
         return 0.0
     beta = float(group["betas"][0] if "betas" in group else group.get("momentum", 0.0))
     # Nesterov's method moves by 1 + β times a gradient, then by β².
