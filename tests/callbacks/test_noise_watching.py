@@ -278,7 +278,7 @@ def test_a_term_that_begins_later_ends_the_measurements():
 def test_a_monitor_without_a_result_warns():
     module = regression(partial(torch.optim.Adam, lr=0.0), is_manual=True)
     module.manual_backward = torch.Tensor.backward
-    with pytest.warns(NoEffectWarning, match="is idle: .* without `self.manual_backward`"):
+    with pytest.warns(NoEffectWarning, match=r"is idle: .* without `self.manual_backward`"):
         trainer(noise(), steps=3).fit(module, rows())
     with pytest.warns(NoEffectWarning, match="has no result, because the run ended at step 3"):
         trainer(tail(), steps=3).fit(regression(), rows())
@@ -289,7 +289,7 @@ def test_a_stream_whose_samples_cannot_be_counted_is_reported_in_the_first_steps
     module = Counted(wide(), lambda net, inputs, _: net(inputs).square().mean())
     batches = ((torch.randn(4, WIDTH), torch.ones(5)) for _ in range(40))
     run = trainer(noise(), steps=40)
-    with pytest.raises(NoEffectWarning, match="is idle: .*set the monitor's `batch_size`"):
+    with pytest.raises(NoEffectWarning, match=r"is idle: .*set the monitor's `batch_size`"):
         run.fit(module, batches)
     assert run.global_step <= 3
 
