@@ -188,7 +188,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
             return super().more_gradients()
         if self._uses_collector:
             return f"use a larger batch or {super().more_gradients()}"
-        extra = " or `source='extra'` with `max_overhead=None`"
+        extra = " or `source='extra'` with `max_overhead=1`"
         return "use a larger batch" + extra * (self._can_take_passes and not self._is_per_example)
 
     def reset(self) -> None:

@@ -185,7 +185,7 @@ class TailIndexMonitor(StepMonitor):
         if self._source.num_recorded < NUM_STEPS:
             return "train for longer"
         if self._can_take_passes:
-            return f"set `num_batches={4 * NUM_STEPS}` and `max_overhead=None`"
+            return f"set `num_batches={4 * NUM_STEPS}` and `max_overhead=1`"
         return "average the logged values"
 
     def reset(self) -> None:

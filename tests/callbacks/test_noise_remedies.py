@@ -10,6 +10,7 @@ from unittest import mock
 import pytest
 import torch
 from lightning.pytorch.strategies import SingleDeviceStrategy
+from support.callback_training import stopped_clock
 from support.recorded_steps import WIDTH, Regression, stream, trainer
 from support.watching import assert_equal
 from torch.utils.data import DataLoader, TensorDataset
@@ -174,6 +175,7 @@ def test_following_the_remedies_leads_to_a_measurement(kind, name, caplog):
     pytest.fail(f"still nothing is measured: {caplog.messages[-1]}")
 
 
+@mock.patch("time.perf_counter", stopped_clock)
 def test_the_remedy_for_an_uncertain_tail_index_narrows_it():
     """The window holds 64 steps however long the run is."""
 
@@ -192,10 +194,11 @@ def test_the_remedy_for_an_uncertain_tail_index_narrows_it():
 @pytest.mark.parametrize(
     ("remedy", "size", "source"), [("a larger batch", 64, "auto"), ("`source='extra'`", 4, "extra")]
 )
+@mock.patch("time.perf_counter", stopped_clock)
 def test_the_remedies_for_an_unbounded_noise_scale_bound_it(remedy, size, source):
     def fit(size, source):
         torch.manual_seed(0)
-        monitor = CriticalBatchSizeMonitor(save_figure=False, source=source, max_overhead=None)
+        monitor = CriticalBatchSizeMonitor(save_figure=False, source=source, max_overhead=1)
         data = TensorDataset(torch.randn(4096, WIDTH), torch.randn(4096))
         trainer(monitor, steps=24).fit(Regression(momentum=0.9), DataLoader(data, size))
         return monitor

@@ -280,7 +280,9 @@ def test_a_monitor_without_a_result_warns():
     module.manual_backward = torch.Tensor.backward
     with pytest.warns(NoEffectWarning, match=r"is idle: .* without `self.manual_backward`"):
         trainer(noise(), steps=3).fit(module, rows())
-    with pytest.warns(NoEffectWarning, match="has no result, because the run ended at step 3"):
+    with pytest.warns(
+        NoEffectWarning, match="is idle: it has no result, because the run ended at step 3"
+    ):
         trainer(tail(), steps=3).fit(regression(), rows())
 
 
