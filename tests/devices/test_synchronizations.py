@@ -97,12 +97,16 @@ def test_every_step_keeps_to_the_limit(name, case, tmp_path):
         ("CriticalBatchSizeMonitor", False, 1, "successive training steps"),
         ("CriticalBatchSizeMonitor", True, 1, "successive training steps"),
         ("CriticalBatchSizeMonitor", True, 2, "micro-batches"),
+        ("CriticalBatchSizeMonitor", False, 1, "per-example gradients"),
     ],
 )
-def test_recording_the_steps_never_waits(name, batch_norm, accumulate, source, tmp_path, caplog):
+def test_recording_the_steps_never_waits(
+    name, batch_norm, accumulate, source, tmp_path, caplog, monkeypatch
+):
     case = quiet_case(name, num_batches=64 if name == "TailIndexMonitor" else 16)
     case["trainer"]["accumulate_grad_batches"] = accumulate
-    case["optimizer"] = of("torch.optim.SGD", lr=0.01, momentum=0.9)
+    case["optimizer"] = of("torch.optim.SGD", lr=0.01, momentum=0.9 * ("example" not in source))
+    monkeypatch.setattr("lightning_sgd.CriticalBatchSizeMonitor._can_draw", lambda *_: False)
     synchronizations, _ = watch(case, tmp_path, batch_norm)
     assert source in caplog.text
     assert not any(map(any, synchronizations)), synchronizations

@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 
 from lightning_sgd._run._message import detail
 from lightning_sgd._tensors._rendezvous import reduce_step
+from lightning_sgd._tensors.devices import upload
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._monitoring.recorders.recorder import ModuleIndex, flat_gradient
 from lightning_sgd.callbacks._monitoring.recorders.taps import Taps
@@ -187,7 +188,7 @@ class Successive(Source):
         terms = successive_terms(rows, momentum_of(trainer), size) * self._weights
         trace, signal = terms.sum(1)
         new = torch.stack([trace / max(size, 1), signal - (rows[1] * row * self._weights).sum()])
-        self._recent = 0.98 * self._recent.to(new) + new.nan_to_num(0.0, 0.0, 0.0)
+        self._recent = 0.98 * upload(self._recent, new.device) + new.nan_to_num(0.0, 0.0, 0.0)
         return terms
 
     def is_dominated_by_updates(self, trainer: Trainer) -> bool:

@@ -15,6 +15,7 @@ from torch.autograd.graph import GradientEdge
 
 from lightning_sgd._run._message import detail
 from lightning_sgd._run.random_states import random_states_kept
+from lightning_sgd._tensors.devices import upload
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._monitoring.recorders._batch_sources import Source
 from lightning_sgd.callbacks._monitoring.recorders.recorder import ModuleIndex
@@ -97,7 +98,8 @@ class Examples(Source):
             return torch.full(shape, math.nan, device=device) if is_needed else None
         total, own = row[:-1].sum(0), row[:-1].square().sum(0)
         squares = torch.stack([(total - row[-1]).square().sum(), row.square().sum()])
-        self._squares = self._squares.to(squares) + squares.where(squares.isfinite().all(), 0.0)
+        squares = squares.where(squares.isfinite().all(), 0.0)
+        self._squares = upload(self._squares, squares.device) + squares
         count = row.new_full((), self._groups)
         return batch_terms(count * total, count**2 * own, count, count**2 / size)
 
