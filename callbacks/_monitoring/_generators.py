@@ -13,13 +13,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import (
-    TorchDispatchMode,
     _get_current_dispatch_mode,
     _pop_mode_temporarily,
 )
 
 from lightning_sgd._lightning.namespaces import KNOWN_PACKAGES
-from lightning_sgd.callbacks._monitoring.copy_on_write import restore_all
+from lightning_sgd.callbacks._monitoring.copy_on_write import _Watcher, restore_all
 from lightning_sgd.callbacks._monitoring.module_state import (
     _GENERATORS,
     _is_no_state,
@@ -54,16 +53,10 @@ def draws_unwatched() -> AbstractContextManager[Any]:
     return _pop_mode_temporarily() if is_watching else nullcontext()
 
 
-class _DrawWatcher(TorchDispatchMode):
-    supports_higher_order_operators = True
-
+class _DrawWatcher(_Watcher):
     def __init__(self) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]  # untyped in torch
+        super().__init__()
         self.undo: dict[int, Callable[[], object]] = {}
-
-    @classmethod
-    def ignore_compile_internals(cls) -> bool:
-        return True
 
     def __torch_dispatch__(
         self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None

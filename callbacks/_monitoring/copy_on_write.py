@@ -59,22 +59,29 @@ def copy_on_write(tensors: Sequence[Tensor]) -> Iterator[None]:
         )
 
 
-class _WriteWatcher(TorchDispatchMode):
-    """Watch storages rather than tensors, to catch writes through views and ``.data``."""
+class _Watcher(TorchDispatchMode):
+    """A mode that only observes calls."""
 
     supports_higher_order_operators = True
 
-    def __init__(self, tensors: Iterable[Tensor]) -> None:
+    def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]  # untyped in torch
-        self.untouched: dict[torch.UntypedStorage, list[Tensor]] = {}
-        self.copies: list[tuple[Tensor, Tensor]] = []
-        for tensor in tensors:
-            self.untouched.setdefault(tensor.untyped_storage(), []).append(tensor.data)
 
     @classmethod
     def ignore_compile_internals(cls) -> bool:
         """Leave ``torch.compile`` enabled: FlexAttention and ``torch.cond`` depend on it."""
         return True
+
+
+class _WriteWatcher(_Watcher):
+    """Watch storages rather than tensors, to catch writes through views and ``.data``."""
+
+    def __init__(self, tensors: Iterable[Tensor]) -> None:
+        super().__init__()
+        self.untouched: dict[torch.UntypedStorage, list[Tensor]] = {}
+        self.copies: list[tuple[Tensor, Tensor]] = []
+        for tensor in tensors:
+            self.untouched.setdefault(tensor.untyped_storage(), []).append(tensor.data)
 
     def __torch_dispatch__(
         self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None

@@ -59,7 +59,7 @@ CASES = {
 SPARED = "_guard", "module_state", "copy_on_write", "capture"
 """The guard itself, what restores the module, and the capture, which reports its own errors."""
 FOREIGN = "load_samples", "prepare_batch", "to_device", "compute_loss", "_training_loss"
-FOREIGN += "__torch_dispatch__", "ignore_compile_internals"  # run inside the user's calls of torch
+FOREIGN += ("__torch_dispatch__",)  # runs inside the user's calls of torch
 """Their errors count as the user's."""
 
 

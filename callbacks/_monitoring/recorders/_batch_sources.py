@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import math
 import re
+from abc import ABC, abstractmethod
 from functools import cache
 from typing import Any
 
@@ -36,7 +37,7 @@ _HEAVY_BALL = re.compile(
 )
 
 
-class Source:
+class Source(ABC):
     """Take coordinates of each backward pass, and turn those of a step into estimates of Tr(Σ) and ‖G‖².
 
     Attributes:
@@ -71,7 +72,7 @@ class Source:
         if not _reads_grad(trainer):
             taps.attach(index, self._record)
 
-    def before_backward(self, loss: Tensor) -> None:
+    def before_backward(self, loss: Tensor) -> None:  # noqa: B027  # optional
         """Inspect the loss of the source's first step."""
 
     def collect(self, trainer: Trainer, params: dict[str, nn.Parameter]) -> dict[str, Tensor]:
@@ -90,11 +91,11 @@ class Source:
         ]
         return torch.cat(row).detach().float()
 
+    @abstractmethod
     def add(
         self, trainer: Trainer, row: Tensor, size: int, has_stepped: bool, stride: int
     ) -> Tensor | None:
         """Return the terms by coordinate that a batch completes, if any; ``size`` is 0 without a gradient."""
-        raise NotImplementedError
 
     def check(self, trainer: Trainer) -> str | None:
         """Return which assumption the steps since the last call have violated, equal on all ranks."""

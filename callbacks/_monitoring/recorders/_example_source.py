@@ -23,7 +23,7 @@ from lightning_sgd.callbacks._monitoring.recorders.taps import Taps
 from lightning_sgd.functional.layers import is_linear
 from lightning_sgd.functional.noise._example_blocks import AffineBlock, random_block
 from lightning_sgd.functional.noise.example_gradients import Block, num_groups
-from lightning_sgd.functional.noise.step_noise import batch_terms
+from lightning_sgd.functional.noise.step_noise import _group_terms
 from lightning_sgd.sampling.loss_graph import LossGraph, metadata_of
 
 ASSUMPTION = ", assuming independent rows"
@@ -96,12 +96,10 @@ class Examples(Source):
             shape, device = (2, sum(self.widths.values())), trainer.strategy.root_device
             is_needed = has_stepped and trainer.world_size > 1
             return torch.full(shape, math.nan, device=device) if is_needed else None
-        total, own = row[:-1].sum(0), row[:-1].square().sum(0)
-        squares = torch.stack([(total - row[-1]).square().sum(), row.square().sum()])
+        terms, squares = _group_terms(row[:-1], row[-1], size)
         squares = squares.where(squares.isfinite().all(), 0.0)
         self._squares = upload(self._squares, squares.device) + squares
-        count = row.new_full((), self._groups)
-        return batch_terms(count * total, count**2 * own, count, count**2 / size)
+        return terms
 
     def check(self, trainer: Trainer) -> str | None:
         """Wait for the device, and compare with the real gradients."""
@@ -131,10 +129,10 @@ class Examples(Source):
         """Keep what the block needs, unless the first dimension may not count the examples."""
         if isinstance(block, AffineBlock):
             inputs, has_rows = output, output.ndim > 1 and block.fits(output)
-        elif isinstance(block.layer, nn.Embedding) or is_linear(block.layer):
-            has_rows = output.ndim > 1
+        elif isinstance(block.layer, (nn.Conv1d, nn.Conv2d, nn.Conv3d)):
+            has_rows = output.ndim == len(block.layer.kernel_size) + 2
         else:
-            has_rows = output.ndim == len(block.layer.kernel_size) + 2  # type: ignore[arg-type]  # a convolution
+            has_rows = output.ndim > 1
         if not has_rows or len(output) not in self._sizes:
             return None
         # With as many positions as samples, the first dimension of a sequence could count either.

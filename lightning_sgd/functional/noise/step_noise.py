@@ -57,6 +57,16 @@ def batch_terms(total: Tensor, squares: Tensor, count: Tensor, inverse_sizes: Te
     return torch.stack([(squares - count * signal) / inverse_sizes, signal])
 
 
+def _group_terms(groups: Tensor, gradient: Tensor, batch_size: int) -> tuple[Tensor, Tensor]:
+    """Estimate the terms from what equal groups of examples add to a batch's gradient, shapes (m, s) and (s,).
+
+    Also returns two squared norms: of the difference between their sum and the gradient, and of all inputs.
+    """
+    total, own, count = groups.sum(0), groups.square().sum(0), groups.new_full((), len(groups))
+    squares = torch.stack([(total - gradient).square().sum(), (own + gradient.square()).sum()])
+    return batch_terms(count * total, count**2 * own, count, count**2 / batch_size), squares
+
+
 def successive_terms(rows: Sequence[Tensor], momentum: float, batch_size: int) -> Tensor:
     r"""Estimate Tr(Σ) and ‖G‖² by coordinate, shape (2, s), from the gradients of three successive steps.
 
