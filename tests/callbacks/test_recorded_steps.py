@@ -319,6 +319,15 @@ def test_divergence_is_reported_instead_of_earlier_findings(caplog):
     assert caplog.text.count("Monitor: training diverged.") == 2
 
 
+def test_a_window_that_precedes_a_divergence_gives_no_index(caplog):
+    rows = torch.randn(40, 50, generator=torch.Generator().manual_seed(0))
+    rows[24:] = math.nan
+    with caplog.at_level("INFO"):
+        trainer(monitor := tail(), steps=40).fit(Given(50), DataLoader(rows, batch_size=None))
+    assert monitor.times[-1] == 24
+    assert "TailIndexMonitor: training diverged." in caplog.text
+
+
 def test_compiled_code_gets_no_new_graph():
     def graphs(*callbacks):
         found = []

@@ -122,7 +122,12 @@ class GradientWindow(Recorder):
         widths = {name: width for each in self._widths.values() for name, width in each.items()}
         ends = pairwise(accumulate(widths.values(), initial=0))
         layers = {name: slice(*pair) for name, pair in zip(widths, ends, strict=True)}
-        sample = GradientSample(self._stacked(), 0, layers, trainer.global_step).finite()
+        rows = self._stacked()
+        if (
+            not rows[-MIN_FINAL_STEPS:].isfinite().all(1).any()
+        ):  # the finite ones precede a divergence
+            return None
+        sample = GradientSample(rows, 0, layers, trainer.global_step).finite()
         if len(sample.rows) < (MIN_FINAL_STEPS if is_final else MIN_STEPS):
             return None
         return replace(sample, rows=sample.rows * _noisy_columns(sample.rows))
