@@ -102,7 +102,6 @@ def test_generated_programs(seed):
     assert [each.outcome for each in verdicts] == [noise_judge.RIGHT] * 2, verdicts
 
 
-@pytest.mark.slow
 def test_dead_units_under_a_penalty_give_no_heavy_tails():
     """Half of this program's coordinates only drift; with them the index is 1.0 instead of 1.9."""
     _, verdict = noise_judge.judge(1000007, max_overhead=None, every_n_steps=100)

@@ -14,7 +14,7 @@ from torch.utils.hooks import RemovableHandle
 from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.callbacks._monitoring.recorders.recorder import ModuleIndex, plain_name
 
-_T = TypeVar("_T")
+_Result = TypeVar("_Result")
 _Keep: TypeAlias = "Callable[[Tensor, Tensor], Callable[[Tensor], None] | None]"
 
 
@@ -80,7 +80,7 @@ class Taps:
         if self.is_recording and grad is not None:
             self._call(record, grad.detach())
 
-    def _call(self, function: Callable[..., _T], *tensors: Tensor) -> _T | None:
+    def _call(self, function: Callable[..., _Result], *tensors: Tensor) -> _Result | None:
         begin = time.perf_counter()
         try:
             return None if self._error else function(*tensors)
