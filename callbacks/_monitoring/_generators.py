@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 import random
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import cache, partial
-from types import CodeType, FunctionType, MethodType, ModuleType
+from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 import torch
@@ -20,13 +21,16 @@ from torch.utils._python_dispatch import (
 from lightning_sgd._lightning.namespaces import KNOWN_PACKAGES
 from lightning_sgd.callbacks._monitoring.copy_on_write import _Watcher, restore_all
 from lightning_sgd.callbacks._monitoring.module_state import (
+    _ATOMS,
+    _COLLECTIONS,
     _GENERATORS,
+    MAX_ENTRIES,
     _is_no_state,
     _undo_generator,
 )
 
-_MAX_ENTRIES = 64
-"""Longer containers hold data."""
+_ATOM_TYPES = frozenset(_ATOMS)
+_WRAPPERS = MethodType, BuiltinMethodType, partial
 
 
 @contextmanager
@@ -84,25 +88,23 @@ def _named_generators(roots: list[Any], package: str) -> Iterator[Any]:
 def _referents(value: Any, package: str) -> Iterable[Any]:
     """Return what an object holds, or what a function or class of the user names."""
     kind = type(value)
-    if kind in (list, tuple, dict):
-        return (value.values() if kind is dict else value) if len(value) <= _MAX_ENTRIES else ()
-    if kind in (MethodType, staticmethod, classmethod):
-        return value.__func__, getattr(value, "__self__", None)
-    if kind is property:
-        return (value.fget,)
-    if kind is partial:
-        return value.func, value.args, value.keywords
     if kind is FunctionType:
         return _named_by(value) if _is_users(value.__module__, package) else ()
     if issubclass(kind, type):
         is_users = _is_users(value.__module__, package)
         return (*vars(value).values(), *value.__bases__) if is_users else ()
-    if issubclass(kind, Tensor) or (
-        _is_no_state(value) and not _is_users(kind.__module__, package)
+    if issubclass(kind, _COLLECTIONS):
+        # By the built-in method, since that of a subclass may do anything.
+        base: Any = next(x for x in kind.__mro__ if x in _COLLECTIONS)
+        if base.__len__(value) > MAX_ENTRIES:
+            return ()
+    elif kind not in _WRAPPERS and (
+        issubclass(kind, Tensor)
+        or (_is_no_state(value) and not _is_users(kind.__module__, package))
     ):
         return ()
-    children = value._modules.values() if issubclass(kind, nn.Module) else ()
-    return kind, *getattr(value, "__dict__", {}).values(), *children
+    held = gc.get_referents(value)  # entries, attributes and slots, without running the user's code
+    return () if _ATOM_TYPES.issuperset(map(type, held)) else held
 
 
 def _named_by(function: FunctionType) -> list[Any]:

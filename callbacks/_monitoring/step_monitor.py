@@ -170,9 +170,8 @@ class StepMonitor(GradientMonitor):
         super().on_train_batch_end(trainer, pl_module, *args, **kwargs)
         trouble = self.collector.trouble
         if self._rejection and trouble and trouble.is_permanent and not self._warning:
-            self._start(
-                trainer, pl_module
-            )  # warns: a stream's obstacle shows only in its first passes
+            # To warn: a stream's obstacle shows only in its first passes.
+            self._start(trainer, pl_module)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Measure what is left, and print the end message."""

@@ -6,6 +6,8 @@ import copy
 import itertools
 import random
 import time
+from collections import OrderedDict, defaultdict, deque, namedtuple
+from dataclasses import make_dataclass
 from functools import partial
 
 import numpy as np
@@ -369,6 +371,29 @@ def test_extra_passes_restore_generators_outside_of_the_module(make, name):
     (found, num_calls), (expected, _) = fit(make(save_figure=False)), fit()
     assert num_calls > 4
     assert_equal(found, expected, "the weights")
+
+
+HOLDERS = {
+    "OrderedDict": (lambda x: OrderedDict(a=x), lambda x: x["a"].random()),
+    "defaultdict": (lambda x: defaultdict(list, a=x), lambda x: x["a"].random()),
+    "named tuple": (namedtuple("Pair", "a"), lambda x: x.a.random()),
+    "deque": (lambda x: deque([x]), lambda x: x[0].random()),
+    "long list": (lambda x: [*range(999), [x]], lambda x: x[-1][0].random()),
+    "slots": (make_dataclass("Slots", ["a"], slots=True), lambda x: x.a.random()),
+    "bound method": (lambda x: x.random, lambda x: x()),
+}
+
+
+@pytest.mark.parametrize("name", HOLDERS)
+@pytest.mark.parametrize("make", [random.Random, np.random.default_rng], ids=["Python", "NumPy"])
+def test_extra_passes_restore_a_generator_in_any_container(make, name):
+    hold, draw = HOLDERS[name]
+    holder, module = hold(make(0)), regression(partial(SGD, lr=0.05))
+    module.loss = lambda net, inputs, targets: squares(net, inputs, targets + draw(holder))
+    trainer(noise(), steps=4).fit(module, rows(8, 64))
+    assert len(module.calls()) > 4
+    fresh = make(0)
+    assert draw(holder) == [fresh.random() for _ in range(5)][-1]
 
 
 def test_extra_passes_restore_a_generator_that_the_data_set_names():

@@ -167,9 +167,8 @@ class Successive(Source):
 
     def __init__(self, num_coordinates: int | None) -> None:
         super().__init__(num_coordinates)
-        self._recent = torch.zeros(
-            2
-        )  # moving sums of the variance of a batch, and of its correction
+        # Moving sums of the variance of a batch, and of its correction.
+        self._recent = torch.zeros(2)
 
     def first_step(self, step: int, stride: int) -> int | None:
         """Record runs of steps, each with other coordinates."""

@@ -58,10 +58,8 @@ class Examples(Source):
     ) -> None:
         """Hook all parameters, and the layers that own them."""
         self._sizes, self._groups, self._parts = sizes, num_groups(math.gcd(*sizes) or 1), {}
-        self._can_probe, self._blocks = (
-            not index.fsdp_units,
-            {},
-        )  # FSDP2 gathers in any backward pass
+        self._can_probe = not index.fsdp_units  # FSDP2 gathers in any backward pass
+        self._blocks = {}
         self.widths = dict.fromkeys(index.trainable(), 0)
         for layer, owned in index.layers.items():
             names = {key: name for key, name in owned.items() if name in self.widths}

@@ -123,10 +123,8 @@ class GradientWindow(Recorder):
         ends = pairwise(accumulate(widths.values(), initial=0))
         layers = {name: slice(*pair) for name, pair in zip(widths, ends, strict=True)}
         rows = self._stacked()
-        if (
-            not rows[-MIN_FINAL_STEPS:].isfinite().all(1).any()
-        ):  # the finite ones precede a divergence
-            return None
+        if not rows[-MIN_FINAL_STEPS:].isfinite().all(1).any():
+            return None  # the finite rows precede a divergence
         sample = GradientSample(rows, 0, layers, trainer.global_step).finite()
         if len(sample.rows) < (MIN_FINAL_STEPS if is_final else MIN_STEPS):
             return None
