@@ -20,7 +20,6 @@ from lightning_sgd._lightning.patches import Patches
 from lightning_sgd.callbacks.priority_sampling.loss_listener import LossListener
 from lightning_sgd.callbacks.priority_sampling.transfer import BatchTransfer, has_transfer_hooks
 from lightning_sgd.sampling import _torch_internals as internals
-from lightning_sgd.sampling._loss_checks import Problem
 from lightning_sgd.sampling._step_scores import StepScores
 from lightning_sgd.sampling.index_tracer import TracedBatch, _tracing
 from lightning_sgd.sampling.priority_loader import own_methods
@@ -31,6 +30,10 @@ NO_INDICES = (
     "workers, is not supported"
 )
 _NO_INTEGERS = "the loader does not draw batches of integer indices, which is not supported"
+_OWN_MEANS = (
+    "HardSampleMonitor scores each sample by its mean over its own targets, because the loss is scaled by an untraced "
+    "number that changes with the batch. The scores leave out that number."
+)
 _MAX_LEFT_OUT = 0.5
 """Largest fraction of the loss without which scores are still given, with a warning."""
 
@@ -80,6 +83,7 @@ class LossCapture:
 
     Attributes:
         visits: By number of the batch, what was captured since the owner last emptied it.
+        corrections: Likewise, what all losses before a batch must be multiplied by; NaN if they are void.
         problem: Why a batch could not be scored, with a remedy; empty if all were.
         left_out: What the scores leave out, if anything.
         assumed_order: Whether the rows of a batch could not be traced through ``collate_fn``.
@@ -88,7 +92,9 @@ class LossCapture:
     def __init__(self, trainer: Trainer, module: LightningModule) -> None:
         self.visits: dict[int, Visits] = {}
         self.problem, self.left_out, self.assumed_order = "", "", False
-        self._trainer, self._listener = trainer, LossListener(module, None)
+        self.corrections: dict[int, float] = {}
+        self._trainer, self.listener = trainer, LossListener(module, None)
+        self._has_own_means = False
         self._transfer = BatchTransfer("HardSampleMonitor") if has_transfer_hooks(trainer) else None
         # Two, because Lightning fetches one batch ahead from a loader without a length.
         self._loaded: deque[TracedBatch] = deque(maxlen=2)
@@ -169,13 +175,13 @@ class LossCapture:
         # An optimizer may evaluate its closure again, after it has fitted this batch.
         if self._current is None or self._found is not None:
             return original(batch, *others)
-        rows = self._current.rows
-        found, output = self._listener.run(
-            lambda x: original(x, *others), batch, len(rows), rows.layouts
-        )
+        found, output = self.listener.run(lambda x: original(x, *others), batch, self._current.rows)
         self._found = found
-        if found.problem is Problem.COUNT:
-            self.visits.clear()  # it was taken for a constant
+        if found.correction != 1:
+            self.corrections[self._trainer.fit_loop.total_batch_idx] = found.correction
+        if found.is_own_mean and not self._has_own_means:
+            self._has_own_means = True
+            warn_at_user_line(_OWN_MEANS)
         if found.error is not None:
             found.scores, self.problem = (
                 None,

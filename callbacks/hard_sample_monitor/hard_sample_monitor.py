@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from copy import deepcopy
 from dataclasses import asdict
 from typing import Any, ClassVar
 
@@ -92,6 +93,7 @@ class HardSampleMonitor(Monitor):
         super().__init__(every_n_steps, every_n_epochs, max_overhead)
         self.save_figure = save_figure
         self._table = SampleTable.empty(0)
+        self._loss_history: dict[str, Any] = {}
         self._capture: LossCapture | None = None
         self._has_trained = self._has_warned = False
         self._state_key = super().state_key  # once, because Lightning asks for it in every hook
@@ -126,6 +128,8 @@ class HardSampleMonitor(Monitor):
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Check the data, and print the start message."""
         self._check_data(trainer)
+        if self._capture is not None:
+            self._capture.listener.checks.history = deepcopy(self._loss_history)
         super().on_train_start(trainer, pl_module)
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -252,16 +256,18 @@ class HardSampleMonitor(Monitor):
 
     def reset(self) -> None:
         """Clear the scores."""
-        self._table = SampleTable.empty(0)
+        self._table, self._loss_history = SampleTable.empty(0), {}
 
     def state_dict(self) -> dict[str, Any]:
         """Return the scores as of the last exchange."""
-        return {**super().state_dict(), "table": asdict(self._table)}
+        own = {"table": asdict(self._table), "loss_history": self._loss_history}
+        return {**super().state_dict(), **own}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore the scores."""
         super().load_state_dict(state_dict)
         self._table = SampleTable(**map_leaves(_copy_to_host, state_dict["table"]))
+        self._loss_history = state_dict.get("loss_history", {})
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out the patches of the running ``fit``."""
@@ -295,9 +301,16 @@ class HardSampleMonitor(Monitor):
         """Enter the losses of all ranks into the table. Called on all ranks."""
         if self._capture is None or self._unsupported is not None:
             return
-        visits, self._capture.visits = self._capture.visits, {}
-        was_consistent = not self._table.num_relabeled
-        self._table.update(exchange(trainer, visits))
+        capture, was_consistent = self._capture, not self._table.num_relabeled
+        visits, corrections = capture.visits, capture.corrections
+        capture.visits, capture.corrections = {}, {}
+        num = self._table.update(exchange(trainer, visits, corrections), trainer.world_size)
+        self._loss_history = deepcopy(capture.listener.checks.history)
+        if num and trainer.is_global_zero:
+            warn_at_user_line(
+                f"HardSampleMonitor discards {num} earlier losses, because a later batch showed that a factor or the "
+                "padding of the loss depends on the batch in another way than it seemed."
+            )
         if was_consistent and self._table.num_relabeled and trainer.is_global_zero:
             warn_at_user_line(
                 "HardSampleMonitor saw the label of a sample change. Unless labels are meant to vary, losses are going "

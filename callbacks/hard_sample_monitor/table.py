@@ -20,6 +20,9 @@ from lightning_sgd.sampling.priority_table import UNKNOWN
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
+_CORRECTION = -2
+"""In place of an index: the record has a factor for all losses before its batch."""
+
 
 @dataclass(slots=True)
 class SampleTable:
@@ -67,9 +70,28 @@ class SampleTable:
         (candidates,) = np.nonzero(keys <= np.partition(keys, limit - 1)[limit - 1])
         return torch.from_numpy(candidates[keys[candidates].argsort(kind="stable")[:limit]])
 
-    def update(self, records: Tensor) -> None:
-        """Enter :func:`exchange`'s records. The result does not depend on how they are split among calls."""
-        rows = records.numpy()
+    def update(self, records: Tensor, world_size: int = 1) -> int:
+        """Enter :func:`exchange`'s records. The result does not depend on how they are split among calls.
+
+        Returns:
+            The number of earlier visits that had to be discarded.
+        """
+        rows, num_discarded = records.numpy(), 0
+        corrections = rows[rows[:, 1] == _CORRECTION]
+        for number in np.unique(corrections[:, 0]):
+            self._enter(rows[rows[:, 0] < number])
+            rows = rows[rows[:, 0] >= number]
+            found = corrections[corrections[:, 0] == number, 2].astype(np.int32).view(np.float32)
+            if len(found) == world_size and np.allclose(found, found[0]):
+                self.sums *= float(found[0])
+            else:  # the sums mix the losses of all ranks
+                num_discarded += int(self.counts.sum())
+                self.sums.zero_()
+                self.counts.zero_()
+        self._enter(rows)
+        return num_discarded
+
+    def _enter(self, rows: NDArray[np.int64]) -> None:
         rows = rows[(rows[:, 1] >= 0) & (rows[:, 1] < len(self.sums))]
         rows = rows[rows[:, 0].argsort(kind="stable")]
         losses = rows[:, 2].astype(np.int32).view(np.float32)
@@ -99,7 +121,9 @@ def _stable_order(keys: NDArray[np.float32]) -> NDArray[np.int64]:
     return packed
 
 
-def exchange(trainer: Trainer, visits: Mapping[int, Visits]) -> Tensor:
+def exchange(
+    trainer: Trainer, visits: Mapping[int, Visits], corrections: Mapping[int, float]
+) -> Tensor:
     """Bring the visits of all ranks to the host, as rows of batch number, index, loss bits, label and prediction."""
     device = trainer.strategy.root_device
     records = torch.zeros(0, 5, dtype=torch.int64, device=device)
@@ -112,6 +136,11 @@ def exchange(trainer: Trainer, visits: Mapping[int, Visits]) -> Tensor:
             [losses.float().view(torch.int32).long(), labels.long(), predictions], 1
         )
         records = torch.cat([upload(known, device), measured], 1)
+    if corrections:
+        rows = [
+            [k, _CORRECTION, np.float32(x).view(np.int32), 0, 0] for k, x in corrections.items()
+        ]
+        records = torch.cat([records, upload(torch.from_numpy(np.array(rows)).long(), device)])
     (longest,) = reduce_max(trainer, [len(records)])
     padded = functional.pad(records, (0, 0, 0, int(longest) - len(records)), value=-1)
     return gather(padded, trainer.world_size).flatten(0, 1).cpu() if longest else records.cpu()

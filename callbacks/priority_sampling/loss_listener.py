@@ -20,8 +20,8 @@ from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.callbacks.priority_sampling.borrowed import avoid_reentrant_checkpoints
 from lightning_sgd.sampling import _torch_internals as internals
 from lightning_sgd.sampling._loss_checks import LossChecks
-from lightning_sgd.sampling._owners import Layouts
 from lightning_sgd.sampling._step_scores import CheckedLoss, StepScores
+from lightning_sgd.sampling.batch_rows import BatchRows
 from lightning_sgd.sampling.loss_recorder import (
     LossInterceptor,
     LossRecorder,
@@ -48,7 +48,7 @@ class LossListener:
     """
 
     def __init__(self, module: LightningModule, score: ScoreName | ScoreFunction | None) -> None:
-        self.module, self._score, self._checks = module, score, LossChecks()
+        self.module, self._score, self.checks = module, score, LossChecks()
         if score is not None and (obstacle := internals.capture_obstacle()):
             raise RuntimeError(f"PrioritySampling cannot weight the loss, because {obstacle}.")
         self._watches_hooks = bool(internals.missing(internals.UNPACK_HOOK))
@@ -61,8 +61,7 @@ class LossListener:
         self,
         step: Callable[[Any], Any],
         batch: Any,
-        num_rows: int,
-        layouts: Layouts,
+        rows: BatchRows,
         weights: Tensor | None = None,
         is_trial: bool = False,
     ) -> tuple[StepScores, Any]:
@@ -70,18 +69,18 @@ class LossListener:
         trainer, score, logged = self.module.trainer, self._score, self._logged or frozenset()
         scaler = getattr(trainer.precision_plugin, "scaler", None)
         recorder = LossRecorder(
-            num_rows,
+            len(rows),
             score or "loss_per_token",
             weights,
             batch,
-            layouts,
+            rows,
             logged,
             scaler,
             score is None,
             self._watches_hooks,
         )
         found = StepScores(recorder)
-        self._checks.begin_step(trainer.fit_loop.total_batch_idx)
+        self.checks.begin_step(trainer.fit_loop.total_batch_idx)
         finish = partial(self._finish, recorder, found, is_trial)
 
         def backward(original: Callable[..., Any], loss: Tensor, *args: Any, **kwargs: Any) -> Any:
@@ -111,11 +110,11 @@ class LossListener:
         is_loss = isinstance(loss, Tensor) and loss.numel() == 1
         if not is_loss or (loss.grad_fn is None and torch.is_grad_enabled()):
             return  # a skipped step, for which ByzantineStrategy puts a constant
-        if recorder.has_hidden_hooks and self._checks.can_probe:
-            self._checks.can_probe = False
+        if recorder.has_hidden_hooks and self.checks.can_probe:
+            self.checks.can_probe = False
             warn_at_user_line(_UNCHECKED)
         try:
-            checked = CheckedLoss(loss, recorder, self._checks, found)
+            checked = CheckedLoss(loss, recorder, self.checks, found)
             if score is None:
                 checked.score_by_loss()
             else:
@@ -131,7 +130,7 @@ class LossListener:
         if self._shielded is None:
             self._shielded = list(_with_fast_path(self.module))
             is_whole = not any(map(is_sharded, self.module.parameters()))
-            self._checks.can_probe = is_whole and is_instance(
+            self.checks.can_probe = is_whole and is_instance(
                 strategy, (SingleDeviceStrategy, DDPStrategy)
             )
         for part in self._shielded:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
+from copy import deepcopy
 from typing import Any
 
 import numpy as np
@@ -37,7 +38,6 @@ from lightning_sgd.functional.sampling.priority_sampling import (
 from lightning_sgd.functional.sampling.sample_losses import NAMES
 from lightning_sgd.sampling import PrioritySampler
 from lightning_sgd.sampling._loss_checks import Problem
-from lightning_sgd.sampling._owners import Layouts
 from lightning_sgd.sampling._step_scores import StepScores
 from lightning_sgd.sampling.batch_rows import BatchRows
 from lightning_sgd.sampling.draw import Draw
@@ -149,7 +149,7 @@ class PriorityRun:
         if self.selection is not None:
             return self._selected_step(step, trial, batch, num_rows)
         weights = self._own_weights()
-        found, output = self.listener.run(step, batch, num_rows, self._rows.layouts, weights)
+        found, output = self.listener.run(step, batch, self._rows, weights)
         self._scores, self._gradients = self._scores_or_raise(found, num_rows), found.gradients
         return output
 
@@ -265,7 +265,7 @@ class PriorityRun:
                 copy = clone_batch(
                     batch
                 )  # a step that runs once more may have taken its batch apart
-                return self.listener.run(step, copy, len(rows), rows.layouts, is_trial=True)[0]
+                return self.listener.run(step, copy, rows, is_trial=True)[0]
 
         try:
             found = listen()
@@ -364,6 +364,7 @@ class PriorityRun:
             "fingerprint": dict(self.fingerprint),
             **({} if self.token_losses is None else {"token_losses": self.token_losses.clone()}),
             **({"unapplied": unapplied} if unapplied else {}),
+            "loss_history": deepcopy(self.listener.checks.history),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -377,6 +378,7 @@ class PriorityRun:
         self.history.load_state_dict(state["history"])
         self.fingerprint = dict(state.get("fingerprint", {}))
         self.token_losses = state["token_losses"].clone() if "token_losses" in state else None
+        self.listener.checks.history = deepcopy(state.get("loss_history", {}))
         self.unexchanged = []
         self._unapplied = [(Draw(**draw), scores) for draw, scores in state.get("unapplied", [])]
 
@@ -410,8 +412,8 @@ class PriorityRun:
                 take_candidates(batch, torch.arange(num), num_rows, self.is_ragged),
                 None,
             )
-        layouts: Layouts = self._rows.layouts if part is batch else {}
-        scored, output = self.listener.run(step, part, num, layouts, weights)
+        of_part = self._rows if part is batch else BatchRows(num)
+        scored, output = self.listener.run(step, part, of_part, weights)
         found = self._scores_or_raise(scored, num)
         if looked_at is None:
             looked_at = torch.full((num_rows,), UNKNOWN, device=found.device)
@@ -432,6 +434,7 @@ class PriorityRun:
                 )
         elif found.has_loss and not (found.is_scored or found.was_missed):
             raise RuntimeError(self._rejection(found.problem, num_rows))
+        found.report(Problem.COUNT if found.correction != 1 or found.is_own_mean else None)
         if found.problem and not (self._warned_of_loss or found.was_missed):
             self._warned_of_loss = True
             warn_at_user_line(

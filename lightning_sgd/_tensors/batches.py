@@ -12,10 +12,12 @@ import inspect
 from collections import Counter, UserDict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from itertools import islice
 from numbers import Integral, Number
 from typing import Any, TypeAlias
 
 import numpy as np
+import torch
 from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence, pack_sequence, unpack_sequence
 from torch.utils import _pytree as pytree
@@ -115,6 +117,32 @@ def leaves(
 def tensors_in(batch: Any) -> dict[Place, Tensor]:
     """Return every tensor of a batch or a model output, by place."""
     return {place: leaf for place, leaf in leaves(batch, is_column) if isinstance(leaf, Tensor)}
+
+
+def varying_lengths(samples: Sequence[Any]) -> dict[str, Tensor]:
+    """Return the product of the dimensions in which samples differ, for each tensor, array or list of numbers.
+
+    Example:
+        >>> varying_lengths([{"x": torch.ones(n, 6), "y": [0, 1]} for n in (2, 5)])
+        {'x': tensor([2, 5])}
+    """
+
+    def is_leaf(value: Any) -> bool:
+        is_vector = isinstance(value, list) and (not value or isinstance(value[0], (int, float)))
+        return is_vector or _is_leaf(value)
+
+    shapes: dict[Place, list[tuple[int, ...]]] = {}
+    for sample in samples:
+        for place, leaf in islice(leaves(sample, is_leaf), 64):
+            if isinstance(leaf, (list, np.ndarray, Tensor)) and not getattr(leaf, "is_nested", 0):
+                shape = (len(leaf),) if isinstance(leaf, list) else tuple(leaf.shape)
+                shapes.setdefault(place, []).append(shape)
+    found = {}
+    for place, each in shapes.items():
+        if len(each) == len(samples) and len(set(map(len, each))) == 1 < len(set(each)):
+            sizes = torch.tensor(each, device="cpu")
+            found[".".join(place)] = sizes[:, (sizes != sizes[0]).any(0)].prod(1)
+    return found
 
 
 def map_leaves(

@@ -9,26 +9,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Hashable, Mapping, Sequence
-from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor
-from torch.autograd.graph import Node
 
 from lightning_sgd.sampling._gradient_probe import GradientProbe
-from lightning_sgd.sampling._loss_formula import (
-    DIVISIONS,
-    Formula,
-    Layout,
-    Operation,
-    Size,
-    Term,
-    evaluate,
-)
-from lightning_sgd.sampling._owners import NOBODY, by_position
+from lightning_sgd.sampling._loss_formula import Formula, Layout, Term, evaluate
+from lightning_sgd.sampling._owners import NOBODY, SEVERAL, by_position
+from lightning_sgd.sampling._step_trace import StepTrace
 from lightning_sgd.sampling.loss_graph import LossGraph
 
 CHECK_EVERY = 256
@@ -57,13 +48,11 @@ class Problem(Enum):
     MISMATCH = "differs from the sum of its captured elements. That is unsupported"
     UNWEIGHTED = "has no row for each sample, or is combined with a parameter after its reduction. That is unsupported"
     UNSCORED = "has no score of the chosen kind. Use score='loss'"
-    DIVISOR = (
-        "is divided by a constant that looks like a size in some batches only. Set `drop_last=True`"
-    )
     COUNT = (
-        "is divided by a Python number that changes with the batch. In your own code, keep that count in a tensor; "
-        "otherwise that is unsupported"
+        "is scaled by an untraced number that changes with the batch. In your own code, compute that count from the "
+        "batch's tensors in the step; otherwise that is unsupported"
     )
+    PADDED = "counts the padding that longer samples cause. In your own code, mask it; otherwise that is unsupported"
 
 
 @dataclass
@@ -96,23 +85,18 @@ class Verdict:
         self.problem = self.problem or (problem if positions else None)
 
 
-class _Divisor(NamedTuple):
-    number: float
-    is_size: bool
-    num_samples: int
-
-
 class LossChecks:
     """The verdicts of a run. A loss is checked in the first two steps, at intervals, and when its structure changes.
 
     Attributes:
         can_probe: False for a sharded model, whose saved weights are freed after the forward pass.
+        history: Of the factors and the padding of the loss; plain values, for a checkpoint.
     """
 
     def __init__(self) -> None:
         self.can_probe = True
         self._period, self._verdicts = -1, dict[Hashable, Verdict]()
-        self._divisors: dict[int, list[_Divisor]] = {}
+        self.history: dict[str, Any] = {}
 
     def begin_step(self, step: int) -> None:
         """Let the verdicts expire when a check is due. Layers that start at zero hide gradients in the first step."""
@@ -124,11 +108,15 @@ class LossChecks:
         loss: Tensor,
         parts: Sequence[Formula],
         layouts: Mapping[Term, Sequence[Layout]],
-        num_samples: int,
-        lookups: AbstractSet[Node],
+        trace: StepTrace,
     ) -> Verdict:
         """Return the verdict on a loss. Only a check waits for the device."""
-        key = num_samples == 1, *(_structure(part, layouts) for part in parts)
+        num_samples, lookups = trace.num_samples, trace.lookups
+        key = (
+            num_samples == 1,
+            frozenset(trace.names),
+            *(_structure(part, layouts) for part in parts),
+        )
         if key in self._verdicts:
             return self._verdicts[key]
         graph = LossGraph(loss, num_samples)
@@ -138,33 +126,13 @@ class LossChecks:
             verdict = _Check(loss, parts, layouts, graph, probe).run(is_finite)
         return self._verdicts.setdefault(key, verdict) if is_finite else verdict
 
-    def divisor_problem(self, parts: Sequence[Formula], num_samples: int) -> Problem | None:
-        """Check that each integer that divides a sum has always been a size, or always the same constant."""
-        divisions = [x for x in parts if isinstance(x, Operation) and x.name in DIVISIONS]
-        divisors = [x.arguments[1] for x in divisions if x.operands[0].summed()]
-        now = [
-            _Divisor(
-                each.number if isinstance(each, Size) else each, isinstance(each, Size), num_samples
-            )
-            for each in divisors
-            if isinstance(each, Size) or (isinstance(each, (int, float)) and each % 1 == 0)
-        ]
-        first = self._divisors.setdefault(len(now), now)
-        for k, (old, new) in enumerate(zip(first, now, strict=True)):
-            if old.number != new.number and not (old.is_size and new.is_size):
-                first[k] = _Divisor(math.nan, False, 0)  # for good
-                return Problem.COUNT
-            is_stale = old.number == old.num_samples == new.number != new.num_samples
-            if is_stale or old.is_size != new.is_size:
-                return Problem.DIVISOR
-        return None
-
 
 def _structure(part: Formula, layouts: Mapping[Term, Sequence[Layout]]) -> Hashable:
     if not isinstance(part, Term):
         return type(part), getattr(part, "name", ""), part.has_graph
     choices = tuple((each.dim, each.source) for each in layouts.get(part, ()))
-    return len(part.shape), part.traced is None, part.has_graph, choices
+    is_mixed = part.traced is not None and part.traced.is_cpu and SEVERAL in part.traced
+    return len(part.shape), part.traced is None, is_mixed, part.has_graph, choices
 
 
 class _Check:

@@ -50,10 +50,6 @@ class Formula:
     is_data: bool = False
     order: float = field(default_factory=itertools.count().__next__)
 
-    def summed(self) -> Term | None:
-        """Return a term whose sum over the samples this is proportional to."""
-        return None
-
     def parts(self) -> list[Formula]:
         """Return this formula and all that it is computed from, in the order of the step."""
         found, stack = {self}, [self]
@@ -85,6 +81,10 @@ class Term(Formula):
         has_positions: Whether it is a cross-entropy over tokens or pixels.
         is_ragged: Whether its samples have different numbers of elements.
         is_stated: Whether the user has said that there is one element per sample.
+        is_uniform: Whether a mean divides by the number of its elements.
+        counted: The sum of which elements count, that is, are not ignored or 0, if a factor or padding needs it.
+        span: Number of values that the step has averaged into each element.
+        unpadded: Fraction of its elements that each sample would have without padding.
         score: In closed form, or with a graph for ``grad_norm``.
         classified: The label and the predicted class of each sample.
     """
@@ -105,12 +105,12 @@ class Term(Formula):
     has_positions: bool = False
     is_ragged: bool = False
     is_stated: bool = False
+    is_uniform: bool = True
+    counted: Term | None = None
+    span: int = 1
+    unpadded: Tensor | float = 1.0
     score: Tensor | None = None
     classified: tuple[Tensor, Tensor | None] | None = None
-
-    def summed(self) -> Term | None:
-        """Return this term, if it is a sum."""
-        return self if self.is_sum else None
 
     def measure(
         self, elements: Tensor, mass: Tensor | float, num_samples: int, kept: Sequence[int] = ()
@@ -131,12 +131,20 @@ class Term(Formula):
 
     def lay_out(self, layout: Layout, num_samples: int) -> None:
         """Credit the elements to samples, once their layout is known."""
+        if self.counted is not None:
+            self.counted.lay_out(layout, num_samples)
         if not self.marginals:
             return
         self.ids = self.ids_for(layout)
         self.sums, self.masses = (
             segment_sum(each, layout.ids, num_samples) for each in self.marginals[layout.dim]
         )
+
+    def lay_out_like(self, terms: Sequence[Term], num_samples: int) -> None:
+        """Credit a count that the model made, as of confident predictions, like the term that it masks."""
+        for ids in (x.ids for x in terms if x.ids is not None and x.shape == self.shape):
+            if ids.numel() in ids.shape and (dim := ids.shape.index(ids.numel())) in self.marginals:
+                self.lay_out(Layout(dim, ids.flatten(), "masked"), num_samples)
 
     def ids_for(self, layout: Layout) -> Tensor:
         """Return the owners of the elements under a layout."""
@@ -147,6 +155,8 @@ class Term(Formula):
         assert self.sums is not None
         masses = None if self.is_sum else self.masses
         values = self.sums if masses is None else ratio(self.sums, masses)
+        if isinstance(self.unpadded, Tensor) and self.is_uniform and not self.is_sum:
+            values = ratio(values.reshape(len(values), -1), self.unpadded[:, None])
         return values.reshape(len(values), *self.value.shape)
 
     def weighted(self, weights: Tensor) -> Tensor:
@@ -159,23 +169,6 @@ class Term(Formula):
 
 
 @dataclass(eq=False)
-class Size(Formula):
-    """A Python number that counts elements of the term ``counted``, or else the samples."""
-
-    number: int = 0
-    counted: Term | None = None
-
-    def alone(self, num_samples: int) -> Tensor:
-        """Return the value for each sample alone."""
-        masses = None if self.counted is None else self.counted.masses
-        if masses is None or self.counted is None or self.counted.ids is None:
-            return (self.value / num_samples).expand(num_samples)
-        ids = self.counted.ids
-        counts = segment_sum(masses.new_ones(ids.numel()), ids, num_samples)
-        return counts * (self.value / ids.numel())
-
-
-@dataclass(eq=False)
 class Operation(Formula):
     """A call whose ``arguments``, flattened as ``spec`` says, include formulas."""
 
@@ -183,11 +176,6 @@ class Operation(Formula):
     function: Callable[..., Any] = torch.clone
     arguments: list[Any] = field(default_factory=list)
     spec: Any = None
-    of_sum: Term | None = None
-
-    def summed(self) -> Term | None:
-        """Return a term that is a sum, unless a count has divided it."""
-        return self.of_sum
 
     @property
     def operands(self) -> list[Formula]:
@@ -212,24 +200,6 @@ class Operation(Formula):
         return result
 
 
-def total_of(scalars: Sequence[Formula]) -> Formula:
-    """Return the formula of a sum that the step has taken of Python numbers."""
-    arguments, spec = pytree.tree_flatten((tuple(scalars), {}))
-    total = Operation(
-        _total(*(each.value for each in scalars)),
-        name="add",
-        function=_total,
-        arguments=arguments,
-        spec=spec,
-    )
-    total.order = max(each.order for each in scalars) + 0.5
-    return total
-
-
-def _total(*values: Tensor) -> Tensor:
-    return sum(values[1:], values[0])
-
-
 def evaluate(
     parts: Sequence[Formula],
     leaves: Mapping[Formula, Tensor],
@@ -242,7 +212,7 @@ def evaluate(
         parts: As :meth:`Formula.parts` returns them.
         leaves: Their values, stacked along a new first dimension.
         zeros: Parts that count as 0 where they are added, unless they depend on ``leaves``.
-        factors: Corrections of scalar parts, one for each value.
+        factors: Corrections of parts, one for each value.
     """
     values = dict(leaves)
     like = next(iter(values.values()), None)
@@ -259,8 +229,10 @@ def evaluate(
                     value = value.expand(len(like), *value.shape)
                 value = value if value.dtype == torch.bool else value.to(like.dtype)
                 operands.append(upload(value, like.device))
-            result = part.apply(operands)
-            values[part] = result * factors[part] if factors and part in factors else result
+            values[part] = result = part.apply(operands)
+            if factors and part in factors:
+                factor = upload(factors[part].to(result.dtype), result.device)
+                values[part] = result * factor.view(-1, *[1] * (result.ndim - 1))
     loss = values.get(parts[-1])
     return None if loss is None else loss.flatten(1).squeeze(1) if loss.ndim > 1 else loss
 
@@ -269,7 +241,7 @@ def losses_alone(
     parts: Sequence[Formula],
     terms: Sequence[Term],
     left_out: AbstractSet[Formula],
-    num_samples: int,
+    factors: Mapping[Formula, Tensor],
     sums_positions: bool,
 ) -> Tensor | None:
     """Return each sample's loss as a batch of one would have it, from ``terms``.
@@ -279,16 +251,14 @@ def losses_alone(
     With ``sums_positions``, a single term is not divided by a number of positions that depends on the sample.
     """
     leaves: dict[Formula, Tensor] = {term: term.alone() for term in terms}
-    leaves |= {part: part.alone(num_samples) for part in parts if isinstance(part, Size)}
     trained = [term for term in terms if term.has_graph]
     if sums_positions and len(trained) == 1:
         (term,) = trained
-        has_positions = term.has_positions or term.is_ragged
-        for part, value in leaves.items():
-            if part is term and has_positions and term.sums is not None:
-                leaves[part] = term.sums.reshape(value.shape)
-            elif part is not term and _counts_positions(part, has_positions, num_samples):
-                leaves[part] = torch.ones_like(value)
+        for count in (each for each in terms if each is not term):
+            if count.is_ragged or count.shape.numel() > len(leaves[term]):
+                leaves[count] = torch.ones_like(leaves[count])
+        if (term.has_positions or term.is_ragged) and term.sums is not None:
+            leaves[term] = term.sums.reshape(leaves[term].shape)
     dropped = set(left_out)
     for part in parts if dropped else ():
         if isinstance(part, Operation) and not dropped.isdisjoint(part.operands):
@@ -296,7 +266,8 @@ def losses_alone(
             dropped |= set() if is_partial else {part}
     zeros = dropped | {part for part in parts if part.has_graph}
     kept = [part for part in parts if part not in dropped]
-    return None if parts[-1] in dropped else evaluate(kept, leaves, zeros, dict(_own_means(kept)))
+    factors = {**factors, **dict(_own_means(kept))}
+    return None if parts[-1] in dropped else evaluate(kept, leaves, zeros, factors)
 
 
 def _own_means(parts: Sequence[Formula]) -> Iterator[tuple[Formula, Tensor]]:
@@ -315,12 +286,6 @@ def _own_means(parts: Sequence[Formula]) -> Iterator[tuple[Formula, Tensor]]:
             num_empty = sum(term.masses == 0 for term in terms if term.masses is not None)
             if isinstance(num_empty, Tensor):
                 yield part, len(terms) / (len(terms) - num_empty).clamp(min=1)
-
-
-def _counts_positions(part: Formula, has_positions: bool, num_samples: int) -> bool:
-    if isinstance(part, Term):
-        return part.is_ragged or part.shape.numel() > num_samples
-    return has_positions
 
 
 def _order(varying: Sequence[int], kept: Sequence[int]) -> list[int]:

@@ -91,7 +91,7 @@ def _forget(table: weakref.ref[TensorTable[Any]], key: int, _: object) -> None:
 class Owners:
     """The owners of a tensor, computed on demand: most traced tensors only enter the model."""
 
-    __slots__ = "_ids", "_pending", "depth", "device", "is_ragged", "shape"
+    __slots__ = "_ids", "_pending", "depth", "device", "is_ragged", "shape", "span"
 
     def __init__(
         self,
@@ -104,6 +104,8 @@ class Owners:
         self._ids: Tensor | None = None
         self.is_ragged: bool = is_ragged or any(each.is_ragged for each in parents)
         """Whether the number of elements may differ between samples."""
+        self.span: int = max((each.span for each in parents), default=1)
+        """Number of values that were averaged into each element."""
         self.depth: int = 1 + max((each.depth for each in parents), default=0)
         if self.depth > _MAX_DEPTH:  # bounds the recursion
             self.ids()
@@ -205,9 +207,10 @@ class OwnerTracer:
         is_ragged = name in ("getitem", "masked_select") and _selects(args[0], args[1])
         for each, rule in zip(results, rules, strict=False):
             if isinstance(each, Tensor) and not each.is_nested:
-                self.table.set(
-                    each, None if rule is None else Owners(each, rule, parents, is_ragged)
-                )
+                owners = None if rule is None else Owners(each, rule, parents, is_ragged)
+                self.table.set(each, owners)
+                if owners is not None and name == "mean" and each.requires_grad:
+                    owners.span *= args[0].numel() // max(1, each.numel())
 
     def of_loss(self, operands: Sequence[Any], shape: torch.Size, dim: int | None) -> Tensor | None:
         """Return the owners of an unreduced loss, whose function reduces ``dim`` of its operands, if it has one."""

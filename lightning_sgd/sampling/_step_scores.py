@@ -14,6 +14,7 @@ from lightning_sgd.functional.sampling._segments import ratio
 from lightning_sgd.functional.sampling.sample_scores import parameter_gradient_score
 from lightning_sgd.sampling._gradient_probe import GradientProbe
 from lightning_sgd.sampling._loss_checks import LossChecks, Problem, Verdict
+from lightning_sgd.sampling._loss_factors import LossFactors
 from lightning_sgd.sampling._loss_formula import (
     ADDITIONS,
     DIVISIONS,
@@ -38,6 +39,8 @@ class StepScores:
         problem: Why the scores or weights are not exact.
         error: Of the capture itself, after which scores and weights may be missing.
         fraction: Of the loss that the scores leave out.
+        correction: What the losses of earlier batches must be multiplied by; NaN if they are void.
+        is_own_mean: Whether the scores are each sample's mean, since the factor of the loss cannot be traced.
         has_loss: Whether the step has differentiated or returned a loss.
         token_losses: The loss per token of each sample, if the step trains on a cross-entropy over tokens.
         classified: Labels and predictions, if it has one class per sample.
@@ -56,7 +59,8 @@ class StepScores:
         self.problem: Problem | None = None
         self.error: Exception | None = None
         self.fraction, self.num_terms, self.reached = 0.0, 0, set[int]()
-        self.has_loss = self.reads_graph = self.was_missed = False
+        self.has_loss = self.reads_graph = self.was_missed = self.is_own_mean = False
+        self.correction = 1.0
 
     @property
     def is_scored(self) -> bool:
@@ -92,9 +96,7 @@ class CheckedLoss:
             self.verdict, self.terms, self.trained = Verdict(), terms, terms
         else:
             layouts = trace.layouts(terms)
-            self.verdict = verdict = checks.verdict(
-                loss, parts, layouts, self.num_samples, trace.lookups
-            )
+            self.verdict = verdict = checks.verdict(loss, parts, layouts, trace)
             excluded = {parts[k] for k in verdict.constants | verdict.left_out}
             self.terms = [term for term in terms if term not in excluded]
             self.trained = [term for term in self.terms if term.has_graph]
@@ -116,15 +118,18 @@ class CheckedLoss:
         found, verdict = self.found, self.verdict
         found.report(verdict.problem)
         found.fraction = max(found.fraction, verdict.fraction)
-        problem = self.num_samples > 1 and self.checks.divisor_problem(self.parts, self.num_samples)
-        if problem:
-            found.problem, found.fraction = problem, 1.0
         if self.trained:
-            left_out = {self.parts[k] for k in verdict.left_out}
-            sums_positions = self.recorder.score != "loss_per_token"
-            losses = losses_alone(
-                self.parts, self.terms, left_out, self.num_samples, sums_positions
+            factors, parts = LossFactors(self.recorder.trace, self.checks.history), self.parts
+            padded, by_sum = factors.unpad(self.trained), self.recorder.score != "loss_per_token"
+            corrections = factors.alone(
+                parts, self.trained, verdict.is_linear, by_sum and len(self.trained) == 1
             )
+            found.correction *= factors.correction
+            found.is_own_mean |= factors.is_own_mean
+            if padded or factors.is_untraceable:
+                found.problem, found.fraction = Problem.PADDED if padded else Problem.COUNT, 1.0
+            left_out = {parts[k] for k in verdict.left_out}
+            losses = losses_alone(parts, self.terms, left_out, corrections, by_sum)
             masses = [x.masses for x in self.trained if x.is_ragged and x.masses is not None]
             if losses is not None and len(masses) == len(self.trained):
                 selected = torch.cat([each.reshape(len(each), -1) for each in masses], 1).any(1)

@@ -4,29 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
+from torch import distributed as dist
 from torch.autograd.graph import GradientEdge, Node
 from torch.nn.parameter import Parameter, is_lazy
 from torch.utils import _pytree as pytree
 
-from lightning_sgd._tensors.devices import upload
-from lightning_sgd.sampling._loss_formula import (
-    ADDITIONS,
-    DIVISIONS,
-    Formula,
-    Layout,
-    Operation,
-    Size,
-    Term,
-    total_of,
-)
+from lightning_sgd.functional.sampling._loss_elements import nonzero_or_kept
+from lightning_sgd.sampling._loss_formula import ADDITIONS, Formula, Layout, Operation, Term
 from lightning_sgd.sampling._owners import (
     SEVERAL,
-    Layouts,
     OwnerTracer,
     TensorTable,
     by_position,
@@ -36,11 +27,15 @@ from lightning_sgd.sampling._owners import (
     sole_owner,
 )
 from lightning_sgd.sampling._torch_internals import base_of, is_transformed
+from lightning_sgd.sampling.batch_rows import BatchRows
 from lightning_sgd.sampling.loss_graph import is_of_parameters
 
 _SUMS = frozenset({"sum", "mean", "count_nonzero"})
 _PAIRWISE = frozenset({"matmul", "mm", "einsum", "cdist"})
-_WATCHED = _SUMS | _PAIRWISE | {"embedding"}
+_COLLECTIVES = frozenset(
+    {"all_reduce", "all_gather", "all_gather_into_tensor", "all_gather_single"}
+)
+_WATCHED = _SUMS | _PAIRWISE | _COLLECTIVES | {"embedding"}
 _SCALAR_SUMS = ADDITIONS - {"stack", "cat", "setitem"}
 """Of scalars of different samples, they make a formula; stacking such scalars makes elements instead."""
 _INDEXING = frozenset({"getitem", "setitem", "gather", "index_select"})
@@ -55,25 +50,30 @@ class StepTrace:
 
     Attributes:
         lookups: Embeddings of indices that do not come from the batch.
+        reads: Counts that the step has read as Python numbers.
+        masks: What a tensor was multiplied by; an element that it keeps counts even if it is 0.
+        names: Of the functions that it has called.
         error: Why a call could not be noted. Its result is unknown then, which matters only if the loss depends on it.
     """
 
-    def __init__(self, batch: Any, num_samples: int, layouts: Layouts) -> None:
-        self.num_samples = num_samples
+    def __init__(self, batch: Any, rows: BatchRows) -> None:
+        self.num_samples, self.lengths = len(rows), rows.lengths
+        self.reads: list[tuple[float, Formula]] = []
+        self.masks: TensorTable[Tensor] = TensorTable()
+        self.names: set[str] = set()
         self.formulas: TensorTable[Formula] = TensorTable()
         self.lookups: set[Node] = set()
         self.error: Exception | None = None
-        owners = self._guarded(OwnerTracer, batch, num_samples, layouts)
-        self.owners = owners or OwnerTracer(None, num_samples, {})
+        owners = self._guarded(OwnerTracer, batch, len(rows), rows.layouts)
+        self.owners = owners or OwnerTracer(None, len(rows), {})
         self._data: TensorTable[bool] = TensorTable()  # from the batch, though no graph shows it
-        self._counts: list[tuple[float, Formula]] = []  # that the step has read as Python numbers
 
     def call(
         self, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Any:
         """Call a torch function as it is, and note what it computes."""
         # This runs for every call of the model, which mostly has no traced operand.
-        name = _name(function)
+        self.names.add(name := _name(function))
         operands = (*args, *kwargs.values()) if kwargs else args
         for each in operands[:2]:
             if type(each) is list or type(each) is tuple:
@@ -85,6 +85,8 @@ class StepTrace:
             return result
         if name.startswith("new") or is_transformed():
             return function(*args, **kwargs)
+        if getattr(function, "__module__", None) == "torch.distributed.distributed_c10d":
+            return self._collective(name, function, args, kwargs)
         operation = None
         if (formulas or name in _SCALAR_SUMS) and all(not each.shape for each in parents):
             operation = self._guarded(self._begin, name, function, args, kwargs, operands)
@@ -128,14 +130,22 @@ class StepTrace:
         traced: Tensor | None,
         mass: Tensor | float | None,
         kept: Sequence[int] = (),
+        counted: Callable[[], Tensor] | None = None,
     ) -> Term:
         """Note that ``result`` is the sum of ``elements``, divided by that of their ``mass`` if they have one."""
         term = Term(result.detach().clone(), result.grad_fn, result.requires_grad)
         term.shape, term.is_sum = elements.shape, mass is None
         self.credit(term, traced)
         term.measure(elements, 1.0 if mass is None else mass, self.num_samples, kept)
+        self.count(term, counted or partial(nonzero_or_kept, elements, self.masks.get(elements)))
         self.formulas.set(result, term)
         return term
+
+    def count(self, term: Term, counted: Callable[[], Tensor]) -> None:
+        """Count the elements of a term, if a number may divide it or it may cover padding."""
+        if term.has_graph and (term.is_sum or self.lengths):
+            term.counted = Term(term.value, shape=term.shape, ids=term.ids)
+            term.counted.measure(counted().expand(term.shape), 1.0, self.num_samples)
 
     def owners_of_loss(
         self, operands: Sequence[Any], shape: torch.Size, dim: int | None
@@ -195,6 +205,32 @@ class StepTrace:
             if any(isinstance(x, Tensor) and (x.grad_fn or self._is_data(x)) for x in read):
                 self._data.set(each, True)
 
+    def _collective(
+        self,
+        name: str,
+        function: Callable[..., Any],
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+    ) -> Any:
+        """End the trace of what a collective writes, but follow a count as if all ranks had the same batch."""
+        written = kwargs.get("gather_list") or args[0]
+        source = args[0] if name == "all_reduce" else args[-1]
+        is_scalar = isinstance(source, Tensor) and source.numel() == 1
+        is_count = name in _COLLECTIVES and (is_scalar or self.formulas.get(source))
+        count = self._guarded(self.formula, source) if is_count else None
+        result = function(*args, **kwargs)
+        is_sum = name == "all_reduce" and kwargs.get("op", dist.ReduceOp.SUM) == dist.ReduceOp.SUM
+        scale = dist.get_world_size(kwargs.get("group")) if is_sum else 1
+        for each in pytree.tree_leaves(written):
+            self.owners.assign(each, None)
+            self.formulas.set(each, None)
+            if count is None or count.has_graph:
+                self._data.set(each, True)
+                continue
+            copies, spec = partial(_copies, each.shape, scale), pytree.tree_structure(((0,), {}))
+            self._end(Operation(each, function=copies, arguments=[count], spec=spec), each)
+        return result
+
     def _note_mixed(self, name: str, result: Any) -> None:
         """Note that a statistic of the batch enters the elements of samples."""
         if is_plain(result) and is_elementwise(name):
@@ -223,6 +259,9 @@ class StepTrace:
             self.owners.assign(result, constant(SEVERAL))
         elif parents := self.owners.table.among(operands):
             self.owners.note(name, function, args, kwargs, parents, result)
+            masks = [x for x in args if isinstance(x, Tensor) and not x.requires_grad]
+            if name == "mul" and len(masks) == 1 and result.requires_grad:
+                self.masks.set(result, masks[0])
         elif name == "embedding" and result.grad_fn is not None:
             self.lookups.add(result.grad_fn)
 
@@ -254,6 +293,7 @@ class StepTrace:
             term = self.add_term(result, values, ids, 1.0 if name == "mean" else None, kept)
             term.edges, term.reducer = edges_of([elements]), result.grad_fn
             term.is_ragged = self.owners.is_ragged([elements])
+            term.span = getattr(self.owners.table.get(elements), "span", 1)
         return is_term
 
     def _begin(
@@ -282,23 +322,17 @@ class StepTrace:
         return Operation(tensors[0], name=name, function=function, arguments=arguments, spec=spec)
 
     def _end(self, operation: Operation, result: Any) -> None:
-        name, arguments, operands = operation.name, operation.arguments, operation.operands
+        name, operands = operation.name, operation.operands
         if name in _CONVERSIONS and isinstance(result, (int, float)) and not operands[0].has_graph:
-            self._counts.append((result, operands[0]))
+            self.reads.append((result, operands[0]))
         if not is_plain(result) or result.numel() > _MAX_ELEMENTS:
             return
-        summed = next(filter(None, (each.summed() for each in operands)), None)
-        if name in DIVISIONS and summed is not None and len(arguments) > 1:
-            arguments[1] = self._divisor(arguments[1], summed)
-            summed = None if isinstance(arguments[1], Formula) else summed
         value, has_graph = result.detach().clone(), any(each.has_graph for each in operands)
         formula: Formula
         if name in ("detach", "data") and has_graph:  # as for a log, which must not keep the graph
             formula = Formula(value, is_data=True)
         else:
-            formula = replace(
-                operation, value=value, node=result.grad_fn, has_graph=has_graph, of_sum=summed
-            )
+            formula = replace(operation, value=value, node=result.grad_fn, has_graph=has_graph)
         self.formulas.set(result, formula)
         self.owners.assign(result, None)
 
@@ -309,25 +343,9 @@ class StepTrace:
         is_index = may_be_index and not value.is_floating_point()
         return value.clone() if is_index else self.formula(value)
 
-    def _divisor(self, number: Any, term: Term) -> Any:
-        """Recognize a Python number that divides a sum as a count, which would differ for a sample alone."""
-        if not isinstance(number, (int, float)):
-            return number
-        # It may have an epsilon, or be the total of a loop.
-        read = (formula for value, formula in self._counts if abs(number - value) < 1e-3)
-        if (formula := next(read, None)) is not None:
-            return formula
-        if len(self._counts) > 1 and abs(number - sum(value for value, _ in self._counts)) < 1e-3:
-            return total_of([formula for _, formula in self._counts])
-        if not abs(number - round(number, 0)) < 1e-3:
-            return number
-        num, count, total = self.num_samples, round(number), term.shape.numel()
-        if count < 1 or not (
-            count in (num, total, *term.shape[:1]) or count % num == total % count == 0
-        ):
-            return number
-        value = upload(torch.tensor(float(count), device="cpu"), term.value.device)
-        return Size(value, number=count, counted=None if count == num and count != total else term)
+
+def _copies(shape: torch.Size, scale: int, count: Tensor) -> Tensor:
+    return scale * count.flatten().repeat(shape.numel() // count.numel()).view(shape)
 
 
 def edges_of(

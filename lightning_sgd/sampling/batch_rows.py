@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -12,7 +12,7 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import default_collate, default_convert
 from torch.utils.data._utils.pin_memory import pin_memory
 
-from lightning_sgd._tensors.batches import map_leaves, packed_lengths
+from lightning_sgd._tensors.batches import map_leaves, packed_lengths, varying_lengths
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.sampling._owners import Layouts
 from lightning_sgd.sampling.collate_follower import CollateFollower
@@ -28,6 +28,7 @@ class BatchRows:
         is_known: Whether that was found out, not assumed.
         problem: Why the rows cannot be assigned to samples; empty where they can.
         layouts: The rows that the elements of ragged or time-first tensors belong to.
+        lengths: Of each row's sample before padding, for the fields in which they differ.
     """
 
     num_items: int
@@ -35,6 +36,7 @@ class BatchRows:
     is_known: bool = True
     problem: str = ""
     layouts: Layouts = field(default_factory=dict, compare=False, repr=False)
+    lengths: Mapping[str, Tensor] = field(default_factory=dict, compare=False, repr=False)
 
     def __len__(self) -> int:
         """The number of rows."""
@@ -103,8 +105,7 @@ class FollowedCollate:
             batch = self.collate(items)
             is_known = batch is items or self.collate is default_convert
             return FollowedBatch(batch, BatchRows(0, is_known=is_known))
-        num = len(items)
-        follower = CollateFollower(items)
+        num, lengths, follower = len(items), varying_lengths(items), CollateFollower(items)
         with follower:
             batch = self.collate(items)
         if batch is None or num == 1:
@@ -113,12 +114,10 @@ class FollowedCollate:
         if follower.merges:
             return FollowedBatch(batch, BatchRows(num, problem="rows that mix several samples"))
         if order is None:
-            return FollowedBatch(batch, BatchRows(num, is_known=False))
-        in_order = order == list(range(num))
-        layouts = follower.layouts(batch, order)
-        return FollowedBatch(
-            batch, BatchRows(num, None if in_order else tuple(order), layouts=layouts)
-        )
+            return FollowedBatch(batch, BatchRows(num, is_known=False, lengths=lengths))
+        layouts, lengths = follower.layouts(batch, order), {k: x[order] for k, x in lengths.items()}
+        rows = None if order == list(range(num)) else tuple(order)
+        return FollowedBatch(batch, BatchRows(num, rows, layouts=layouts, lengths=lengths))
 
 
 def _unpacked(batch: Any) -> Any:

@@ -21,7 +21,9 @@ from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.sampling._loss_elements import (
     REDUCED_DIMS,
     RowLoss,
+    counted_elements,
     elements_of,
+    has_masses,
     reduction_of,
 )
 from lightning_sgd.functional.sampling.sample_losses import (
@@ -40,8 +42,9 @@ from lightning_sgd.functional.sampling.sample_scores import (
 from lightning_sgd.functional.sampling.token_losses import has_class_targets
 from lightning_sgd.sampling import _torch_internals as internals
 from lightning_sgd.sampling._loss_formula import Term
-from lightning_sgd.sampling._owners import Layouts, TensorTable
+from lightning_sgd.sampling._owners import TensorTable
 from lightning_sgd.sampling._step_trace import StepTrace, edges_of, is_plain
+from lightning_sgd.sampling.batch_rows import BatchRows
 from lightning_sgd.sampling.loss_graph import is_of_parameters
 
 ScoreName: TypeAlias = Literal[
@@ -71,7 +74,7 @@ class LossRecorder:
         score: What to measure; ``rho`` is the loss here, the table is subtracted elsewhere.
         weights: Of the samples, of shape (b,), float32; ``None`` leaves the step bitwise identical.
         batch: What the step gets.
-        layouts: Of those of its tensors that have no row per sample.
+        rows: What collation has shown about it.
         logged: Numbers of the loss calls, in the order of the step, that only go to a log: they get no weights.
         scaler: The GradScaler of the run, for scores that take a backward pass.
         only_observes: No step of the run has weights, so nothing is assumed before it is checked, and compiled code
@@ -89,7 +92,7 @@ class LossRecorder:
         score: ScoreName | ScoreFunction,
         weights: Tensor | None = None,
         batch: Any = None,
-        layouts: Layouts | None = None,
+        rows: BatchRows | None = None,
         logged: AbstractSet[int] = frozenset(),
         scaler: torch.amp.GradScaler | None = None,
         only_observes: bool = False,
@@ -99,7 +102,7 @@ class LossRecorder:
         self.batch, self.logged, self.scaler = batch, logged, scaler
         self.only_observes, self._watches_hooks = only_observes, watches_hooks
         self.has_hidden_hooks = False
-        self.trace = StepTrace(batch, num_samples, layouts or {})
+        self.trace = StepTrace(batch, rows or BatchRows(num_samples))
         self.calls: list[Term] = []
         self.classified: tuple[Tensor, Tensor | None] | None = None
         """Labels and predictions of the first unreduced loss with one class per sample."""
@@ -223,6 +226,8 @@ class LossRecorder:
             result.requires_grad,
         )
         term.is_sum = arguments.get("reduction") == "sum"
+        term.is_uniform = not has_masses(function, args, kwargs)
+        self.trace.count(term, partial(counted_elements, function, args, kwargs))
         term.edges = edges_of(args, REDUCED_DIMS[function])
         term.has_positions = _has_positions(function, args, shape, num)
         term.classified = self._classified(function, args, term.ids)
@@ -270,7 +275,9 @@ class LossRecorder:
         if is_own and mass is not None:
             masses = mass.expand(elements.shape).sum() if isinstance(mass, Tensor) else None
             result = total / (mass * elements.numel() if masses is None else masses)
-        term = self.trace.add_term(result, elements, ids, mass)
+        counted = partial(counted_elements, function, args, kwargs, elements)
+        term = self.trace.add_term(result, elements, ids, mass, counted=counted)
+        term.is_uniform = not has_masses(function, args, kwargs)
         term.edges, node = edges_of(args, dim), total.grad_fn
         if function not in RULES and node is not None and node.name().startswith(("Sum", "Mean")):
             term.edges = [(GradientEdge(*node.next_functions[0]), None)]  # type: ignore[arg-type]  # it has an input
@@ -308,6 +315,8 @@ class LossRecorder:
         losses, owners = function(*args, **kwargs), self.trace.owners
         ids = self.trace.owners_of_loss(operands, losses.shape, REDUCED_DIMS[function])
         owners.assign(losses, ids, operands)
+        if has_class_targets(function, {"target": args[1]}):
+            self.trace.masks.set(losses, counted_elements(function, args, kwargs))
         self.classified = self.classified or self._classified(function, args, ids)
         is_for_mean = function in RULES and losses.shape == (self.num_samples,)
         if is_for_mean and self.score not in LOSS_SCORES and not internals.is_recomputed():

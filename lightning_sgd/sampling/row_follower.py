@@ -55,7 +55,9 @@ class RowFollower(CollateFollower):
         if order == tuple(range(len(self._rows))):
             return replace(self._rows, layouts={**layouts, **self._rows.layouts})
         before = self._rows.order or range(len(self._rows))
-        return replace(self._rows, order=tuple(before[row] for row in order), layouts=layouts)
+        lengths = {name: each[list(order)] for name, each in self._rows.lengths.items()}
+        order = tuple(before[row] for row in order)
+        return replace(self._rows, order=order, layouts=layouts, lengths=lengths)
 
     def _order(self, tensor: Tensor) -> tuple[int, ...] | None:
         origin = self._origin(tensor)

@@ -69,6 +69,33 @@ def elements_of(
     return elements, weight if is_weighted_mean else 1.0
 
 
+def has_masses(function: LossFunction, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bool:
+    """Return whether the mean of a call may have another denominator than the number of its elements."""
+    if function in (functional.mse_loss, functional.l1_loss):
+        return kwargs.get("weight") is not None
+    return has_class_targets(function, {"target": args[1]})
+
+
+def counted_elements(
+    function: LossFunction,
+    args: tuple[Any, ...],
+    kwargs: Mapping[str, Any],
+    elements: Tensor | None = None,
+) -> Tensor:
+    """Return which elements of a call are not ignored; without class targets, which are not 0."""
+    if has_class_targets(function, {"target": args[1]}):
+        return torch.ne(args[1], kwargs.get("ignore_index", -100))
+    with torch.no_grad():
+        return (elements_of(function, args, kwargs)[0] if elements is None else elements) != 0
+
+
+def nonzero_or_kept(elements: Tensor, mask: Tensor | None) -> Tensor:
+    """Return which elements count. The loss of a memorized token is 0, but a mask of zeros and ones shows it."""
+    if mask is None:
+        return elements != 0
+    return (elements != 0) | ((mask == 1) & ((mask == 0) | (mask == 1)).all())
+
+
 class RowLoss:
     """A call of a function in ``RULES``, whose rows each belong to one sample.
 
