@@ -17,6 +17,7 @@ from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._tensors.batches import loss_of
 from lightning_sgd._tensors.shards import is_sharded
+from lightning_sgd.callbacks.priority_sampling._plain_blocks import PlainBlocks, is_compiled_part
 from lightning_sgd.callbacks.priority_sampling.borrowed import avoid_reentrant_checkpoints
 from lightning_sgd.sampling import _torch_internals as internals
 from lightning_sgd.sampling._loss_checks import LossChecks
@@ -53,6 +54,8 @@ class LossListener:
             raise RuntimeError(f"PrioritySampling cannot weight the loss, because {obstacle}.")
         self._watches_hooks = bool(internals.missing(internals.UNPACK_HOOK))
         self._shielded: list[nn.Module] | None = None
+        # Weights must reach a term in the step in which it first appears.
+        self._blocks = PlainBlocks(module if score is None else nn.Module())
         self._reads_graph: bool | None = None
         self._logged: frozenset[int] | None = frozenset()
         """Loss calls of the last step that were only logged; ``None`` if that changes from step to step."""
@@ -80,7 +83,7 @@ class LossListener:
             self._watches_hooks,
         )
         found = StepScores(recorder)
-        self.checks.begin_step(trainer.fit_loop.total_batch_idx)
+        is_due = self.checks.begin_step(trainer.fit_loop.total_batch_idx)
         finish = partial(self._finish, recorder, found, is_trial)
 
         def backward(original: Callable[..., Any], loss: Tensor, *args: Any, **kwargs: Any) -> Any:
@@ -90,12 +93,14 @@ class LossListener:
         is_manual = not self.module.automatic_optimization
         with Patches() as patches:
             self._patch(patches)
+            self._blocks.patch(patches, recorder.trace, is_due)
             if is_manual:
                 patches.wrap(trainer.strategy, "backward", backward)
             with recording(recorder), LossInterceptor(recorder, finish if is_manual else None):
                 output = step(batch)
         if not is_manual or (is_trial and not found.has_loss):
             finish(loss_of(output))
+        self._blocks.review(found)
         if found.has_loss and not is_trial:
             self._reads_graph = bool(self._reads_graph) or found.reads_graph
             if self._logged is not None and score is not None:
@@ -115,6 +120,7 @@ class LossListener:
             warn_at_user_line(_UNCHECKED)
         try:
             checked = CheckedLoss(loss, recorder, self.checks, found)
+            self._blocks.note_loss(checked.parts)
             if score is None:
                 checked.score_by_loss()
             else:
@@ -146,8 +152,5 @@ def _with_fast_path(module: nn.Module) -> Iterator[nn.Module]:
     for child in module.children():
         if isinstance(child, _HAVE_FAST_PATH):
             yield child
-        elif (
-            not isinstance(child, torch.jit.ScriptModule)
-            and type(child).__name__ != "OptimizedModule"
-        ):
+        elif not is_compiled_part(child):
             yield from _with_fast_path(child)

@@ -145,6 +145,27 @@ def varying_lengths(samples: Sequence[Any]) -> dict[str, Tensor]:
     return found
 
 
+def has_rows_of(rows: Tensor, batch: Any) -> bool:
+    """Return whether a matrix equals a tensor of a batch, up to ignored labels and a shift by one position.
+
+    Example:
+        >>> has_rows_of(torch.tensor([[2, -100], [4, -100]]), [torch.tensor([[1, 2], [3, 4]])])
+        True
+    """
+    for tensor in tensors_in(batch).values():
+        is_dense = tensor.layout == torch.strided and not tensor.is_nested
+        if is_dense and tensor.ndim > 1 and len(tensor) == len(rows):
+            for shifted in (tensor.flatten(1), tensor.flatten(1)[:, 1:]):
+                num = min(shifted.shape[1], rows.shape[1])
+                own, other = rows[:, :num], shifted[:, :num].to(rows.device)
+                if (
+                    num >= max(1, rows.shape[1] - 1)
+                    and ((own == other) | (own == IGNORE_INDEX)).all()
+                ):
+                    return True
+    return False
+
+
 def map_leaves(
     function: Callable[[Any], Any],
     batch: Any,

@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lightning_sgd._tensors.batches import has_rows_of
 from lightning_sgd.sampling._gradient_probe import GradientProbe
 from lightning_sgd.sampling._loss_formula import Formula, Layout, Term, evaluate
 from lightning_sgd.sampling._owners import NOBODY, SEVERAL, by_position
@@ -31,8 +32,8 @@ class Problem(Enum):
     """Why a term of the loss has no value for each sample."""
 
     HIDDEN = (
-        "is reduced where its samples cannot be seen, as in compiled code, a custom autograd function or the norm of "
-        "a batch. If it is compiled, compile only the model; the others are unsupported"
+        "is reduced where its samples cannot be seen, as in a compiled graph, a custom autograd function or the norm "
+        "of a batch. If it is compiled, drop `fullgraph=True` or move the loss out; the others are unsupported"
     )
     COUPLED = (
         "is not a sum over samples, as with a contrastive loss, MixUp or statistics of the batch. That is "
@@ -52,6 +53,7 @@ class Problem(Enum):
         "is scaled by an untraced number that changes with the batch. In your own code, compute that count from the "
         "batch's tensors in the step; otherwise that is unsupported"
     )
+    UNTRACED = "had a new term in a block of the model that was not traced. All blocks are traced from now on"
     PADDED = "counts the padding that longer samples cause. In your own code, mask it; otherwise that is unsupported"
 
 
@@ -98,10 +100,11 @@ class LossChecks:
         self._period, self._verdicts = -1, dict[Hashable, Verdict]()
         self.history: dict[str, Any] = {}
 
-    def begin_step(self, step: int) -> None:
-        """Let the verdicts expire when a check is due. Layers that start at zero hide gradients in the first step."""
+    def begin_step(self, step: int) -> bool:
+        """Return whether a check is due. Layers that start at zero hide gradients in the first step."""
         if (period := step and 1 + step // CHECK_EVERY) != self._period:
             self._period, self._verdicts = period, {}
+        return not self._verdicts
 
     def verdict(
         self,
@@ -123,7 +126,7 @@ class LossChecks:
         probe = GradientProbe(graph, lookups) if self.can_probe and num_samples > 1 else None
         with torch.no_grad():
             is_finite = bool(loss.isfinite().all())  # or the values say nothing
-            verdict = _Check(loss, parts, layouts, graph, probe).run(is_finite)
+            verdict = _Check(loss, parts, layouts, graph, probe, trace.batch).run(is_finite)
         return self._verdicts.setdefault(key, verdict) if is_finite else verdict
 
 
@@ -143,9 +146,10 @@ class _Check:
         layouts: Mapping[Term, Sequence[Layout]],
         graph: LossGraph,
         probe: GradientProbe | None,
+        batch: Any,
     ) -> None:
         self.loss, self.parts, self.layouts = loss.detach(), parts, layouts
-        self.graph, self.probe = graph, probe
+        self.graph, self.probe, self.batch = graph, probe, batch
         self.terms = {part: k for k, part in enumerate(parts) if isinstance(part, Term)}
         self.verdict = Verdict()
         self.credited: dict[Term, Tensor] = {}
@@ -213,6 +217,10 @@ class _Check:
             ]
             if valid:
                 break
+        if len(valid) > 1:  # as for flattened tokens whose targets have no trace
+            valid = [k for k in valid if self._shows(term, layouts[k])] or [
+                k for k in valid if self._separates(self.credited | {term: distinct[k]}, math.inf)
+            ]
         if len(valid) != 1:
             has_rows = term.shape[:1] == (self.graph.num_samples,)
             problem = Problem.COUPLED if has_rows else Problem.UNASSIGNED
@@ -222,6 +230,18 @@ class _Check:
         else:
             self.verdict.layouts[self.terms[term]] = valid[0]
             self.credited[term] = distinct[valid[0]]
+
+    def _shows(self, term: Term, layout: Layout) -> bool:
+        """Return whether the shape before flattening, or the values of the targets, single out a layout."""
+        num, is_blocks = self.graph.num_samples, layout.source == "blocks"
+        if len(term.shape) != 1 or layout.source not in ("blocks", "cycles"):
+            return False
+        length = term.shape[0] // num
+        shape = (num, length) if is_blocks else (length, num)
+        if length != num and any(self.graph.was_shaped(x, shape) for x, _ in term.edges):
+            return True
+        rows = None if term.target is None else term.target.view(shape)
+        return rows is not None and has_rows_of(rows if is_blocks else rows.T, self.batch)
 
     def _lay_out_counts(self) -> None:
         """Give a count that the model made, as of confident predictions, the layout of the loss that it masks."""

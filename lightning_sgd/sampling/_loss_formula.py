@@ -24,6 +24,8 @@ from lightning_sgd.sampling._owners import is_elementwise
 DIVISIONS = frozenset({"div", "divide", "true_divide", "truediv", "itruediv"})
 ADDITIONS = frozenset({"add", "iadd", "radd", "sub", "isub", "rsub", "stack", "cat", "setitem"})
 
+next_order = itertools.count().__next__
+
 
 class Layout(NamedTuple):
     """The owners of a tensor's slices along one dimension, and where that hypothesis comes from."""
@@ -48,7 +50,7 @@ class Formula:
     node: Node | None = None
     has_graph: bool = False
     is_data: bool = False
-    order: float = field(default_factory=itertools.count().__next__)
+    order: int = field(default_factory=next_order)
 
     def parts(self) -> list[Formula]:
         """Return this formula and all that it is computed from, in the order of the step."""
@@ -83,6 +85,7 @@ class Term(Formula):
         is_stated: Whether the user has said that there is one element per sample.
         is_uniform: Whether a mean divides by the number of its elements.
         counted: The sum of which elements count, that is, are not ignored or 0, if a factor or padding needs it.
+        target: Its classes, if they have no trace.
         span: Number of values that the step has averaged into each element.
         unpadded: Fraction of its elements that each sample would have without padding.
         score: In closed form, or with a graph for ``grad_norm``.
@@ -107,6 +110,7 @@ class Term(Formula):
     is_stated: bool = False
     is_uniform: bool = True
     counted: Term | None = None
+    target: Tensor | None = None
     span: int = 1
     unpadded: Tensor | float = 1.0
     score: Tensor | None = None

@@ -57,7 +57,7 @@ class StepTrace:
     """
 
     def __init__(self, batch: Any, rows: BatchRows) -> None:
-        self.num_samples, self.lengths = len(rows), rows.lengths
+        self.batch, self.num_samples, self.lengths = batch, len(rows), rows.lengths
         self.reads: list[tuple[float, Formula]] = []
         self.masks: TensorTable[Tensor] = TensorTable()
         self.names: set[str] = set()

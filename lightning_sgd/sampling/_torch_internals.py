@@ -64,6 +64,14 @@ def is_packed_by_user() -> bool:
     return hooks is not None and not is_recomputed()
 
 
+def allows_graph_break() -> bool:
+    """Return whether the code that is being compiled may have graph breaks; mark it as a constant for the compiler."""
+    with suppress(AttributeError):
+        frame = torch._dynamo.symbolic_convert.InstructionTranslator.current_tx()
+        return not (frame.one_graph or frame.error_on_graph_break)
+    return False
+
+
 def current_mode() -> object:
     """Return the innermost ``TorchFunctionMode``, or ``None``."""
     return torch.overrides._get_current_function_mode()

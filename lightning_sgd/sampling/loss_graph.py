@@ -134,6 +134,13 @@ class LossGraph:
         layers = _ancestors(edge.node for edge in edges) & self.layers
         return _ancestors(before for node in layers for before in _inputs(node))
 
+    def was_shaped(self, edge: GradientEdge, shape: tuple[int, ...]) -> bool:
+        """Return whether a tensor is reshaped from one with these leading dimensions."""
+        source = self.data.get(edge.node, {}).get(0)
+        if source is None or not _RESHAPING.search(edge.node.name()):
+            return False
+        return _shape(source)[: len(shape)] == shape or self.was_shaped(source, shape)
+
     def has_rows(self, edge: GradientEdge) -> bool:
         """Return whether a tensor has one row per sample, or is such a tensor flattened."""
         shape, num = _shape(edge), self.num_samples

@@ -53,6 +53,12 @@ ScoreName: TypeAlias = Literal[
 ScoreFunction: TypeAlias = Callable[[Any, Tensor], Tensor]
 
 LOSS_SCORES = ("loss", "rho", "loss_per_token")
+_TOTALS = frozenset({torch.sum, torch.mean, Tensor.sum, Tensor.mean})
+_ARITHMETIC = frozenset(
+    getattr(Tensor, form.format(name))
+    for name in ("add", "sub", "mul", "truediv")
+    for form in ("__{}__", "__r{}__", "__i{}__")
+) | {getattr(Tensor, name + end) for name in ("add", "sub", "mul", "div") for end in ("", "_")}
 _COMPILED_LOSS = (
     "PrioritySampling weights the loss outside of compiled code. Compute the loss outside of the compiled model, or "
     "compile with fullgraph=False."
@@ -77,8 +83,7 @@ class LossRecorder:
         rows: What collation has shown about it.
         logged: Numbers of the loss calls, in the order of the step, that only go to a log: they get no weights.
         scaler: The GradScaler of the run, for scores that take a backward pass.
-        only_observes: No step of the run has weights, so nothing is assumed before it is checked, and compiled code
-            stays whole.
+        only_observes: No step of the run has weights, so nothing is assumed before it is checked.
         watches_hooks: Set ``has_hidden_hooks``, for a torch whose graph does not show them.
 
     Attributes:
@@ -282,6 +287,7 @@ class LossRecorder:
         if function not in RULES and node is not None and node.name().startswith(("Sum", "Mean")):
             term.edges = [(GradientEdge(*node.next_functions[0]), None)]  # type: ignore[arg-type]  # it has an input
         term.reducer = node if is_own else None
+        term.target = args[1] if ids is None and args[1].shape == elements.shape else None
         term.can_be_weighted, term.is_ragged = has_graph, self.trace.owners.is_ragged(args)
         term.has_positions = _has_positions(function, args, elements.shape, self.num_samples)
         term.has_positions |= term.is_ragged and has_class_targets(function, {"target": args[1]})
@@ -399,7 +405,7 @@ def _with_weight(kwargs: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 class LossInterceptor(TorchFunctionMode):
-    """Pass the torch calls of a step to a recorder while the mode is on. Compiled code stays opaque.
+    """Pass the torch calls of a step to a recorder while the mode is on. Compiled code breaks at its loss.
 
     Args:
         recorder: Of this step.
@@ -412,10 +418,9 @@ class LossInterceptor(TorchFunctionMode):
         super().__init__()
         self.recorder, self.before_backward = recorder, before_backward
         # Compiled code is guarded by what it reads, so it reads only what is the same in every step.
-        self.only_observes, self.notes_linear = (
-            recorder.only_observes,
-            recorder.score == "last_layer",
-        )
+        self.only_observes, self.has_left_graph = recorder.only_observes, False
+        self.notes_linear = recorder.score == "last_layer"
+        torch.compiler.assume_constant_result(internals.allows_graph_break)
 
     def __torch_function__(
         self,
@@ -430,6 +435,13 @@ class LossInterceptor(TorchFunctionMode):
             if not self.only_observes and func in RULES:
                 torch._dynamo.graph_break(msg=_COMPILED_LOSS)
                 return torch.compiler.disable(self.recorder.call)(func, args, kwargs)
+            if (
+                self.only_observes
+                and self._is_loss(func, args, kwargs)
+                and internals.allows_graph_break()
+            ):
+                torch._dynamo.graph_break()
+                return torch.compiler.disable(self._outside_of_graph)(func, types, args, kwargs)
             result = func(*args, **kwargs)
         elif func in REDUCED_DIMS:
             self.recorder.note_hooks()
@@ -450,8 +462,19 @@ class LossInterceptor(TorchFunctionMode):
             self.recorder.note_linear(args, kwargs, result)
         return result
 
+    def _is_loss(self, func: Callable[..., Any], args: tuple[Any, ...], kwargs: Any) -> bool:
+        """Return whether a compiled call computes a term, or combines terms."""
+        if func in _ARITHMETIC and self.has_left_graph:
+            return all([x.ndim == 0 for x in args if isinstance(x, Tensor)])
+        is_total = func in _TOTALS and len(args) == 1 and not kwargs and args[0].requires_grad
+        return is_total or func in REDUCED_DIMS
 
-def unobserved(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def _outside_of_graph(self, *call: Any) -> Any:
+        self.has_left_graph = True
+        return self.__torch_function__(*call)
+
+
+def unobserved(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Call a function outside of the interceptors."""
     if torch.compiler.is_compiling():
         return function(*args, **kwargs)

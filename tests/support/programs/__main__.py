@@ -8,9 +8,12 @@ import re
 import sys
 import time
 from collections import Counter, defaultdict
+from functools import partial
 
-from support.programs import generate
+from support import programs
 from support.programs.judge import CALLBACKS, DECLINED, PACKAGE, RIGHT, WRONG, judge, script_of
+
+generate = partial(programs.generate, has_divisors=True)
 
 
 def say(text=""):

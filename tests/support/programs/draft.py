@@ -20,11 +20,16 @@ class Term:
     is_on_hidden_features: bool = False
     is_penalty: bool = False  # independent of the samples
     condition: str = "True"
+    total: str | None = None  # what divides the term of a batch, if not the sum of `count`
+    changes_form: bool = False
 
 
 class Draft:
-    def __init__(self, seed):
-        self.random = random.Random(seed)
+    def __init__(self, seed, has_divisors=False):
+        self.seed, self.random = seed, random.Random(seed)
+        self.extra = random.Random(f"divisors {seed}") if has_divisors else None
+        self.needs_two_sizes = self.is_padded = self.counts_padding = False
+        self.num_targets = None  # how `collate` can count the targets of the first term
         self.traits = set()
         self.constants = {}
         self.classes = []  # helper classes

@@ -110,8 +110,9 @@ class Program:
         return Setup(module, loader, QUIET | script["TRAINER"] | length)
 
 
-def generate(seed):
-    d = Draft(seed)
+def generate(seed, has_divisors=False):
+    """With ``has_divisors``, some terms are rewritten as ``divisors.py`` says."""
+    d = Draft(seed, has_divisors)
     d.is_coupled = d.chance(COUPLED_FRACTION)
     precision = d.pick("precision", none=84, bf16=10, double=6)
     d.precision = {"none": "32-true", "bf16": "bf16-mixed", "double": "64-true"}[precision]
@@ -121,6 +122,10 @@ def generate(seed):
         losses.log_only(d)
     losses.weigh_terms(d)
     add_terms(d)
+    if d.needs_two_sizes:
+        d.constants["NUM_SAMPLES"] += 2 * (
+            d.constants["NUM_SAMPLES"] % d.constants["BATCH_SIZE"] == 0
+        )
     parts = data_parts(d)
     trainer = {"max_epochs": 2, "precision": d.precision}
     if d.chance(0.15, "accumulation"):
@@ -129,7 +134,9 @@ def generate(seed):
         trainer["gradient_clip_val"] = 1.0
     # Plain SGD would diverge on a large loss.
     is_large = any(term.count is None or "10" in term.value for term in d.terms)
-    is_large |= any("sum" in trait or "per_sample" in trait for trait in d.traits)
+    is_large |= any(
+        "sum" in trait or "per_sample" in trait or "divisor" in trait for trait in d.traits
+    )
     parts |= {
         "loader": block(loader_lines(d, bool(parts["collate"])), 1),
         "optimizer": d.pick("optimizer", Adam=4, AdamW=3, SGD=0 if is_large else 4),
@@ -142,7 +149,8 @@ def generate(seed):
     constants = "\n".join(f"{key} = {value}" for key, value in d.constants.items() if key in text)
     traits = ", ".join(sorted(d.traits))
     source = SCRIPT.format(seed=seed, traits=traits, constants=constants, trainer=trainer, **parts)
-    return Program(seed, source, frozenset(d.traits), tuple(d.terms), not d.is_coupled, d.precision)
+    is_separable = not (d.is_coupled or d.counts_padding)
+    return Program(seed, source, frozenset(d.traits), tuple(d.terms), is_separable, d.precision)
 
 
 def block(lines, depth):
@@ -185,7 +193,7 @@ def add_terms(d):
 def data_parts(d):
     """Write the data set and ``collate``, and unpack the batch in the step."""
     own, names = list(d.fields), [*d.fields, *d.derived]
-    needs_collate = any(d.fields.values())
+    needs_collate = any(d.fields.values()) or bool(d.derived)
     kind = d.pick("batch", tuple=4, dict=3, tensor_dataset=0 if needs_collate else 3)
 
     def pack(values):
@@ -237,7 +245,7 @@ def loader_lines(d, has_collate):
         "sequential": "batch_size",
         "batch_sampler": "batch_sampler=batches",
     }.get(kind, "batch_size, sampler=sampler")
-    if kind != "batch_sampler" and d.chance(0.15, "drop_last"):
+    if kind != "batch_sampler" and not d.needs_two_sizes and d.chance(0.15, "drop_last"):
         options += ", drop_last=True"
     if has_collate:
         options += ", collate_fn=collate"

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import re
 import tempfile
 import traceback
 import warnings
 from dataclasses import dataclass
+from itertools import combinations
 from pathlib import Path
 
 import torch
@@ -205,32 +207,59 @@ def judge_monitor(program, monitor, messages):
         for a, b in zip(steps, recorder.steps, strict=True)
     ):
         return Verdict(WRONG, "training differs from the plain run")
-    if messages:
-        return Verdict(DECLINED, messages[0])
-
-    sums, magnitudes, visits, blanks = torch.zeros(4, len(oracle.dataset)).double()
+    visits = [[] for _ in range(len(oracle.dataset))]
     for step in steps:
-        rows = torch.tensor(step.indices)
         with torch.no_grad():
             batch = oracle.replay(step)
-        sums.index_add_(0, rows, batch.alone_losses())
-        magnitudes.index_add_(0, rows, batch.magnitudes)
-        visits.index_add_(0, rows, torch.ones(len(rows)).double())
-        blanks.index_add_(0, rows, (~batch.has_loss).double())
-    scores, expected = monitor.scores.double(), sums / visits
-    if scores.shape != expected.shape:
-        return Verdict(WRONG if len(scores) else DECLINED, "no score per sample, and no warning")
-    if scores[visits == 0].isfinite().any():
+        for row, index in enumerate(step.indices):
+            values = batch.losses[:, row].tolist()
+            terms = dict(zip(map(program.terms.index, batch.terms), values, strict=True))
+            visits[index].append(terms if batch.has_loss[row] else None)
+    scores = monitor.scores.double()
+    if len(scores) != len(visits):
+        reason = messages[0] if messages else "no score per sample, and no warning"
+        return Verdict(WRONG if len(scores) else DECLINED, reason)
+    if any(score.isfinite() and not each for score, each in zip(scores, visits, strict=True)):
         return Verdict(WRONG, "a sample that was not trained on has a score")
     # A sample without a target has no loss alone, so that any score will do.
-    defined = (visits > 0) & (blanks == 0)
-    rows = defined & ~scores.isnan()
+    defined = [i for i, each in enumerate(visits) if each and None not in each]
+    rows = [i for i in defined if not scores[i].isnan()]
+    # After a warning, a score may lack visits, and the terms that a warning has named.
+    counts = monitor._table.counts.tolist() if messages else list(map(len, visits))
+    lacks_terms = any("scores leave out" in each for each in messages)
+    readings = [
+        nearest_means(scores[rows], [(visits[i], counts[i]) for i in rows], dropped, program)
+        for dropped in subsets(range(len(program.terms) * lacks_terms))
+    ]
     tolerance = TOLERANCE[program.precision]
-    if not are_close(scores[rows], expected[rows], (magnitudes / visits)[rows], tolerance):
-        return Verdict(WRONG, "scores are not the losses alone", compare(scores, expected))
-    if (rows != defined).any():
-        return Verdict(DECLINED, "NaN scores, and no warning")
+    if rows and not any(are_close(scores[rows], *each, tolerance) for each in readings):
+        reason = "scores are not the losses alone" + (", beside a warning" if messages else "")
+        return Verdict(WRONG, reason, "\n".join([*messages, compare(scores[rows], readings[0][0])]))
+    if messages or rows != defined:
+        return Verdict(DECLINED, messages[0] if messages else "NaN scores, and no warning")
     return Verdict(RIGHT)
+
+
+def subsets(items):
+    return [each for size in range(len(items) + 1) for each in combinations(items, size)]
+
+
+def nearest_means(scores, samples, dropped, program):
+    """Return the mean loss and magnitude of those of each sample's visits that come nearest to its score."""
+    found = []
+    for score, (visits, count) in zip(scores.tolist(), samples, strict=True):
+        # A term that changes its form may be dropped from some visit on.
+        is_late = any(program.terms[k].changes_form for k in dropped)
+        options = []
+        for start in range(len(visits) + 1 if is_late else 1):
+            losses = [
+                sum(x for k, x in each.items() if k not in dropped or number < start)
+                for number, each in enumerate(visits)
+            ]
+            options += [sum(each) / count for each in combinations(losses, count)]
+        magnitude = sum(abs(x) for each in visits for x in each.values()) / len(visits)
+        found.append([min(options, key=lambda x: abs(x - score), default=math.nan), magnitude])
+    return torch.tensor(found, dtype=torch.float64).view(-1, 2).T
 
 
 def judge_sampling(program, sampling, messages):

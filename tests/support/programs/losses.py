@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 
+from support.programs import divisors
 from support.programs.draft import Term
 
 NOISE = """\
@@ -33,8 +35,14 @@ def call(d, name, function, module, arguments, options):
 
 def reduce_elements(d, name, losses, valid, positions, /, **details):
     """Reduce unreduced losses by hand; they are zero or meaningless where ``valid`` is false."""
+    if valid and divisors.over_padding(d, name, f"({losses})", valid, positions, **details):
+        return None
     d.write(f"{name}_all = {losses}")
     losses, dims = f"{name}_all", positions and positions.per_sample
+    total = f"({losses} * {valid}).sum()" if valid else f"{losses}.sum()"
+    mean = None if valid else f"{losses}.mean()".format
+    if divisors.respell(d, name, total.format, mean, valid, positions, **details):
+        return None
     if valid is None:
         how = d.pick("by_hand", mean=6, sum=1, sum_over_size=2, per_sample=2 * bool(dims))
         expression, count = {
@@ -70,15 +78,18 @@ def reduce_elements(d, name, losses, valid, positions, /, **details):
 
 def reduce_call(d, name, make, count, valid, positions, /, **details):
     """Reduce by the argument of torch's loss, or by hand."""
+    mean = None if valid or "weight" in count else partial(make, "")
+    total = partial(make, 'reduction="sum"')
+    if divisors.respell(d, name, total, mean, valid, positions, **details):
+        return None
     how = d.pick("reduction", mean=14, sum=1, sum_over_size=1.5, unreduced=3.5)
     if how == "unreduced":
         return reduce_elements(d, name, make('reduction="none"'), valid, positions, **details)
     if how == "mean":
         return d.term(name, make(""), count=count, **details)
-    total = make('reduction="sum"')
     if how == "sum":
-        return d.term(name, total, count=None, **details)
-    return d.term(name, f"{total} / {d.size}", **details)
+        return d.term(name, total(), count=None, **details)
+    return d.term(name, f"{total()} / {d.size}", **details)
 
 
 def classify(d, name, logits, target, outputs, positions=None, ignored=None):
@@ -352,6 +363,7 @@ def autoencoder(d):
 
 def auxiliary(d):
     """Add a term on ``h``, which has one row per sample."""
+    d.num_targets = None
     kind = d.pick("auxiliary", regression=4, classification=3, activations=2, entropy=1)
     if kind == "activations":
         penalty = d.one_of("h.abs().mean()", "h.pow(2).mean()", "h.norm(dim=1).mean()")
@@ -388,6 +400,7 @@ def coupled(d):
     }
     kind = d.pick("coupled", **{name: weight for name, (weight, _) in options.items()})
     d.term("batch_loss", options[kind][1], outputs=("out",))
+    divisors.after_warmup(d, "batch_loss", f"{each}.mean()")
 
 
 def coupled_positions(d, logits, target):
@@ -400,6 +413,7 @@ def coupled_positions(d, logits, target):
         "top_k": f"{each}.topk(max(1, len(probs) // 4)).values.mean()",
     }[d.pick("coupled", batch_dice=2, class_dice=2, top_k=1)]
     d.term("batch_loss", losses, outputs=("logits",))
+    divisors.after_warmup(d, "batch_loss", f"{each}.mean()")
 
 
 def weigh_terms(d):

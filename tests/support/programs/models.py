@@ -209,6 +209,10 @@ class Sequences:
             self.field("levels", "words - 1.0 + 0.5 * torch.randn(length)", 0.0)
         elif self.task != "sequence":
             self.field("tags", "noisy(words)", self.ignored or 0)
+        d.is_padded = self.padding == "in_collate"
+        if self.task not in ("sequence", "regression") and self.ignored:
+            first = int(self.task == "next_token")
+            d.num_targets = f"sum(int((t[{first}:] != {self.ignored}).sum()) for t in tags)"
         if "sorted=in_collate" in d.traits:
             d.sort_key = "x"
 

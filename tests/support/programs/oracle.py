@@ -135,6 +135,8 @@ class Batch:
         self.losses = torch.stack([torch.stack(row) for row in self.values])
         is_mean = torch.tensor([[term.count is not None] for term in self.terms])
         totals = self.counts.sum(1, keepdim=True).clamp(min=1e-30)
+        for row, term in enumerate(self.terms):
+            totals[row] = evaluate(term.total, whole) if term.total else totals[row]
         self.fractions = torch.where(is_mean, self.counts / totals, 1.0)
         self.has_loss = (self.counts > 0).any(0)
         self.magnitudes = self.losses.detach().abs().sum(0)
@@ -152,9 +154,6 @@ class Batch:
         )
         if abs(parts.sum() + penalty - loss) > limit:
             raise OracleError(f"The parts add up to {parts.sum() + penalty}, the loss is {loss}.")
-
-    def alone_losses(self):
-        return self.losses.detach().sum(0)
 
     def gradients(self, weights):
         """Yield the weighted gradient for each choice of normalizers.

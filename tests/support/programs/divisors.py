@@ -1,0 +1,83 @@
+"""Spell the divisor of a term in the ways that users do, and change a term's form during the run.
+
+These choices have their own random numbers, so a seed gives the same data and layers with and without them.
+"""
+
+from __future__ import annotations
+
+SWITCHES = ("self.current_epoch >= 1", "self.global_step >= 3")
+# Of a sum over samples: each with its count, or None if the result is still a sum.
+BY_SIZE = {
+    "product": ("{sum} / (2 * {n})", "1"),
+    "classes": ("{sum} / ({n} * CLASSES)", "1"),
+    "inverse": ("{sum} * (1 / {n})", "1"),
+    "tensor": ("{sum} / torch.tensor({n})", "1"),
+    "scaled_inverse": ("{sum} * (0.3 / {n})", "1"),
+    "fixed_size": ("{sum} / BATCH_SIZE", None),
+    "undone": ("{sum} / {n} * {n}", None),
+}
+# While all batches have one size, these make the same calls as a program with other losses alone.
+NEED_TWO_SIZES = ("scaled_inverse", "fixed_size", "undone", "times_size")
+BY_COUNT = {
+    "item": "{sum} / max(1, {count}.item())",
+    "item_product": "{sum} / (2 * max(1, int({count})))",
+    "item_inverse": "{sum} * (1 / max(1, {count}.item()))",
+    "list": "{sum} / max(1, sum({valid}.flatten().tolist()))",
+    "new_tensor": "{sum} / torch.tensor(max(1, int({count})))",
+}
+
+
+def respell(d, name, total, mean, valid, positions, /, **details):
+    """Write a term whose divisor has no trace, or return False.
+
+    ``total()`` and ``mean()`` give the sum and the mean of its elements; ``mean`` is None if some are ignored.
+    """
+    if d.extra is None or d.extra.random() > 0.4:
+        return False
+    options = [*BY_SIZE, *(["times_size"] * 3 if mean and not positions else [])]
+    options += [*BY_COUNT] * 2 if valid else []
+    options += ["collator_tensor", "collator_number"] * 4 if valid and d.num_targets else []
+    kind = d.extra.choice(options)
+    d.traits.add(f"divisor={kind}")
+    d.needs_two_sizes |= kind in NEED_TWO_SIZES
+    parts = {"n": d.size, "count": f"{valid}.sum()", "valid": valid}
+    if kind == "times_size":
+        expression, count = f"{mean()} * {d.size}", None
+    elif kind in BY_SIZE:
+        expression, count = BY_SIZE[kind][0].format(sum=total(), **parts), BY_SIZE[kind][1]
+    elif kind in BY_COUNT:
+        expression, count = BY_COUNT[kind].format(sum=total(), **parts), parts["count"]
+    else:
+        wrapped = "torch.tensor({})" if kind == "collator_tensor" else "{}"
+        d.derived["num_targets"] = wrapped.format(d.num_targets)
+        expression, count = f"{total()} / num_targets", parts["count"]
+    d.term(name, expression, count=count, **details)
+    if count == "1":
+        after_warmup(d, name, f"{total()} / {d.size}")
+    return True
+
+
+def over_padding(d, name, losses, mask, positions, /, **details):
+    """Write a mean over the positions that the collator pads to, or return False."""
+    if d.extra is None or not d.is_padded or not positions or d.extra.random() > 0.3:
+        return False
+    # The weights of a term that counts padding are right, though its gradient differs from that of samples alone. So
+    # it goes to the seeds for which `PrioritySampling` scores by the loss.
+    kinds = ["mean", "numel", *(["unmasked"] if d.seed % 5 >= 3 and mask == "mask" else [])]
+    kind = d.extra.choice(kinds)
+    d.traits.add(f"padded={kind}")
+    d.write(f"{name}_all = {losses}" + ("" if kind == "unmasked" else f" * {mask}"))
+    size = f"{name}_all.numel()"
+    d.counts_padding |= kind == "unmasked"
+    expression = f"{name}_all.sum() / {size}" if kind == "numel" else f"{name}_all.mean()"
+    d.term(name, expression, count=size, total=size, **details)
+    return True
+
+
+def after_warmup(d, name, first):
+    """Let the latest term, which is written in one line, replace another one with the same count during the run."""
+    if d.extra is not None and d.extra.random() < 0.4:
+        d.traits.add("changes_form")
+        later = d.step.pop()
+        d.write(f"if {d.extra.choice(SWITCHES)}:", f"    {later}", "else:", f"    {name} = {first}")
+        d.terms[-1].changes_form = True
