@@ -22,94 +22,122 @@ _PRODUCTS = DIVISIONS | {"mul", "imul", "rmul", "multiply"}
 class LossFactors:
     """Applies what a run has learned about its loss to one step, and tests it there.
 
+    Args:
+        trace: Of the step.
+        history: Of the run, updated in place.
+        parts: Of the loss.
+        trained: Its verified terms that have gradients.
+        is_linear: Whether it is a weighted sum of them.
+        by_sum: Whether a single term is not to be divided by a sample's number of positions.
+
     Attributes:
         correction: What the scores of earlier batches must be multiplied by; NaN if they are void.
         is_untraceable: Whether a factor follows the batch in an unknown way.
         is_own_mean: Whether the only term was replaced by its mean over each sample's targets for that reason.
     """
 
-    def __init__(self, trace: StepTrace, history: dict[str, Any]) -> None:
+    def __init__(
+        self,
+        trace: StepTrace,
+        history: dict[str, Any],
+        parts: Sequence[Formula],
+        trained: Sequence[Term],
+        is_linear: bool,
+        by_sum: bool,
+    ) -> None:
         self.trace, self.history, self.num_samples = trace, history, trace.num_samples
+        self.parts, self.trained, self.is_linear = parts, trained, is_linear
+        self.by_sum = by_sum and len(trained) == 1
         self.correction, self.is_untraceable, self.is_own_mean = 1.0, False, False
 
-    def unpad(self, terms: Sequence[Term]) -> list[Term]:
-        """Set ``unpadded`` of the terms, and return those to which the padding adds."""
-        padded = []
-        for k, term in enumerate(terms if self.trace.lengths else ()):
+    def unpad(self) -> bool:
+        """Set ``unpadded`` of the terms, and return whether padding adds nothing to any of them."""
+        is_masked, lengths = True, self.trace.lengths
+        for k, term in enumerate(self.trained if lengths else ()):
             counted = term.counted
             if counted is None or counted.sums is None or counted.masses is None or term.is_ragged:
                 continue
             targets, sizes = torch.stack([counted.sums, counted.masses]).cpu() * term.span
-            if sizes.min() == sizes.max() > 1:
-                state = self.history.setdefault(f"term {k} of {len(terms)}", {})
-                found = factors.unpadded_fractions(
-                    targets, int(sizes[0]), self.trace.lengths, state
-                )
-                padded += [term] if found is None else []
-                if isinstance(found, Tensor):
-                    term.unpadded = upload(found, counted.sums.device)
-                is_used = found is None or (term.is_uniform and not term.is_sum)
-                if isinstance(found, float):
-                    state["was_ignored"] = True
-                elif is_used and state.pop("was_ignored", False):
-                    self.correction = math.nan
-        return padded
+            if not sizes.min() == sizes.max() > 1:
+                continue
+            state = self.history.setdefault(f"term {k} of {len(self.trained)}", {})
+            found = factors.unpadded_fractions(targets, int(sizes[0]), lengths, state)
+            is_masked &= found is not None
+            if isinstance(found, float):
+                state["was_ignored"] = True
+            elif found is not None:
+                term.unpadded = upload(found, counted.sums.device)
+            matters = found is None or (term.is_uniform and not term.is_sum)
+            if matters and not isinstance(found, float) and state.pop("was_ignored", False):
+                self.correction = math.nan
+        return is_masked
 
-    def alone(
-        self, parts: Sequence[Formula], trained: Sequence[Term], is_linear: bool, by_sum: bool
-    ) -> dict[Formula, Tensor]:
-        """Return what each product must be multiplied by for a sample alone; ``by_sum`` drops counts of positions."""
+    def alone(self) -> dict[Formula, Tensor]:
+        """Return what each product with an untraced number must be multiplied by for a sample alone."""
         traced: set[Formula] = set()
-        for part in parts:
+        for part in self.parts:
             if isinstance(part, Term) or not traced.isdisjoint(getattr(part, "operands", ())):
                 traced.add(part)
-        numbers = {part: found for part in parts if (found := _number_in(part, traced))}
-        form = " ".join(part.name for part in numbers if isinstance(part, Operation))
-        forms, corrections = self.history.setdefault("forms", {}), dict[Formula, Tensor]()
-        states = forms.setdefault(form, {})
-        sums: set[Formula] = {term for term in trained if term.is_sum}  # that no count has divided
-        for part in (each for each in parts if isinstance(each, Operation)):
-            is_sum, is_division = not sums.isdisjoint(part.operands), part.name in DIVISIONS
-            sums |= (
-                {part}
-                if is_sum and not (is_division and part.operands[-1] in traced - sums)
-                else set()
-            )
-            if part not in numbers:
-                continue
-            key = f"{list(numbers).index(part)} {is_sum}"
-            real, value = self._values(numbers[part][0], -1 if is_division else 1)
-            if not math.isfinite(real * value) or (key not in states and self.num_samples == 1):
-                continue
-            terms = [term for term in trained if term in part.parts()]
-            counts, is_whole = self._counts(terms), len(terms) == len(trained)
-            shape = terms[0].shape if terms else ()
-            sizes = [math.prod(shape[:k]) for k in range(len(shape) + 1)] if is_sum else []
-            guess = partial(factors.first_hypothesis, value, counts, sizes, is_division, is_whole)
-            factor = (
-                Factor(**states[key]) if key in states else Factor.first(value, counts, guess())
-            )
-            correction = factor.observe(value, counts, guess, is_sum and is_division)
-            states[key], is_lost = vars(factor), factor.hypothesis == factors.UNTRACEABLE
-            if is_lost and not is_sum and len(trained) > 1:
-                continue  # an adaptive weight between means
-            if correction != 1:
-                is_scale = is_whole and is_linear and len(forms) == 1 and _scales(part, parts)
-                self.correction *= correction if is_scale else math.nan
-            own: Tensor | float = value
-            targets = counts[factors.TARGETS]() if is_lost and is_sum else None
-            by_element = by_sum and any(x.has_positions or x.is_ragged for x in terms)
-            if is_lost and len(trained) == 1 and (targets or not is_sum):
-                own = 1.0 if targets is None or by_element else 1 / targets.alone.clamp(min=1)
-                self.is_own_mean = True
-            elif is_lost or not factor.holds(value, counts):
-                self.is_untraceable = True
-            else:
-                own = factor.alone(value, counts, by_element)
-            if isinstance(own, Tensor) or own != real:
-                corrections[part] = torch.as_tensor(own / real).expand(self.num_samples)
-            sums -= {part} if is_lost or factor.hypothesis[0] == "/" else set()
+        operations = [each for each in self.parts if isinstance(each, Operation)]
+        numbers = {each: found[0] for each in operations if (found := _numbers_in(each, traced))}
+        forms = self.history.setdefault("forms", {})
+        states = forms.setdefault(" ".join(each.name for each in numbers), {})
+        sums = set[Formula](term for term in self.trained if term.is_sum)  # not divided by a count
+        corrections: dict[Formula, Tensor] = {}
+        for part in operations:
+            is_sum = not sums.isdisjoint(part.operands)
+            is_divided = part.name in DIVISIONS and part.operands[-1] in traced - sums
+            if part in numbers:
+                key = f"{part.name} {is_sum} {list(numbers).index(part)}"
+                correction = self._correction(part, numbers[part], is_sum, states, key)
+                corrections |= {} if correction is None else {part: correction}
+                is_divided = correction is not None and states[key]["hypothesis"][0] != "*"
+            sums |= {part} if is_sum and not is_divided else set()
         return corrections
+
+    def _correction(
+        self,
+        part: Operation,
+        number: Formula | float,
+        is_sum: bool,
+        states: dict[str, Any],
+        key: str,
+    ) -> Tensor | None:
+        is_division, forms = part.name in DIVISIONS, self.history["forms"]
+        real, value = self._values(number, -1 if is_division else 1)
+        if not math.isfinite(real * value) or (key not in states and self.num_samples == 1):
+            return None
+        inner = set(part.parts())
+        terms = [term for term in self.trained if term in inner]
+        counts, is_whole = self._counts(terms), len(terms) == len(self.trained)
+        sizes = [x.shape[:k].numel() for x in terms[:is_sum] for k in range(len(x.shape) + 1)]
+        guess = partial(factors.first_hypothesis, value, counts, sizes, is_division, is_whole)
+        if key not in states:  # a factor keeps its history when the loss gains a term
+            known = (
+                x
+                for each in forms.values()
+                for k, x in each.items()
+                if k.split()[:2] == key.split()[:2]
+            )
+            same = (x for x in known if Factor(**x).is_continued_by(value, counts))
+            states[key] = next(same, None) or vars(Factor.first(value, counts, guess()))
+        factor = Factor(**states[key])
+        correction = factor.observe(value, counts, guess, is_sum and is_division)
+        states[key], is_lost = vars(factor), factor.hypothesis == factors.UNTRACEABLE
+        if is_lost and not is_sum and len(self.trained) > 1:
+            return None  # an adaptive weight between means
+        if correction != 1:
+            is_scale = is_whole and self.is_linear and len(forms) == 1 and _scales(part, self.parts)
+            self.correction *= correction if is_scale else math.nan
+        by_element = self.by_sum and any(x.has_positions or x.is_ragged for x in terms)
+        own = factor.alone(value, counts, by_element)
+        if is_lost and len(self.trained) == 1:
+            targets = counts[factors.TARGETS]() if is_sum and not by_element else None
+            own, self.is_own_mean = 1.0 if targets is None else 1 / targets.alone.clamp(min=1), True
+        self.is_untraceable |= own is None
+        if own is None or (not isinstance(own, Tensor) and own == real):
+            return None
+        return torch.as_tensor(own / real, device="cpu").expand(self.num_samples)
 
     def _values(self, number: Formula | float, power: int) -> tuple[float, float]:
         """Return a factor as it is, and as it would be if all ranks had this batch; NaN for 0."""
@@ -149,9 +177,9 @@ class LossFactors:
         return Count(sum(x for x, _ in reads), torch.stack(known).sum(0)) if is_known else None
 
 
-def _number_in(part: Formula, traced: set[Formula]) -> list[Formula | float]:
+def _numbers_in(part: Operation, traced: set[Formula]) -> list[Formula | float]:
     """Return the scalar without a trace by which an operation multiplies or divides terms."""
-    if not isinstance(part, Operation) or part.name not in _PRODUCTS or part not in traced:
+    if part.name not in _PRODUCTS or part not in traced:
         return []
     others = part.arguments[part.name in DIVISIONS : 2]
     return [

@@ -119,15 +119,14 @@ class CheckedLoss:
         found.report(verdict.problem)
         found.fraction = max(found.fraction, verdict.fraction)
         if self.trained:
-            factors, parts = LossFactors(self.recorder.trace, self.checks.history), self.parts
-            padded, by_sum = factors.unpad(self.trained), self.recorder.score != "loss_per_token"
-            corrections = factors.alone(
-                parts, self.trained, verdict.is_linear, by_sum and len(self.trained) == 1
-            )
+            parts, by_sum = self.parts, self.recorder.score != "loss_per_token"
+            trace, history = self.recorder.trace, self.checks.history
+            factors = LossFactors(trace, history, parts, self.trained, verdict.is_linear, by_sum)
+            is_masked, corrections = factors.unpad(), factors.alone()
             found.correction *= factors.correction
             found.is_own_mean |= factors.is_own_mean
-            if padded or factors.is_untraceable:
-                found.problem, found.fraction = Problem.PADDED if padded else Problem.COUNT, 1.0
+            if factors.is_untraceable or not is_masked:
+                found.problem, found.fraction = Problem.COUNT if is_masked else Problem.PADDED, 1.0
             left_out = {parts[k] for k in verdict.left_out}
             losses = losses_alone(parts, self.terms, left_out, corrections, by_sum)
             masses = [x.masses for x in self.trained if x.is_ragged and x.masses is not None]

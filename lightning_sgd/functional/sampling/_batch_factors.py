@@ -17,6 +17,8 @@ from torch import Tensor
 CONSTANT, SCHEDULE, UNTRACEABLE = "constant", "schedule", "untraceable"
 SAMPLES, TARGETS, ELEMENTS, LENGTH = "samples", "targets", "elements", "length"
 _POWERS = {"/": -1, "*": 1}
+_MAX_RESTARTS = 2
+"""An unknown count is a multiple of the batch size now and then, but it changes more often than a loss does."""
 
 
 class Count(NamedTuple):
@@ -39,14 +41,16 @@ class Factor:
         ratios: For each hypothesis, what the first batch left of the factor besides its count.
         shared: The factor of a sample alone in that batch, for the hypotheses that gave all samples the same one.
         is_confirmed: Whether the hypothesis has predicted a change.
-        last: The latest value, its change, and the batch size.
-        changes: How often a schedule has changed, turned around, and changed by the ratio of two batch sizes.
+        num_restarts: How often the ratio has changed.
+        last: The latest value of a schedule, its change, and the batch size.
+        changes: How often it has changed, turned around, and changed by the ratio of two batch sizes.
     """
 
     hypothesis: str
     ratios: dict[str, float]
     shared: dict[str, float]
     is_confirmed: bool = False
+    num_restarts: int = 0
     last: list[float] = field(default_factory=list)
     changes: list[int] = field(default_factory=lambda: [0, 0, 0])
 
@@ -54,7 +58,7 @@ class Factor:
     def first(cls, value: float, counts: Counts, hypothesis: str) -> Factor:
         """Start from one batch."""
         ratios, shared = {CONSTANT: value}, {CONSTANT: value}
-        for name, count in ((name, found) for name, x in counts.items() if (found := x())):
+        for name, count in _known(counts).items():
             own = _at_least_one(count.alone).unique().tolist()
             for sign, power in _POWERS.items():
                 ratios[sign + name] = ratio = value / (count.total or 1) ** power
@@ -65,7 +69,7 @@ class Factor:
         """Return whether a hypothesis, by default the current one, gives the value of a batch."""
         hypothesis = hypothesis or self.hypothesis
         if hypothesis not in self.ratios:
-            return True
+            return False
         ratio = value / self.ratios[hypothesis]
         if hypothesis == CONSTANT:
             return math.isclose(ratio, 1, rel_tol=1e-6)
@@ -73,6 +77,12 @@ class Factor:
         if count is not None and count.total == 0:  # the step has put a lower bound in its place
             return hypothesis == self.hypothesis
         return count is not None and _equal(ratio ** _POWERS[hypothesis[0]], count.total)
+
+    def is_continued_by(self, value: float, counts: Counts) -> bool:
+        """Return whether a factor in another form of the loss may be this one."""
+        return self.holds(value, counts) or (
+            not self.is_confirmed and self.holds(value, counts, CONSTANT)
+        )
 
     def observe(
         self, value: float, counts: Counts, guess: Callable[[], str], divides: bool
@@ -89,40 +99,46 @@ class Factor:
             The right factor of the earlier samples over the one that they got; NaN if that differs between them.
         """
         before = self.hypothesis
-        if self.holds(value, counts):
-            self.is_confirmed |= not self.holds(value, counts, CONSTANT)
-            if before == SCHEDULE and self._follows_batch(value, counts):
-                self.hypothesis = UNTRACEABLE
-            return 1.0 if self.hypothesis == before else math.nan
+        if before == SCHEDULE and self._follows_batch(value, counts):
+            self.hypothesis = UNTRACEABLE
+            return math.nan
+        if before in (SCHEDULE, UNTRACEABLE) or self.holds(value, counts):
+            self.is_confirmed |= before[0] in _POWERS and not self.holds(value, counts, CONSTANT)
+            return 1.0
         for other in (each for each in self.ratios if self.holds(value, counts, each)):
             correction = self.shared.get(other, math.nan) / self.shared.get(before, math.nan)
             correction = 1.0 if math.isclose(correction, 1, rel_tol=1e-5) else correction
-            if correction == 1 or not (self.is_confirmed or self._is_chance(value, other)):
+            # A ramp of 1, 2, 3, … soon meets a count that grows in the same way.
+            is_chance = other[0] == "*" and other[1:] != SAMPLES
+            if correction == 1 or not (self.is_confirmed or is_chance):
                 self.hypothesis = other
                 return correction
-        if self.is_confirmed or divides:
-            # The loss has changed its form, or the first batch had nothing to count.
-            fresh = Factor.first(value, counts, guess())
-            if fresh.hypothesis != CONSTANT and _equal(abs(fresh.ratios[fresh.hypothesis]), 1):
-                self.hypothesis, self.ratios, self.shared = fresh.hypothesis, fresh.ratios, {}
-            elif not self.is_confirmed:
-                self.hypothesis = UNTRACEABLE
-            return 1.0 if self.is_confirmed else math.nan
-        self.hypothesis = SCHEDULE
-        return 1.0 if before == CONSTANT else math.nan
+        # The loss may have changed its form, or the first batch had nothing to count.
+        fresh = Factor.first(value, counts, guess())
+        rests = {name: abs(1 / x) for name, x in fresh.ratios.items() if name[0] == "/"}
+        is_alike = before in rests and _equal(rests[before], round(rests[before]))
+        is_count = _equal(rests.get(fresh.hypothesis, 0), 1) and (self.is_confirmed or divides)
+        if (is_alike or is_count) and self.num_restarts < _MAX_RESTARTS:
+            self.hypothesis = before if is_alike else fresh.hypothesis
+            self.ratios, self.shared = fresh.ratios, fresh.shared
+            self.num_restarts += 1
+            return 1.0 if is_alike or self.is_confirmed else math.nan
+        if self.is_confirmed:
+            return 1.0  # only this batch is in doubt
+        self.hypothesis = UNTRACEABLE if divides else SCHEDULE
+        return 1.0 if before == CONSTANT and not divides else math.nan
 
-    def alone(self, value: float, counts: Counts, per_element: bool = False) -> Tensor | float:
-        """Return the factor of each sample alone; with ``per_element``, as if it had one element."""
+    def alone(self, value: float, counts: Counts, per_element: bool) -> Tensor | float | None:
+        """Return the factor of each sample alone, if it is known; ``per_element`` gives each sample one element."""
+        if self.hypothesis != SCHEDULE and not self.holds(value, counts):
+            return None
         sign, name = self.hypothesis[0], self.hypothesis[1:]
         count = counts[name]() if sign in _POWERS else None
         if count is None or count.total == 0:
             return value
         own = 1.0 if per_element else _at_least_one(count.alone)
-        return value * (own / count.total) ** _POWERS[sign]
-
-    def _is_chance(self, value: float, hypothesis: str) -> bool:
-        """Return whether a hypothesis fits only as a ramp of 1, 2, 3, … would: by a count that the step never used."""
-        return hypothesis[0] == "*" and hypothesis[1:] != SAMPLES and self.ratios[hypothesis] != 1
+        factor: Tensor | float = value * (own / count.total) ** _POWERS[sign]
+        return factor
 
     def _follows_batch(self, value: float, counts: Counts) -> bool:
         """Return whether a factor goes up and down as no schedule does."""
@@ -140,7 +156,7 @@ class Factor:
 def first_hypothesis(
     value: float, counts: Counts, sizes: Sequence[int], is_division: bool, is_whole: bool
 ) -> str:
-    """Return what the value of a factor suggests.
+    """Return what the value of a factor suggests: a count that it equals, or that leaves a rounder number.
 
     Args:
         value: Of the factor.
@@ -148,20 +164,28 @@ def first_hypothesis(
         sizes: Of the leading one, two, … dimensions of the elements that it scales; empty unless they are a bare sum.
         is_division: Whether the step divides by its inverse.
         is_whole: Whether it scales all terms, so that a wrong guess cannot change the ranking.
+
+    Example:
+        >>> counts = {"samples": lambda: Count(32, torch.ones(32))}
+        >>> [first_hypothesis(x, counts, [32], False, True) for x in (0.1 / 32, 0.1)]
+        ['/samples', 'constant']
     """
-    totals = {name: count.total for name, x in counts.items() if (count := x())}
-    divisor = abs(1 / value)
+    totals, divisor = {name: x.total for name, x in _known(counts).items()}, abs(1 / value)
     if not sizes:
         if is_whole and _equal(abs(value), totals[SAMPLES]):
             return "*" + SAMPLES
         is_length = is_division and _equal(divisor, totals.get(LENGTH, 0))
         return "/" + LENGTH if is_length else CONSTANT
-    equal = [name for name, total in totals.items() if _equal(divisor, total)]
-    equal += [ELEMENTS for size in sizes if ELEMENTS in totals and _equal(divisor, size)]
-    for name in (TARGETS, SAMPLES) if is_division else ():
-        total = totals.get(name, 0)
-        equal += [name] if total > 1 and _equal(divisor, round(divisor / total) * total) else []
-    return "/" + equal[0] if equal and divisor > 1 else CONSTANT
+    found = [name for name, total in totals.items() if divisor > 1 and _equal(divisor, total)]
+    found += [
+        ELEMENTS for size in sizes if size > 1 and ELEMENTS in totals and _equal(divisor, size)
+    ]
+    for name in (TARGETS, SAMPLES):
+        rest, digits = divisor / (totals.get(name) or 1), _digits(divisor)
+        is_multiple = is_division and _equal(rest, round(rest)) and _digits(rest) <= digits
+        if rest != divisor and (is_multiple or _digits(rest) < digits > 2):
+            found.append(name)
+    return "/" + found[0] if found else CONSTANT
 
 
 def unpadded_fractions(
@@ -186,15 +210,24 @@ def unpadded_fractions(
     options = {f"{name}-{k}": x - k for name, x in lengths.items() for k in (0, 1)}
     for name, own in options.items():
         longest = int(own.max())
-        if torch.equal(targets * longest, own * targets.max()) and targets.any():
-            return targets / size
         first = history.setdefault(name, [size, longest])
         if size != first[0] and size * first[1] == first[0] * longest:
             history["field"] = name
-    if (own := options.get(history.get("field", ""))) is None:
+        if targets.any() and torch.equal(targets * longest, own * targets.max()):
+            return targets / size
+    if (field_lengths := options.get(history.get("field", ""))) is None:
         return 1.0
-    fractions = own / own.max()
+    fractions = field_lengths / field_lengths.max()
     return fractions if bool((targets <= fractions * size + 0.5).all()) else None
+
+
+def _known(counts: Counts) -> dict[str, Count]:
+    return {name: count for name, compute in counts.items() if (count := compute())}
+
+
+def _digits(number: float) -> int:
+    """Return the significant digits of a positive number or of its inverse, whichever has fewer."""
+    return min(len(f"{x:.5e}".partition("e")[0].rstrip("0")) - 1 for x in (number, 1 / number))
 
 
 def _at_least_one(counts: Tensor) -> Tensor:

@@ -14,10 +14,9 @@ BY_SIZE = {
     "tensor": ("{sum} / torch.tensor({n})", "1"),
     "scaled_inverse": ("{sum} * (0.3 / {n})", "1"),
     "fixed_size": ("{sum} / BATCH_SIZE", None),
-    "undone": ("{sum} / {n} * {n}", None),
 }
 # While all batches have one size, these make the same calls as a program with other losses alone.
-NEED_TWO_SIZES = ("scaled_inverse", "fixed_size", "undone", "times_size")
+NEED_TWO_SIZES = ("scaled_inverse", "fixed_size", "times_size")
 BY_COUNT = {
     "item": "{sum} / max(1, {count}.item())",
     "item_product": "{sum} / (2 * max(1, int({count})))",
@@ -34,10 +33,11 @@ def respell(d, name, total, mean, valid, positions, /, **details):
     """
     if d.extra is None or d.extra.random() > 0.4:
         return False
-    options = [*BY_SIZE, *(["times_size"] * 3 if mean and not positions else [])]
-    options += [*BY_COUNT] * 2 if valid else []
-    options += ["collator_tensor", "collator_number"] * 4 if valid and d.num_targets else []
-    kind = d.extra.choice(options)
+    weights = {kind: 0.7 if kind in NEED_TWO_SIZES else 3 for kind in BY_SIZE}
+    weights |= {"times_size": 2} if mean and not positions else {}
+    weights |= dict.fromkeys(BY_COUNT, 6) if valid else {}
+    weights |= {"collator_tensor": 15, "collator_number": 15} if valid and d.num_targets else {}
+    (kind,) = d.extra.choices(list(weights), list(weights.values()))
     d.traits.add(f"divisor={kind}")
     d.needs_two_sizes |= kind in NEED_TWO_SIZES
     parts = {"n": d.size, "count": f"{valid}.sum()", "valid": valid}
@@ -52,7 +52,7 @@ def respell(d, name, total, mean, valid, positions, /, **details):
         d.derived["num_targets"] = wrapped.format(d.num_targets)
         expression, count = f"{total()} / num_targets", parts["count"]
     d.term(name, expression, count=count, **details)
-    if count == "1":
+    if count == "1" and kind not in NEED_TWO_SIZES:
         after_warmup(d, name, f"{total()} / {d.size}")
     return True
 

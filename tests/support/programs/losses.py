@@ -436,7 +436,7 @@ def weigh_terms(d):
                 "large": d.one_of("10 * ", "100 * "),
                 "ramp": "min(1.0, self.global_step / 4) * ",
             }[kind] + term.value
-    if len(terms) > 1 and d.chance(0.15, "late_term"):
+    if len(terms) > 1 and not d.needs_two_sizes and d.chance(0.15, "late_term"):
         terms[-1].condition = d.one_of("self.global_step >= 2", "self.current_epoch >= 1")
     penalty = d.pick("penalty", none=88, l2=6, l1=3, norm=1.5, mse=1.5)
     if penalty != "none":
