@@ -20,6 +20,8 @@ from support.programs.judge import (
 )
 
 from lightning_sgd import HardSampleMonitor, PrioritySampling
+from lightning_sgd.functional.sampling._batch_factors import Factor
+from lightning_sgd.sampling import _loss_checks, _step_scores
 
 SEEDS = range(80)
 
@@ -40,10 +42,10 @@ def classifier():
 @pytest.mark.core
 @pytest.mark.parametrize("name", CALLBACKS)
 def test_no_program_is_silently_wrong_and_most_are_answered(name):
-    verdicts = {seed: judge(generate(seed), name) for seed in SEEDS}
+    verdicts = {seed: judge(generate(seed, has_divisors=True), name) for seed in SEEDS}
     wrong = {seed: each.reason for seed, each in verdicts.items() if each.outcome == WRONG}
     assert not wrong, 'Print a program with `make fuzz FUZZ="--show SEED"`.'
-    separable = [seed for seed in SEEDS if generate(seed).is_separable]
+    separable = [seed for seed in SEEDS if generate(seed, has_divisors=True).is_separable]
     declined = {s: verdicts[s].reason for s in separable if verdicts[s].outcome == DECLINED}
     assert len(declined) <= 0.15 * len(separable), declined
 
@@ -146,3 +148,29 @@ def test_the_judge_notices_ignored_weights(classifier, monkeypatch):
     monkeypatch.setattr(Recorder, "on_train_batch_start", claim_weights)
     verdict = judge(classifier, "PrioritySampling", PrioritySampling(beta=0.0, save_figure=False))
     assert (verdict.outcome, verdict.reason) == (WRONG, "the gradient is not the weighted sum")
+
+
+def trusts_the_first_batch(monkeypatch):
+    monkeypatch.setattr(Factor, "holds", lambda *_: True)
+    monkeypatch.setattr(_loss_checks, "_adds_up", lambda _: True)
+
+
+def scrambles_partial_scores(monkeypatch):
+    def scrambled(parts, terms, left_out, *others):
+        losses = original(parts, terms, left_out, *others)
+        return losses.roll(1) if left_out and losses is not None else losses
+
+    original = _step_scores.losses_alone
+    monkeypatch.setattr(_step_scores, "losses_alone", scrambled)
+
+
+@pytest.mark.parametrize(
+    ("plant", "trait"),
+    [(trusts_the_first_batch, "divisor=fixed_size"), (scrambles_partial_scores, "coupled=top_k")],
+)
+def test_the_judge_counts_a_planted_fault(monkeypatch, plant, trait):
+    programs = (generate(seed, has_divisors=True) for seed in range(1000))
+    programs = [each for each in programs if trait in each.traits][:6]
+    assert WRONG not in {judge(each, "HardSampleMonitor").outcome for each in programs}
+    plant(monkeypatch)
+    assert WRONG in {judge(each, "HardSampleMonitor").outcome for each in programs}

@@ -31,7 +31,7 @@ NO_INDICES = (
 )
 _NO_INTEGERS = "the loader does not draw batches of integer indices, which is not supported"
 _OWN_MEANS = (
-    "HardSampleMonitor scores each sample by its mean over its own targets, because the loss is scaled by an untraced "
+    "HardSampleMonitor scores each sample by the mean of its own elements, because the loss is scaled by an untraced "
     "number that changes with the batch. The scores leave out that number."
 )
 _MAX_LEFT_OUT = 0.5

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from dataclasses import replace
 from copy import deepcopy
+from dataclasses import replace
 from typing import Any
 
 import numpy as np

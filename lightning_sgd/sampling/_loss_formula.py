@@ -10,7 +10,8 @@ import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from numbers import Real
+from typing import Any, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor
@@ -24,6 +25,9 @@ from lightning_sgd.sampling._owners import is_elementwise
 DIVISIONS = frozenset({"div", "divide", "true_divide", "truediv", "itruediv"})
 ADDITIONS = frozenset({"add", "iadd", "radd", "sub", "isub", "rsub", "stack", "cat", "setitem"})
 
+PRODUCTS = DIVISIONS | {"mul", "imul", "rmul", "multiply"}
+Scale: TypeAlias = tuple[Any, int]
+"""A scalar without a trace, and its exponent."""
 next_order = itertools.count().__next__
 
 
@@ -86,6 +90,7 @@ class Term(Formula):
         is_uniform: Whether a mean divides by the number of its elements.
         counted: The sum of which elements count, that is, are not ignored or 0, if a factor or padding needs it.
         target: Its classes, if they have no trace.
+        scales: By which the step has multiplied the elements.
         span: Number of values that the step has averaged into each element.
         unpadded: Fraction of its elements that each sample would have without padding.
         score: In closed form, or with a graph for ``grad_norm``.
@@ -111,6 +116,7 @@ class Term(Formula):
     is_uniform: bool = True
     counted: Term | None = None
     target: Tensor | None = None
+    scales: Sequence[Scale] = ()
     span: int = 1
     unpadded: Tensor | float = 1.0
     score: Tensor | None = None
@@ -204,6 +210,13 @@ class Operation(Formula):
         return result
 
 
+def scales_of(name: str, args: Sequence[Any], is_scalar: Callable[[Any], bool]) -> list[Scale]:
+    """Return the number by which a call multiplies or divides, if any."""
+    power = -1 if name in DIVISIONS else 1
+    others = args[power < 0 : 2] if name in PRODUCTS else ()
+    return [(each, power) for each in others if isinstance(each, Real) or is_scalar(each)]
+
+
 def evaluate(
     parts: Sequence[Formula],
     leaves: Mapping[Formula, Tensor],
@@ -218,7 +231,14 @@ def evaluate(
         zeros: Parts that count as 0 where they are added, unless they depend on ``leaves``.
         factors: Corrections of parts, one for each value.
     """
-    values = dict(leaves)
+
+    def corrected(part: Formula, value: Tensor) -> Tensor:
+        if not factors or part not in factors:
+            return value
+        factor = upload(factors[part].to(value.dtype), value.device)
+        return value * factor.view(-1, *[1] * (value.ndim - 1))
+
+    values = {part: corrected(part, value) for part, value in leaves.items()}
     like = next(iter(values.values()), None)
     for part in parts:
         if part in values or not isinstance(part, Operation) or like is None:
@@ -233,10 +253,7 @@ def evaluate(
                     value = value.expand(len(like), *value.shape)
                 value = value if value.dtype == torch.bool else value.to(like.dtype)
                 operands.append(upload(value, like.device))
-            values[part] = result = part.apply(operands)
-            if factors and part in factors:
-                factor = upload(factors[part].to(result.dtype), result.device)
-                values[part] = result * factor.view(-1, *[1] * (result.ndim - 1))
+            values[part] = corrected(part, part.apply(operands))
     loss = values.get(parts[-1])
     return None if loss is None else loss.flatten(1).squeeze(1) if loss.ndim > 1 else loss
 
@@ -252,11 +269,11 @@ def losses_alone(
 
     Penalties and the parts ``left_out`` count as 0, and so do products with the latter.
 
-    With ``sums_positions``, a single term is not divided by a number of positions that depends on the sample.
+    With ``sums_positions``, the only term is not divided by a number of positions that depends on the sample.
     """
     leaves: dict[Formula, Tensor] = {term: term.alone() for term in terms}
     trained = [term for term in terms if term.has_graph]
-    if sums_positions and len(trained) == 1:
+    if sums_positions:
         (term,) = trained
         for count in (each for each in terms if each is not term):
             if count.is_ragged or count.shape.numel() > len(leaves[term]):

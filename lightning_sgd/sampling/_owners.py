@@ -41,7 +41,7 @@ _ELEMENTWISE = _names("""
     and or xor invert iand ior rsub rdiv rtruediv rpow ipow floordiv rfloordiv mod multiply divide subtract absolute
     negative true_divide floor_divide masked_fill where max min softplus log_sigmoid isfinite isclose copy
 """)  # besides those that torch tags as pointwise
-_RESHAPES = _names("view view_as reshape reshape_as flatten unflatten ravel squeeze unsqueeze")
+RESHAPES = _names("view view_as reshape reshape_as flatten unflatten ravel squeeze unsqueeze")
 _VIEWS = _names("""
     T mT t transpose permute swapaxes swapdims movedim moveaxis narrow select diagonal unfold split chunk unbind
     tensor_split split_with_sizes
@@ -259,7 +259,7 @@ class OwnerTracer:
 def _resizing(
     name: str, first: Owners, args: Sequence[Any], kwargs: Mapping[str, Any], shape: torch.Size
 ) -> _Rule:
-    if name in _RESHAPES:
+    if name in RESHAPES:
         return partial(_reshaped, first, shape)
     if name == "one_hot":
         return lambda: _known(first)[..., None]

@@ -120,6 +120,7 @@ class CheckedLoss:
         found.fraction = max(found.fraction, verdict.fraction)
         if self.trained:
             parts, by_sum = self.parts, self.recorder.score != "loss_per_token"
+            by_sum &= len(self.trained) == 1
             trace, history = self.recorder.trace, self.checks.history
             factors = LossFactors(trace, history, parts, self.trained, verdict.is_linear, by_sum)
             is_masked, corrections = factors.unpad(), factors.alone()

@@ -15,8 +15,18 @@ from torch.nn.parameter import Parameter, is_lazy
 from torch.utils import _pytree as pytree
 
 from lightning_sgd.functional.sampling._loss_elements import nonzero_or_kept
-from lightning_sgd.sampling._loss_formula import ADDITIONS, Formula, Layout, Operation, Term
+from lightning_sgd.sampling._loss_formula import (
+    ADDITIONS,
+    PRODUCTS,
+    Formula,
+    Layout,
+    Operation,
+    Scale,
+    Term,
+    scales_of,
+)
 from lightning_sgd.sampling._owners import (
+    RESHAPES,
     SEVERAL,
     OwnerTracer,
     TensorTable,
@@ -39,6 +49,7 @@ _WATCHED = _SUMS | _PAIRWISE | _COLLECTIVES | {"embedding"}
 _SCALAR_SUMS = ADDITIONS - {"stack", "cat", "setitem"}
 """Of scalars of different samples, they make a formula; stacking such scalars makes elements instead."""
 _INDEXING = frozenset({"getitem", "setitem", "gather", "index_select"})
+_LINEAR = PRODUCTS | ADDITIONS | RESHAPES | {"sum", "mean", "neg", "getitem", "masked_fill"}
 _CONVERSIONS = frozenset({"item", "int", "float"})
 _MAX_ELEMENTS = 4096
 """Of a value of the batch, such as a loss per task or class. Larger ones are activations."""
@@ -51,7 +62,7 @@ class StepTrace:
     Attributes:
         lookups: Embeddings of indices that do not come from the batch.
         reads: Counts that the step has read as Python numbers.
-        masks: What a tensor was multiplied by; an element that it keeps counts even if it is 0.
+        masks: Return how many targets each element of a tensor has, where that is not just whether it is 0.
         names: Of the functions that it has called.
         error: Why a call could not be noted. Its result is unknown then, which matters only if the loss depends on it.
     """
@@ -59,8 +70,9 @@ class StepTrace:
     def __init__(self, batch: Any, rows: BatchRows) -> None:
         self.batch, self.num_samples, self.lengths = batch, len(rows), rows.lengths
         self.reads: list[tuple[float, Formula]] = []
-        self.masks: TensorTable[Tensor] = TensorTable()
+        self.masks: TensorTable[Callable[[Tensor], Tensor]] = TensorTable()
         self.names: set[str] = set()
+        self._scales: TensorTable[list[Scale]] = TensorTable()
         self.formulas: TensorTable[Formula] = TensorTable()
         self.lookups: set[Node] = set()
         self.error: Exception | None = None
@@ -113,6 +125,7 @@ class StepTrace:
         term = Term(value, node, tensor.requires_grad)  # of one sample, as in a loop over them
         self.credit(term, constant(owner))
         term.is_sum, term.edges = True, edges_of([tensor])
+        term.scales = self._scales.get(tensor) or ()
         term.measure(value, 1.0, self.num_samples)
         self.formulas.set(tensor, term)
         return term
@@ -135,9 +148,10 @@ class StepTrace:
         """Note that ``result`` is the sum of ``elements``, divided by that of their ``mass`` if they have one."""
         term = Term(result.detach().clone(), result.grad_fn, result.requires_grad)
         term.shape, term.is_sum = elements.shape, mass is None
+        term.scales = self._scales.get(elements) or ()
         self.credit(term, traced)
         term.measure(elements, 1.0 if mass is None else mass, self.num_samples, kept)
-        self.count(term, counted or partial(nonzero_or_kept, elements, self.masks.get(elements)))
+        self.count(term, counted or partial(self._targets_in, elements))
         self.formulas.set(result, term)
         return term
 
@@ -259,11 +273,39 @@ class StepTrace:
             self.owners.assign(result, constant(SEVERAL))
         elif parents := self.owners.table.among(operands):
             self.owners.note(name, function, args, kwargs, parents, result)
-            masks = [x for x in args if isinstance(x, Tensor) and not x.requires_grad]
-            if name == "mul" and len(masks) == 1 and result.requires_grad:
-                self.masks.set(result, masks[0])
+            if name in _LINEAR and isinstance(result, Tensor) and result.requires_grad:
+                self._note_factors(name, args, kwargs, operands, result)
+            else:
+                self._scales.set(result, None)  # it may have changed in place
         elif name == "embedding" and result.grad_fn is not None:
             self.lookups.add(result.grad_fn)
+
+    def _note_factors(
+        self,
+        name: str,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        operands: Sequence[Any],
+        result: Tensor,
+    ) -> None:
+        """Note the masks and numbers by which elements are multiplied before they are summed."""
+        tensors = [each for each in operands if isinstance(each, Tensor)]
+        masks = [each for each in tensors if not each.requires_grad]
+        if name == "mul" and len(masks) == 1:
+            self.masks.set(result, partial(nonzero_or_kept, mask=masks[0]))
+        elif name == "sum" and args[0].ndim == 2 and result.ndim == 1:  # of each sample's tokens
+            counts = self._targets_in(args[0]).sum(dims_of(name, args, kwargs))
+            self.masks.set(result, lambda _: counts)
+        first, *others = (self._scales.get(x) or [] for x in tensors if x.requires_grad)
+        own = scales_of(name, args, self._is_number)
+        self._scales.set(result, (first + own or None) if all(x == first for x in others) else None)
+
+    def _targets_in(self, elements: Tensor) -> Tensor:
+        return (self.masks.get(elements) or torch.Tensor.bool)(elements.detach())
+
+    def _is_number(self, value: Any) -> bool:
+        is_scalar = isinstance(value, Tensor) and value.numel() == 1 and not value.requires_grad
+        return is_scalar and not self._is_data(value)
 
     def _compares_with_keys(self, operands: Sequence[Any], result: Tensor) -> bool:
         """Return whether a product pairs the samples with keys that have no gradient, which no probe can follow."""

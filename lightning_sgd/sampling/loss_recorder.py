@@ -322,7 +322,8 @@ class LossRecorder:
         ids = self.trace.owners_of_loss(operands, losses.shape, REDUCED_DIMS[function])
         owners.assign(losses, ids, operands)
         if has_class_targets(function, {"target": args[1]}):
-            self.trace.masks.set(losses, counted_elements(function, args, kwargs))
+            counted = counted_elements(function, args, kwargs)
+            self.trace.masks.set(losses, lambda _: counted)
         self.classified = self.classified or self._classified(function, args, ids)
         is_for_mean = function in RULES and losses.shape == (self.num_samples,)
         if is_for_mean and self.score not in LOSS_SCORES and not internals.is_recomputed():
@@ -465,7 +466,7 @@ class LossInterceptor(TorchFunctionMode):
     def _is_loss(self, func: Callable[..., Any], args: tuple[Any, ...], kwargs: Any) -> bool:
         """Return whether a compiled call computes a term, or combines terms."""
         if func in _ARITHMETIC and self.has_left_graph:
-            return all([x.ndim == 0 for x in args if isinstance(x, Tensor)])
+            return all(x.ndim == 0 for x in args if isinstance(x, Tensor))
         is_total = func in _TOTALS and len(args) == 1 and not kwargs and args[0].requires_grad
         return is_total or func in REDUCED_DIMS
 

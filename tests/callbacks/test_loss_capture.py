@@ -338,31 +338,29 @@ def test_a_check_is_repeated_after_a_loss_that_is_not_finite(tmp_path):
         torch.testing.assert_close(scores(tmp_path, Model(loss)), alone(plain))
 
 
-def test_a_count_that_cannot_be_traced_is_reported(tmp_path):
-    def loss(m, x, y, mask):
-        return (tokens(m, x, y) * mask).sum() / sum(mask.flatten().tolist())
-
-    with pytest.warns(NoEffectWarning, match="keep that count in a tensor"):
-        found = scores(tmp_path, Model(loss), loader=DataLoader(samples(), 3))
-    assert found[:-1].isnan().all()  # the last sample is alone in its batch
-
-
-def test_a_fixed_batch_size_is_reported_in_a_smaller_batch(tmp_path):
-    with pytest.warns(NoEffectWarning, match="drop_last=True"):
-        found = scores(tmp_path, Model(lambda m, x, y, mask: tokens(m, x, y).sum() / 4))
-    torch.testing.assert_close(found[:8], alone(SEPARABLE["stated"])[:8])
-    assert found[8:].isnan().all()
-
-
 def test_a_loss_is_checked_again_at_intervals(tmp_path, monkeypatch):
     def loss(m, x, y, mask):
         z = m.net(x[:, 0])
-        return functional.cross_entropy(z - z.mean(0) if m.global_step >= 3 else z, y[:, 0])
+        return functional.cross_entropy(z - z.mean(0 if m.global_step >= 3 else 1, True), y[:, 0])
 
     monkeypatch.setattr(_loss_checks, "CHECK_EVERY", 5)
     scores(tmp_path, Model(loss), max_steps=5)
     with pytest.warns(NoEffectWarning, match="not a sum over samples"):
         scores(tmp_path, Model(loss), max_steps=6)
+
+
+@pytest.mark.parametrize("name", ["hardest of the batch", "centered outputs"])
+def test_a_loss_that_changes_its_form_is_checked_at_once(tmp_path, name):
+    def loss(m, *batch):
+        first = (
+            plain
+            if name == "centered outputs"
+            else lambda m, x, y, _: tokens(m, x, y).flatten().mean()
+        )
+        return (first if m.global_step < 4 else DECLINED[name][0])(m, *batch)
+
+    with pytest.warns(NoEffectWarning, match="not a sum over samples"):
+        scores(tmp_path, Model(loss), max_steps=5)
 
 
 @pytest.mark.parametrize("target", ["_owners.OwnerTracer.of_loss", "_loss_checks._Check.run"])
@@ -543,9 +541,26 @@ def test_a_compiled_model_stays_one_graph(tmp_path, kind):
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of torch's compiler
-def test_a_compiled_loss_names_the_limit(tmp_path):
+@pytest.mark.filterwarnings("ignore:The .grad attribute")  # likewise, at a graph break
+@pytest.mark.parametrize("name", ["flattened", "time first", "masked", "two terms"])
+def test_a_compiled_loss_is_scored_behind_a_graph_break(tmp_path, name):
+    def flattened(m, x, y, mask):
+        return functional.cross_entropy(m.net(x)[:, :-1].flatten(0, 1), y[:, 1:].flatten())
+
+    def two_terms(m, x, y, mask):
+        return (plain(m, x, y, mask) + 0.1 * (m.net(x[:, 1]) - y).square().mean()) / 2
+
+    loss = (SEPARABLE | {"flattened": flattened, "two terms": two_terms})[name]
+    model = Model(compiled(loss, [], fullgraph=False))
+    torch.testing.assert_close(
+        scores(tmp_path, model, loader=DataLoader(samples(), 5)), alone(loss)
+    )
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of torch's compiler
+def test_a_loss_in_a_full_graph_names_the_limit(tmp_path):
     graphs, loader = [], DataLoader(samples(), 5)
-    with pytest.warns(NoEffectWarning, match="compile only the model"):
+    with pytest.warns(NoEffectWarning, match="drop `fullgraph=True`"):
         scores(tmp_path, Model(compiled(plain, graphs)), loader=loader)
     assert len(graphs) == 1
     with pytest.raises(Exception, match="Compute the loss outside of the compiled model"):

@@ -56,6 +56,15 @@ def test_checkpointing_is_told_from_other_hooks():
     assert seen == [(False, False), (True, False), (False, True)]
 
 
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of torch's compiler
+@pytest.mark.parametrize("fullgraph", [False, True])
+def test_compiled_code_knows_whether_its_graph_may_break(fullgraph):
+    torch.compiler.reset()
+    allows = torch.compiler.assume_constant_result(internals.allows_graph_break)
+    function = torch.compile(lambda x: x + allows(), backend="eager", fullgraph=fullgraph)
+    assert function(torch.zeros(())) == (not fullgraph)
+
+
 def test_the_innermost_mode_can_be_suspended():
     with BaseTorchFunctionMode() as outer, BaseTorchFunctionMode() as inner:
         with internals.without_current_mode():

@@ -17,8 +17,12 @@ from torch import Tensor
 CONSTANT, SCHEDULE, UNTRACEABLE = "constant", "schedule", "untraceable"
 SAMPLES, TARGETS, ELEMENTS, LENGTH = "samples", "targets", "elements", "length"
 _POWERS = {"/": -1, "*": 1}
+_MAX_MULTIPLE = {TARGETS: 4, SAMPLES: 16}
+"""Up to which a round divisor is taken for a multiple of a count; 1000 is rather a constant."""
 _MAX_RESTARTS = 2
 """An unknown count is a multiple of the batch size now and then, but it changes more often than a loss does."""
+_MAX_FORMS = 16
+"""A loop over time steps may give each batch another number of factors."""
 
 
 class Count(NamedTuple):
@@ -78,12 +82,6 @@ class Factor:
             return hypothesis == self.hypothesis
         return count is not None and _equal(ratio ** _POWERS[hypothesis[0]], count.total)
 
-    def is_continued_by(self, value: float, counts: Counts) -> bool:
-        """Return whether a factor in another form of the loss may be this one."""
-        return self.holds(value, counts) or (
-            not self.is_confirmed and self.holds(value, counts, CONSTANT)
-        )
-
     def observe(
         self, value: float, counts: Counts, guess: Callable[[], str], divides: bool
     ) -> float:
@@ -117,7 +115,8 @@ class Factor:
         fresh = Factor.first(value, counts, guess())
         rests = {name: abs(1 / x) for name, x in fresh.ratios.items() if name[0] == "/"}
         is_alike = before in rests and _equal(rests[before], round(rests[before]))
-        is_count = _equal(rests.get(fresh.hypothesis, 0), 1) and (self.is_confirmed or divides)
+        rest = rests.get(fresh.hypothesis, 0)
+        is_count = _equal(rest, 1) if self.is_confirmed else divides and rest > 0
         if (is_alike or is_count) and self.num_restarts < _MAX_RESTARTS:
             self.hypothesis = before if is_alike else fresh.hypothesis
             self.ratios, self.shared = fresh.ratios, fresh.shared
@@ -153,6 +152,48 @@ class Factor:
         return turns > max(2, num / 3) or (turns > 0 and with_size > 1)
 
 
+class FactorHistory:
+    """The factors of a loss, which must be observed in the order of ``names``.
+
+    Args:
+        state: Plain values that last for the run, updated in place.
+        names: Of the operations that apply the factors. They identify the form of the loss.
+    """
+
+    def __init__(self, state: dict[str, Any], names: Sequence[str]) -> None:
+        self._forms: dict[str, dict[str, Any]] = state.setdefault("forms", {})
+        self._keys = (f"{k} {name}" for k, name in enumerate(names))
+        form = " ".join(names)
+        self._states = self._forms[form] = self._forms.pop(form, {})
+        if len(self._forms) > _MAX_FORMS:
+            del self._forms[next(iter(self._forms))]
+        self.has_one_form = len(self._forms) == 1
+
+    def observe(
+        self, value: float, counts: Counts, guess: Callable[[], str], divides: bool
+    ) -> tuple[Factor | None, float]:
+        """Return the next factor, unless this batch says nothing about it, and the result of its ``observe``."""
+        key, samples = f"{next(self._keys)} {divides}", counts[SAMPLES]()
+        is_first = key not in self._states
+        if not math.isfinite(value) or (is_first and samples is not None and samples.total == 1):
+            return None, 1.0
+        factor = self._continued(key, value, counts) if is_first else Factor(**self._states[key])
+        factor = factor or Factor.first(value, counts, guess())
+        self._states[key] = vars(factor)
+        return factor, factor.observe(value, counts, guess, divides)
+
+    def _continued(self, key: str, value: float, counts: Counts) -> Factor | None:
+        """Find the history of a factor in another form of the loss, such as one with fewer terms."""
+        for states in self._forms.values():
+            for other, state in states.items():
+                if other.split()[1:] == key.split()[1:]:
+                    factor = Factor(**state)
+                    is_untested = not factor.is_confirmed and factor.holds(value, counts, CONSTANT)
+                    if factor.holds(value, counts) or is_untested:
+                        return factor
+        return None
+
+
 def first_hypothesis(
     value: float, counts: Counts, sizes: Sequence[int], is_division: bool, is_whole: bool
 ) -> str:
@@ -180,32 +221,37 @@ def first_hypothesis(
     found += [
         ELEMENTS for size in sizes if size > 1 and ELEMENTS in totals and _equal(divisor, size)
     ]
-    for name in (TARGETS, SAMPLES):
-        rest, digits = divisor / (totals.get(name) or 1), _digits(divisor)
-        is_multiple = is_division and _equal(rest, round(rest)) and _digits(rest) <= digits
-        if rest != divisor and (is_multiple or _digits(rest) < digits > 2):
+    for name, limit in _MAX_MULTIPLE.items():
+        rest = divisor / (totals.get(name) or 1)
+        is_multiple = is_division and _equal(rest, round(rest)) and rest <= limit
+        if rest != divisor and (is_multiple or _digits(rest) < _digits(divisor)):
             found.append(name)
     return "/" + found[0] if found else CONSTANT
 
 
 def unpadded_fractions(
-    targets: Tensor, size: int, lengths: Mapping[str, Tensor], history: dict[str, Any]
-) -> Tensor | float | None:
+    targets: Tensor, sizes: Tensor, lengths: Mapping[str, Tensor], history: dict[str, Any]
+) -> tuple[Tensor | float | None, bool]:
     """Return the fraction of a term's elements that each sample would have without padding.
 
     Args:
         targets: Number of each sample's elements that count, of shape (b,).
-        size: Number of all its elements, which is the same for each sample.
+        sizes: Number of all its elements.
         lengths: Of the samples before they were collated, for each field in which they differ.
         history: Of this term, updated in place.
 
     Returns:
-        1 unless the term is known to cover padding, and ``None`` if the padding adds to it.
+        1 unless the term is known to cover padding, and ``None`` if the padding adds to it. Second, whether
+        this shows that padding was overlooked in earlier batches.
 
     Example:
-        >>> unpadded_fractions(torch.tensor([6.0, 3.0]), 6, {"x": torch.tensor([2, 1])}, {})
-        tensor([1.0000, 0.5000])
+        >>> lengths = {"x": torch.tensor([2, 1])}
+        >>> unpadded_fractions(torch.tensor([6.0, 3.0]), torch.tensor([6.0, 6.0]), lengths, {})
+        (tensor([1.0000, 0.5000]), False)
     """
+    size = int(sizes[0])
+    if not sizes.min() == sizes.max() > 1:
+        return 1.0, False
     # Labels that are shifted against the inputs have one position less.
     options = {f"{name}-{k}": x - k for name, x in lengths.items() for k in (0, 1)}
     for name, own in options.items():
@@ -214,11 +260,13 @@ def unpadded_fractions(
         if size != first[0] and size * first[1] == first[0] * longest:
             history["field"] = name
         if targets.any() and torch.equal(targets * longest, own * targets.max()):
-            return targets / size
-    if (field_lengths := options.get(history.get("field", ""))) is None:
-        return 1.0
-    fractions = field_lengths / field_lengths.max()
-    return fractions if bool((targets <= fractions * size + 0.5).all()) else None
+            return targets / size, False
+    if (followed := options.get(history.get("field", ""))) is None:
+        history["was_overlooked"] = True
+        return 1.0, False
+    fractions = followed / followed.max()
+    is_masked = bool((targets <= fractions * size + 0.5).all())
+    return fractions if is_masked else None, history.pop("was_overlooked", False)
 
 
 def _known(counts: Counts) -> dict[str, Count]:

@@ -89,10 +89,8 @@ def counted_elements(
         return (elements_of(function, args, kwargs)[0] if elements is None else elements) != 0
 
 
-def nonzero_or_kept(elements: Tensor, mask: Tensor | None) -> Tensor:
+def nonzero_or_kept(elements: Tensor, mask: Tensor) -> Tensor:
     """Return which elements count. The loss of a memorized token is 0, but a mask of zeros and ones shows it."""
-    if mask is None:
-        return elements != 0
     return (elements != 0) | ((mask == 1) & ((mask == 0) | (mask == 1)).all())
 
 

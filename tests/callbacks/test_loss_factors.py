@@ -1,0 +1,327 @@
+"""Scores do not depend on how a divisor is written, nor on the other samples of a batch.
+
+The oracle is the same step on a batch of one sample.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+from lightning.pytorch import LightningModule
+from support.callback_training import gloo
+from support.training import trainer
+from support.waiting import HANG_SECONDS
+from torch import distributed as dist
+from torch import nn
+from torch.nn import functional
+from torch.nn.utils.rnn import pad_sequence
+from torch.utils.data import DataLoader
+
+from lightning_sgd import HardSampleMonitor, NoEffectWarning, PrioritySampling
+from lightning_sgd.sampling._step_trace import StepTrace
+
+N, B, CLASSES = 29, 8, 7
+
+
+def sequences():
+    generator = torch.Generator().manual_seed(0)
+    lengths = torch.randint(3, 20, (N,), generator=generator).tolist()
+    return [torch.randint(1, CLASSES, (length,), generator=generator) for length in lengths]
+
+
+def collate(samples):
+    x, lengths = pad_sequence(samples, True), list(map(len, samples))
+    y = x.masked_fill(x == 0, -100)
+    return {"x": x, "y": y, "lengths": lengths, "count": torch.tensor(sum(lengths))}
+
+
+class Model(LightningModule):
+    def __init__(self, loss):
+        super().__init__()
+        torch.manual_seed(0)
+        self.net, self.loss = nn.Sequential(nn.Embedding(CLASSES, 5), nn.Linear(5, CLASSES)), loss
+
+    def training_step(self, batch):
+        return self.loss(self, batch)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.0)
+
+
+def loader(size=B, **options):
+    return DataLoader(sequences(), size, **{"collate_fn": collate, **options})
+
+
+def fit(folder, model, callback=None, data=None, ckpt_path=None, **settings):
+    callback = callback or HardSampleMonitor(save_figure=False)
+    run = trainer(folder, callbacks=[callback], **{"max_epochs": 2, **settings})
+    run.fit(model, data or loader(), ckpt_path=ckpt_path)
+    return callback
+
+
+@torch.no_grad()
+def alone(model, data=None):
+    model = model if isinstance(model, LightningModule) else Model(model)
+    return torch.stack([model.training_step(batch).reshape(()) for batch in data or loader(1)])
+
+
+def tokens(m, b, reduction="none"):
+    return functional.cross_entropy(m.net(b["x"]).mT, b["y"], reduction=reduction)
+
+
+total = partial(tokens, reduction="sum")
+
+
+def first(m, b, reduction="mean"):
+    return functional.cross_entropy(m.net(b["x"][:, 0]), b["y"][:, 1], reduction=reduction)
+
+
+def errors(m, b, reduction="mean"):
+    mask = (b["x"] != 0)[..., None]
+    return functional.mse_loss(
+        m.net(b["x"]) * mask, mask.expand(-1, -1, CLASSES).float(), reduction=reduction
+    )
+
+
+def size(b):
+    return len(b["x"])
+
+
+def loop(m, b):
+    return [
+        functional.cross_entropy(z, y, reduction="sum")
+        for z, y in zip(m.net(b["x"]), b["y"], strict=True)
+    ]
+
+
+def positives(b):
+    return ((b["x"] == 1) & (b["x"].roll(1, 1) == 2) & (b["x"].cumsum(1) > 1)).sum()
+
+
+def memorized(m, b):
+    logits = m.net(b["x"]) + 100 * functional.one_hot(b["x"], CLASSES) * (b["x"] == 3)[..., None]
+    losses = functional.cross_entropy(logits.mT, b["x"], reduction="none")
+    return (losses * (b["x"] != 0)).sum() / b["count"]
+
+
+ANSWERED = {
+    "a tensor of the collator": lambda m, b: total(m, b) / b["count"],
+    "a list of the collator": lambda m, b: total(m, b) / sum(b["lengths"]),
+    "a NumPy count": lambda m, b: tokens(m, b).sum() / np.sum(b["lengths"]),
+    "an inverse": lambda m, b: total(m, b) * (1 / b["count"]),
+    "a product with the count": lambda m, b: total(m, b) / (2 * sum(b["lengths"])),
+    "a product with the size": lambda m, b: total(m, b) / (2 * size(b)),
+    "a small multiple of the inverse size": lambda m, b: first(m, b) + total(m, b) * (0.3 / size(b)),
+    "a round constant": lambda m, b: first(m, b) + total(m, b) / 1000,
+    "a weight that equals the size": lambda m, b: first(m, b) + 8 * tokens(m, b, "mean"),
+    "a count that may be zero": lambda m, b: first(m, b, "sum") / max(1, positives(b).item()),
+    "losses of zero": memorized,
+    "times the size": lambda m, b: first(m, b) * size(b),
+    "divided before the sum": lambda m, b: (tokens(m, b) / size(b)).sum(),
+    "divided by a count before the sum": lambda m, b: (tokens(m, b) / b["count"]).sum(1).sum(),
+    "divided in a loop": lambda m, b: sum(each / size(b) for each in loop(m, b)),
+    "own lengths in a loop": lambda m, b: sum(x / n for x, n in zip(loop(m, b), b["lengths"], strict=True)) / size(b),
+    "a mean over padding": errors,
+    "a sum over the padded size": lambda m, b: total(m, b) / b["x"].numel(),
+    "a sum over both sizes": lambda m, b: total(m, b) / size(b) / b["x"].shape[1],
+    "a mean over shifted padding": lambda m, b: tokens(m, b)[:, 1:].mean(),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("drop_last", [False, True])
+@pytest.mark.parametrize("name", ANSWERED)
+def test_a_score_is_the_loss_alone_for_any_divisor(tmp_path, name, drop_last):
+    found = fit(tmp_path, Model(ANSWERED[name]), data=loader(drop_last=drop_last)).scores
+    num = N - N % B * drop_last
+    torch.testing.assert_close(found[:num], alone(ANSWERED[name])[:num])
+
+
+@pytest.mark.parametrize("name", ANSWERED)
+def test_priority_sampling_has_the_same_losses(tmp_path, name):
+    callback = PrioritySampling("loss_per_token", half_life=None, save_figure=False)
+    fit(tmp_path, Model(ANSWERED[name]), callback)
+    torch.testing.assert_close(callback.run.sampler.table.scores, alone(ANSWERED[name]))
+
+
+@pytest.mark.parametrize(
+    "loss", [lambda m, b: total(m, b) / B, lambda m, b: B * first(m, b)], ids=["sum", "mean"]
+)
+def test_a_smaller_batch_corrects_the_scale_of_earlier_scores_also_after_resuming(tmp_path, loss):
+    make = partial(HardSampleMonitor, every_n_steps=1, max_overhead=None, save_figure=False)
+    monitor = make()
+    run = trainer(tmp_path, callbacks=[monitor], max_epochs=1)
+    run.fit(Model(loss), loader())
+    torch.testing.assert_close(monitor.scores, alone(loss))
+    run.save_checkpoint(path := tmp_path / "first.ckpt")
+    resumed = fit(tmp_path, Model(loss), make(), ckpt_path=path, max_epochs=3)
+    assert torch.equal(resumed.scores, fit(tmp_path, Model(loss), make(), max_epochs=3).scores)
+
+
+def test_scores_that_cannot_be_corrected_are_discarded_once(tmp_path):
+    def loss(m, b):
+        return first(m, b) + total(m, b) / B
+
+    with pytest.warns(UserWarning, match="discards 24 earlier losses") as caught:
+        monitor = fit(tmp_path, Model(loss), max_epochs=3)
+    assert sum("discards" in str(each.message) for each in caught) == 1
+    torch.testing.assert_close(monitor.scores, alone(loss))
+
+
+def test_a_schedule_counts_with_its_value(tmp_path):
+    def loss(m, b):
+        return first(m, b) + (m.global_step + 1) / 7 * total(m, b)
+
+    weights = (torch.arange(N) // B + 3) / 7
+    expected = alone(first) + weights * alone(total)
+    torch.testing.assert_close(fit(tmp_path, Model(loss)).scores, expected)
+
+
+UNTRACEABLE = {
+    "divisor": lambda m, b: total(m, b) / (sum(b["lengths"]) + 3),
+    "inverse": lambda m, b: total(m, b) * (1 / (sum(b["lengths"]) + 3)),
+    "factor of a mean": lambda m, b: tokens(m, b, "mean") * (sum(b["lengths"]) + 3),
+}
+
+
+@pytest.mark.parametrize("loss", UNTRACEABLE.values(), ids=UNTRACEABLE)
+def test_an_untraceable_count_gives_the_own_mean_or_no_score(tmp_path, loss):
+    with pytest.warns(UserWarning, match="by the mean of its own elements|discards") as caught:
+        found = fit(tmp_path, Model(loss), max_epochs=4).scores
+    assert any("own elements" in str(each.message) for each in caught)
+    torch.testing.assert_close(found, alone(partial(tokens, reduction="mean")))
+
+
+def test_an_untraceable_count_beside_another_term_gives_no_score(tmp_path):
+    with pytest.warns(UserWarning, match="untraced number that changes|discards"):
+        monitor = fit(tmp_path, Model(lambda m, b: first(m, b) + UNTRACEABLE["divisor"](m, b)))
+    assert monitor.scores.isnan().all()
+
+
+PADDED = {
+    "unmasked": lambda m, b: functional.cross_entropy(m.net(b["x"]).mT, b["x"]),
+    "averaged by sample": lambda m, b: tokens(m, b).mean(1).mean(),
+}
+
+
+@pytest.mark.parametrize("loss", PADDED.values(), ids=PADDED)
+def test_a_term_that_counts_padding_is_declined(tmp_path, loss):
+    with pytest.warns(UserWarning, match="counts the padding|discards"):
+        assert fit(tmp_path, Model(loss)).scores.isnan().all()
+
+
+def test_batches_of_equal_lengths_have_no_padding(tmp_path):
+    lengths = np.array(list(map(len, sequences())))
+    buckets = [np.flatnonzero(lengths == each).tolist() for each in set(lengths)]
+    found = fit(tmp_path, Model(PADDED["unmasked"]), data=loader(1, batch_sampler=buckets)).scores
+    torch.testing.assert_close(found, alone(PADDED["unmasked"]))
+
+
+class Texts(Model):
+    def __init__(self, layer, is_time_first):
+        super().__init__(None)
+        self.layer, self.is_time_first = layer, is_time_first
+
+    def training_step(self, texts):
+        ids = pad_sequence([torch.tensor(list(map(int, x))) for x in texts], not self.is_time_first)
+        logits = self.net[1](self.layer(self.net[0](ids))[0] if self.layer else self.net[0](ids))
+        return functional.cross_entropy(logits.flatten(0, 1), ids.flatten(), ignore_index=0)
+
+
+@pytest.mark.parametrize("is_time_first", [False, True])
+@pytest.mark.parametrize("is_square", [False, True])
+def test_texts_that_the_step_tokenizes_are_scored(tmp_path, is_time_first, is_square):
+    texts = ["".join(map(str, x[: B if is_square else None].tolist())) for x in sequences()]
+    model = Texts(nn.GRU(5, 5, batch_first=not is_time_first) if is_square else None, is_time_first)
+    found = fit(tmp_path, model, data=DataLoader(texts, B)).scores
+    torch.testing.assert_close(found, alone(model, DataLoader(texts, 1)))
+
+
+class Block(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.linear, self.has_penalty, self.penalty = nn.Linear(5, 5), False, 0
+
+    def forward(self, x):
+        x = torch.erf(self.linear(x))
+        self.penalty = x.square().mean() if self.has_penalty else 0
+        return x
+
+
+class Deep(Model):
+    def __init__(self, penalty_from):
+        super().__init__(None)
+        self.blocks, self.penalty_from = nn.ModuleList([Block(), Block()]), penalty_from
+
+    def training_step(self, b):
+        x = self.net[0](b["x"][:, 0])
+        self.blocks[1].has_penalty = self.global_step >= self.penalty_from
+        for block in self.blocks:
+            x = block(x)
+        return functional.cross_entropy(self.net[1](x), b["y"][:, 1]) + self.blocks[1].penalty
+
+
+@pytest.mark.parametrize(("penalty_from", "num_traced"), [(np.inf, 2 * 2), (0, 2 + 8)])
+def test_only_blocks_without_a_term_are_skipped(tmp_path, monkeypatch, penalty_from, num_traced):
+    def call(self, function, *args):
+        calls.append(function)
+        return original(self, function, *args)
+
+    calls, original = [], StepTrace.call
+    monkeypatch.setattr(StepTrace, "call", call)
+    found = fit(tmp_path, Deep(penalty_from)).scores
+    assert calls.count(torch.erf) == num_traced
+    torch.testing.assert_close(found, alone(Deep(penalty_from)))
+
+
+def test_a_term_that_starts_in_a_skipped_block_costs_one_batch(tmp_path):
+    with pytest.warns(NoEffectWarning, match="All blocks are traced from now on"):
+        found = fit(tmp_path, Deep(4)).scores
+    before, after = alone(Deep(np.inf)), alone(Deep(0))
+    torch.testing.assert_close(found[:B], before[:B])
+    torch.testing.assert_close(found[B:], (before + after)[B:] / 2)
+
+
+def reduced(count):
+    dist.all_reduce(count)
+    return count / dist.get_world_size()
+
+
+def broadcast(count):
+    dist.broadcast(count, 0)
+    return count
+
+
+OVER_RANKS = {
+    "gathered": lambda m, b: first(m, b) + total(m, b) / m.all_gather((b["y"] >= 0).sum()).float().mean(),
+    "reduced": lambda m, b: first(m, b) + total(m, b) / reduced((b["y"] >= 0).sum()),
+    "of the collator": lambda m, b: first(m, b) + total(m, b) / reduced(b["count"]),
+    "as in DETR": lambda m, b: first(m, b) + total(m, b) / reduced(b["count"][None]).clamp(min=1).item(),
+    "labels for a metric": lambda m, b: 0 * m.all_gather(b["y"][:, 1]).numel() + first(m, b) + tokens(m, b, "mean"),
+}  # fmt: skip
+
+
+def on_two_ranks(folder, loss):
+    return fit(folder, Model(loss), data=loader(4), devices=2, strategy=gloo(HANG_SECONDS)).scores
+
+
+@pytest.mark.ranks
+@pytest.mark.parametrize("name", OVER_RANKS)
+def test_a_count_is_followed_through_collectives(tmp_path, name):
+    expected = alone(lambda m, b: first(m, b) + tokens(m, b, "mean"))
+    torch.testing.assert_close(on_two_ranks(tmp_path, OVER_RANKS[name]), expected)
+
+
+@pytest.mark.ranks
+def test_ranks_correct_the_scale_together(tmp_path):
+    found = on_two_ranks(tmp_path, lambda m, b: total(m, b) / 4)
+    torch.testing.assert_close(found, alone(total) / 4)
+
+
+@pytest.mark.ranks
+@pytest.mark.filterwarnings("ignore:HardSampleMonitor cannot score")
+def test_another_collective_ends_a_trace(tmp_path):
+    found = on_two_ranks(tmp_path, lambda m, b: total(m, b) / broadcast((b["y"] >= 0).sum()))
+    assert found.isnan().all()
