@@ -3,7 +3,7 @@
 python benchmarks/loss_capture.py --output docs/results/loss_capture.md
 
 Memory is the peak of all tensors during `fit`, weights included, from the profiler's allocation events. Time is the
-median CPU time of a step over interleaved runs; the first two steps check the loss, and are listed apart.
+median CPU time of a step in runs that take turns; the first two steps check the loss, and are listed apart.
 """
 
 from __future__ import annotations
@@ -14,10 +14,12 @@ import logging
 import time
 import warnings
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from itertools import accumulate
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
+from threading import Semaphore
 from typing import Any
 
 import torch
@@ -27,11 +29,12 @@ from torch.nn import functional
 from torch.profiler import ProfilerActivity, profile
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
+from transformers import LlamaConfig, LlamaForCausalLM
 
 from lightning_sgd import HardSampleMonitor, PrioritySampling
 from lightning_sgd._system.terminal import speak_to_any_terminal
 
-BATCH_SIZE, LENGTH, WIDTH, NUM_STEPS = 8, 64, 64, 8
+BATCH_SIZE, LENGTH, WIDTH, NUM_STEPS = 8, 64, 64, 16
 CALLBACKS: dict[str, Callable[[], Callback]] = {
     "plain": Callback,
     "`HardSampleMonitor`": lambda: HardSampleMonitor(save_figure=False),
@@ -39,6 +42,7 @@ CALLBACKS: dict[str, Callable[[], Callback]] = {
 }
 # Vocabulary, blocks, how they run, and the loss.
 WORKLOADS = {
+    "Llama, 4 layers": (64, 4, "llama", "torch"),
     "12 blocks": (64, 12, "plain", "torch"),
     "12 blocks, checkpointed": (64, 12, "checkpointed", "torch"),
     "12 blocks, frozen": (64, 12, "frozen", "torch"),
@@ -68,7 +72,7 @@ class Block(nn.Module):
 
 
 class Tagger(LightningModule):
-    """Classify each token, and note the CPU time of each step."""
+    """Classify each token."""
 
     def __init__(self, num_classes: int, depth: int, mode: str, loss: str) -> None:
         super().__init__()
@@ -76,11 +80,10 @@ class Tagger(LightningModule):
         self.blocks = nn.ModuleList(Block() for _ in range(depth))
         for part in (self.embedding, self.blocks):
             part.requires_grad_(mode != "frozen")
-        self.mode, self.loss, self.times = mode, loss, list[float]()
+        self.mode, self.loss = mode, loss
 
     def training_step(self, batch: Any) -> Tensor:
         """Return the mean loss of the labeled tokens."""
-        self.times.append(time.process_time())
         tokens, tags = batch
         x, mask = self.embedding(tokens), tags >= 0
         for block in self.blocks:
@@ -106,24 +109,70 @@ class Tagger(LightningModule):
         return torch.optim.SGD([p for p in self.parameters() if p.requires_grad], lr=0.01)
 
 
-def fit(workload: tuple[int, int, str, str], callback: Callback) -> list[float]:
-    """Train for two epochs, and return the seconds of each step."""
+class Llama(LightningModule):
+    """Predict the next token with the loss of a Hugging Face model."""
+
+    def __init__(self, num_classes: int, depth: int) -> None:
+        super().__init__()
+        sizes = {"hidden_size": WIDTH, "intermediate_size": 2 * WIDTH, "num_attention_heads": 4}
+        config = LlamaConfig(
+            vocab_size=num_classes, num_hidden_layers=depth, use_cache=False, **sizes
+        )
+        self.net = LlamaForCausalLM(config)
+
+    def training_step(self, batch: Any) -> Tensor:
+        """Return the model's own loss."""
+        loss: Tensor = self.net(input_ids=batch[0], labels=batch[1]).loss
+        return loss
+
+    configure_optimizers = Tagger.configure_optimizers
+
+
+class Turns(Callback):
+    """Let runs in several threads take turns of one step, so that all see the same load, and time the steps."""
+
+    def __init__(self, own: Semaphore, following: Semaphore) -> None:
+        self.own, self.following, self.times = own, following, list[float]()
+
+    def on_train_batch_start(self, *_: Any) -> None:
+        """Wait for the other runs."""
+        self.times.append(time.thread_time())
+        self.following.release()
+        if not self.own.acquire(timeout=600):
+            raise RuntimeError("Another run has failed.")
+
+
+def fit(workload: tuple[int, int, str, str], *callbacks: Callback) -> None:
+    """Train for two epochs."""
     torch.manual_seed(0)
     tokens, tags = torch.randint(64, (2, BATCH_SIZE * NUM_STEPS // 2, LENGTH))
     tags[:, -8:] = -100
-    model = Tagger(*workload)
+    model = Llama(*workload[:2]) if workload[2] == "llama" else Tagger(*workload)
     with TemporaryDirectory() as folder:
         Trainer(
             accelerator="cpu",
             max_epochs=2,
-            callbacks=[callback],
+            callbacks=list(callbacks),
             default_root_dir=folder,
             logger=False,
             enable_checkpointing=False,
             enable_progress_bar=False,
             enable_model_summary=False,
         ).fit(model, DataLoader(TensorDataset(tokens, tags), BATCH_SIZE))
-    return torch.tensor(model.times, dtype=torch.float64).diff().tolist()
+
+
+def step_times(workload: tuple[int, int, str, str]) -> list[list[float]]:
+    """Return the seconds of each step, for each of the callbacks."""
+
+    def run(make: Callable[[], Callback], turns: Turns) -> list[float]:
+        turns.own.acquire()
+        fit(workload, make(), turns)
+        turns.following.release()
+        return torch.tensor(turns.times, dtype=torch.float64).diff().tolist()
+
+    gates = [Semaphore(1), Semaphore(0), Semaphore(0)]
+    with ThreadPoolExecutor(3, initializer=torch.set_num_threads, initargs=[1]) as pool:
+        return list(pool.map(run, CALLBACKS.values(), map(Turns, gates, gates[1:] + gates[:1])))
 
 
 def peak_bytes(workload: tuple[int, int, str, str], callback: Callback) -> int:
@@ -138,7 +187,8 @@ def peak_bytes(workload: tuple[int, int, str, str], callback: Callback) -> int:
 def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description="Measure the cost of capturing per-sample losses.")
-    parser.add_argument("--rounds", type=int, default=3, help="number of interleaved runs")
+    parser.add_argument("--rounds", type=int, default=3, help="number of runs per callback")
+    parser.add_argument("--only", default="", help="a part of the names of the workloads")
     parser.add_argument("--output", type=Path, help="also write the table there")
     options = parser.parse_args()
     torch.set_num_threads(1)
@@ -147,10 +197,10 @@ def main() -> None:
     names = [f"{name}: memory, step, checked step" for name in list(CALLBACKS)[1:]]
     lines = [f"| transformer | plain: MB, ms | {' | '.join(names)} |", "|---" * 4 + "|"]
     for name, workload in WORKLOADS.items():
+        if options.only not in name:
+            continue
         peaks = [peak_bytes(workload, make()) for make in CALLBACKS.values()]
-        rounds = [
-            [fit(workload, make()) for make in CALLBACKS.values()] for _ in range(options.rounds)
-        ]
+        rounds = [step_times(workload) for _ in range(options.rounds)]
         steps = [median(x for runs in rounds for x in runs[k][2:]) for k in range(3)]
         checks = [median(runs[k][1] for runs in rounds) for k in range(3)]
         cells = [

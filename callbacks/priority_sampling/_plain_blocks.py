@@ -18,6 +18,26 @@ from lightning_sgd.sampling._step_trace import StepTrace
 from lightning_sgd.sampling.loss_recorder import unobserved
 
 
+class _Forward:
+    """Stands for the ``forward`` of a module. A step that copies or saves the module gets the original."""
+
+    def __init__(self, original: Callable[..., Any], wrapper: Callable[..., Any]) -> None:
+        self.__wrapped__, self._wrapper = original, wrapper
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        if torch.compiler.is_compiling():
+            return self.__wrapped__(*args, **kwargs)
+        return self._wrapper(self.__wrapped__, *args, **kwargs)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return partial, (self.__wrapped__,)
+
+
+def wrap_forward(patches: Patches, module: nn.Module, wrapper: Callable[..., Any]) -> None:
+    """Call ``wrapper(forward, *args, **kwargs)`` in place of a module's ``forward``, outside of compiled code."""
+    patches.replace(module, "forward", _Forward(module.forward, wrapper))
+
+
 class PlainBlocks:
     """The entries of a module's ``ModuleList`` objects, in which a deep model makes nearly all of its torch calls.
 
@@ -39,7 +59,7 @@ class PlainBlocks:
         self._calls, self._has_skipped = [], False
         self._skipped = set() if is_checked else self._skipped
         for block in self._blocks:
-            patches.wrap(block, "forward", partial(self._forward, block, trace))
+            wrap_forward(patches, block, partial(self._forward, block, trace))
 
     def note_loss(self, parts: Sequence[Formula]) -> None:
         """Keep tracing the blocks that have computed a part of a loss."""
@@ -65,8 +85,6 @@ class PlainBlocks:
         *args: Any,
         **kwargs: Any,
     ) -> Any:
-        if torch.compiler.is_compiling():
-            return forward(*args, **kwargs)
         if block in self._skipped:
             self._has_skipped = True
             return unobserved(forward, *args, **kwargs)

@@ -17,7 +17,11 @@ from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._tensors.batches import loss_of
 from lightning_sgd._tensors.shards import is_sharded
-from lightning_sgd.callbacks.priority_sampling._plain_blocks import PlainBlocks, is_compiled_part
+from lightning_sgd.callbacks.priority_sampling._plain_blocks import (
+    PlainBlocks,
+    is_compiled_part,
+    wrap_forward,
+)
 from lightning_sgd.callbacks.priority_sampling.borrowed import avoid_reentrant_checkpoints
 from lightning_sgd.sampling import _torch_internals as internals
 from lightning_sgd.sampling._loss_checks import LossChecks
@@ -140,7 +144,7 @@ class LossListener:
                 strategy, (SingleDeviceStrategy, DDPStrategy)
             )
         for part in self._shielded:
-            patches.wrap(part, "forward", unobserved)
+            wrap_forward(patches, part, unobserved)
         is_static = getattr(strategy.model, "static_graph", False)  # all steps must equal the first
         may_read_graph = self._score is not None and self._reads_graph is not False
         if self._score == "grad_norm" or (may_read_graph and not is_static):

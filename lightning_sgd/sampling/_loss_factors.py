@@ -48,24 +48,25 @@ class LossFactors:
     correction: float = 1.0
     is_untraceable: bool = False
     is_own_mean: bool = False
+    _has_new_padding: bool = False
 
-    def unpad(self) -> bool:
-        """Set ``unpadded`` of the terms, and return whether padding adds nothing to any of them."""
-        is_masked = True
+    def unpad(self) -> list[Term]:
+        """Set ``unpadded`` of the terms, and return those to which the padding adds."""
+        padded = []
         for k, term in enumerate(self.trained if self.trace.lengths else ()):
             counted = term.counted
             if counted is None or counted.sums is None or counted.masses is None or term.is_ragged:
                 continue
             targets, sizes = torch.stack([counted.sums, counted.masses]).cpu() * term.span
             state = self.history.setdefault(f"term {k} of {len(self.trained)}", {})
-            is_mean = term.is_uniform and not term.is_sum
             found, is_new = factors.unpadded_fractions(targets, sizes, self.trace.lengths, state)
             if isinstance(found, Tensor):
                 term.unpadded = upload(found, counted.sums.device)
-            if is_new and (is_mean or found is None):
+            self._has_new_padding |= is_new
+            if is_new and (found is None or (term.is_uniform and not term.is_sum)):
                 self.correction = math.nan
-            is_masked &= found is not None
-        return is_masked
+            padded += [term] if found is None else []
+        return padded
 
     def alone(self) -> dict[Formula, Tensor]:
         """Return what each part that has an untraced factor must be multiplied by for a sample alone."""
@@ -117,8 +118,11 @@ class LossFactors:
         # The weight of one of several means may adapt to the training in any way.
         if factor is None or (is_lost and not is_sum and len(self.trained) > 1):
             return None
+        if self._has_new_padding and factor.hypothesis[1:] in (factors.ELEMENTS, factors.LENGTH):
+            correction = math.nan
         if correction != 1:
-            is_scale = is_whole and self.is_linear and history.has_one_form and self._scales(group)
+            is_scale = is_whole and self.is_linear and history.has_one_form
+            is_scale = is_scale and self.without(group) == 0
             self.correction *= correction if is_scale else math.nan
         by_element = self.by_sum and any(x.has_positions or x.is_ragged for x in terms)
         own = factor.alone(value, counts, by_element)
@@ -166,11 +170,12 @@ class LossFactors:
             found.append(own.cpu())
         return Count(sum(x for x, _ in reads), torch.stack(found).sum(0)) if found else None
 
-    def _scales(self, group: Sequence[Formula]) -> bool:
-        """Return whether the loss without its penalties is 0 if some parts are."""
-        zeros = {each: torch.zeros_like(each.value)[None] for each in group}
-        rest = evaluate(self.parts, zeros, {each for each in self.parts if each.has_graph})
-        return rest is not None and not rest.any()
+    def without(self, parts: Sequence[Formula]) -> float:
+        """Return the loss without its penalties if some parts are 0."""
+        zeros = {each: torch.zeros_like(each.value)[None] for each in parts}
+        graphs = {each for each in self.parts if each.has_graph}
+        rest = evaluate(self.parts, {x: x.value[None] for x in self.trained} | zeros, graphs)
+        return math.nan if rest is None else float(rest)
 
 
 def _is_number(traced: set[Formula], part: Any) -> bool:

@@ -123,13 +123,19 @@ class CheckedLoss:
             by_sum &= len(self.trained) == 1
             trace, history = self.recorder.trace, self.checks.history
             factors = LossFactors(trace, history, parts, self.trained, verdict.is_linear, by_sum)
-            is_masked, corrections = factors.unpad(), factors.alone()
+            padded, corrections = factors.unpad(), factors.alone()
             found.correction *= factors.correction
             found.is_own_mean |= factors.is_own_mean
-            if factors.is_untraceable or not is_masked:
-                found.problem, found.fraction = Problem.COUNT if is_masked else Problem.PADDED, 1.0
             left_out = {parts[k] for k in verdict.left_out}
-            losses = losses_alone(parts, self.terms, left_out, corrections, by_sum)
+            if factors.is_untraceable:
+                found.problem, found.fraction = Problem.COUNT, 1.0
+            elif padded:
+                found.report(Problem.PADDED)
+                rest, whole = factors.without(padded), factors.without([])
+                found.fraction += abs(whole - rest) / (abs(whole - rest) + abs(rest) or 1.0)
+                left_out.update(padded if self.recorder.only_observes else ())
+            terms = [term for term in self.terms if term not in left_out]
+            losses = losses_alone(parts, terms, left_out, corrections, by_sum)
             masses = [x.masses for x in self.trained if x.is_ragged and x.masses is not None]
             if losses is not None and len(masses) == len(self.trained):
                 selected = torch.cat([each.reshape(len(each), -1) for each in masses], 1).any(1)

@@ -97,8 +97,11 @@ class StepTrace:
             return result
         if name.startswith("new") or is_transformed():
             return function(*args, **kwargs)
-        if getattr(function, "__module__", None) == "torch.distributed.distributed_c10d":
-            return self._collective(name, function, args, kwargs)
+        if "c10d" in str(getattr(function, "__module__", "")):  # no formula may communicate
+            count = self._guarded(self._count_in, name, args)
+            result = function(*args, **kwargs)
+            self._guarded(self._note_collective, function, args, kwargs, count)
+            return result
         operation = None
         if (formulas or name in _SCALAR_SUMS) and all(not each.shape for each in parents):
             operation = self._guarded(self._begin, name, function, args, kwargs, operands)
@@ -219,31 +222,31 @@ class StepTrace:
             if any(isinstance(x, Tensor) and (x.grad_fn or self._is_data(x)) for x in read):
                 self._data.set(each, True)
 
-    def _collective(
-        self,
-        name: str,
-        function: Callable[..., Any],
-        args: Sequence[Any],
-        kwargs: Mapping[str, Any],
-    ) -> Any:
-        """End the trace of what a collective writes, but follow a count as if all ranks had the same batch."""
-        written = kwargs.get("gather_list") or args[0]
+    def _count_in(self, name: str, args: Sequence[Any]) -> Formula | None:
+        """Return the formula of a count that a collective is about to sum or gather."""
         source = args[0] if name == "all_reduce" else args[-1]
-        is_scalar = isinstance(source, Tensor) and source.numel() == 1
-        is_count = name in _COLLECTIVES and (is_scalar or self.formulas.get(source))
-        count = self._guarded(self.formula, source) if is_count else None
-        result = function(*args, **kwargs)
-        is_sum = name == "all_reduce" and kwargs.get("op", dist.ReduceOp.SUM) == dist.ReduceOp.SUM
-        scale = dist.get_world_size(kwargs.get("group")) if is_sum else 1
-        for each in pytree.tree_leaves(written):
+        if name not in _COLLECTIVES or not isinstance(source, Tensor):
+            return None
+        count = self.formula(source) if source.numel() == 1 else self.formulas.get(source)
+        return None if count is None or count.has_graph else count
+
+    def _note_collective(
+        self, function: Any, args: Sequence[Any], kwargs: Mapping[str, Any], count: Formula | None
+    ) -> None:
+        """End the trace of what a collective writes, but follow a count as if all ranks had the same batch."""
+        if "functional" in function.__module__:  # its result is a new tensor
+            return
+        for each in pytree.tree_leaves(kwargs.get("gather_list") or args[0]):
             self.owners.assign(each, None)
             self.formulas.set(each, None)
-            if count is None or count.has_graph:
-                self._data.set(each, True)
-                continue
-            copies, spec = partial(_copies, each.shape, scale), pytree.tree_structure(((0,), {}))
-            self._end(Operation(each, function=copies, arguments=[count], spec=spec), each)
-        return result
+            self._data.set(each, each.numel() > 1 and count is None)
+            if count is not None:
+                is_sum = _name(function) == "all_reduce" and kwargs["op"] == dist.ReduceOp.SUM
+                copies = partial(
+                    _copies, each.shape, dist.get_world_size(kwargs["group"]) ** is_sum
+                )
+                spec = pytree.tree_structure(((count,), {}))
+                self._end(Operation(each, function=copies, arguments=[count], spec=spec), each)
 
     def _note_mixed(self, name: str, result: Any) -> None:
         """Note that a statistic of the batch enters the elements of samples."""

@@ -5,6 +5,8 @@ The oracle is the same step on a batch of one sample.
 
 from __future__ import annotations
 
+import copy
+import pickle
 from functools import partial
 
 import numpy as np
@@ -16,6 +18,7 @@ from support.training import trainer
 from support.waiting import HANG_SECONDS
 from torch import distributed as dist
 from torch import nn
+from torch.distributed import _functional_collectives as collectives
 from torch.nn import functional
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader
@@ -212,6 +215,47 @@ def test_a_term_that_counts_padding_is_declined(tmp_path, loss):
         assert fit(tmp_path, Model(loss)).scores.isnan().all()
 
 
+def test_a_small_term_that_counts_padding_is_left_out(tmp_path):
+    def loss(m, b):
+        return tokens(m, b, "mean") + 0.01 * PADDED["unmasked"](m, b)
+
+    with pytest.warns(UserWarning, match=r"leave out 1\.\d% .* counts the padding|discards"):
+        found = fit(tmp_path, Model(loss)).scores
+    torch.testing.assert_close(found, alone(partial(tokens, reduction="mean")))
+
+
+def padded_to(width, samples):
+    batch = collate([each[: width(samples)] for each in samples])
+    widths = 0, width(samples) - batch["x"].shape[1]
+    return {"x": functional.pad(batch["x"], widths)}
+
+
+@pytest.mark.filterwarnings("ignore:HardSampleMonitor discards")
+@pytest.mark.parametrize("width", [12, 19, 24])
+def test_padding_to_a_fixed_size_is_part_of_the_loss_alone(tmp_path, width):
+    data = partial(loader, collate_fn=partial(padded_to, lambda _: width))
+    torch.testing.assert_close(
+        fit(tmp_path, Model(errors), data=data()).scores, alone(errors, data(1))
+    )
+
+
+@pytest.mark.filterwarnings("ignore:HardSampleMonitor discards")
+def test_padding_to_a_multiple_is_left_out(tmp_path):
+    data = loader(4, collate_fn=partial(padded_to, lambda x: -(-max(map(len, x)) // 4) * 4))
+    found = fit(tmp_path, Model(errors), data=data).scores[
+        :-1
+    ]  # the last sample is alone in its batch
+    torch.testing.assert_close(found, alone(errors)[:-1])
+
+
+def test_a_count_over_several_batches_of_one_sample_is_noticed(tmp_path):
+    counts = [sum(map(len, sequences()[k : k + 4])) for k in range(0, N, 4)]
+    model = Model(lambda m, b: total(m, b) / counts[m.global_step % N // 4])
+    with pytest.warns(UserWarning, match="own elements|discards"):
+        found = fit(tmp_path, model, data=loader(1)).scores
+    torch.testing.assert_close(found, alone(partial(tokens, reduction="mean")))
+
+
 def test_batches_of_equal_lengths_have_no_padding(tmp_path):
     lengths = np.array(list(map(len, sequences())))
     buckets = [np.flatnonzero(lengths == each).tolist() for each in set(lengths)]
@@ -284,6 +328,20 @@ def test_a_term_that_starts_in_a_skipped_block_costs_one_batch(tmp_path):
     torch.testing.assert_close(found[B:], (before + after)[B:] / 2)
 
 
+@pytest.mark.parametrize("duplicate", [copy.deepcopy, lambda x: pickle.loads(pickle.dumps(x))])
+def test_a_block_that_the_step_copies_is_independent(tmp_path, duplicate):
+    class Copying(Deep):
+        def training_step(self, batch):
+            copies.append(duplicate(self.blocks[0]))
+            return super().training_step(batch)
+
+    copies = []
+    fit(tmp_path, Copying(np.inf))
+    for block in copies:
+        nn.init.zeros_(block.linear.weight), nn.init.zeros_(block.linear.bias)
+        assert not block(torch.ones(5)).any()
+
+
 def reduced(count):
     dist.all_reduce(count)
     return count / dist.get_world_size()
@@ -292,6 +350,10 @@ def reduced(count):
 def broadcast(count):
     dist.broadcast(count, 0)
     return count
+
+
+def functional_sum(count):
+    return collectives.wait_tensor(collectives.all_reduce(count, "sum", dist.group.WORLD))
 
 
 OVER_RANKS = {
@@ -308,6 +370,7 @@ def on_two_ranks(folder, loss):
 
 
 @pytest.mark.ranks
+@pytest.mark.filterwarnings("ignore:.*all_gather is deprecated")  # Lightning calls it
 @pytest.mark.parametrize("name", OVER_RANKS)
 def test_a_count_is_followed_through_collectives(tmp_path, name):
     expected = alone(lambda m, b: first(m, b) + tokens(m, b, "mean"))
@@ -321,7 +384,8 @@ def test_ranks_correct_the_scale_together(tmp_path):
 
 
 @pytest.mark.ranks
-@pytest.mark.filterwarnings("ignore:HardSampleMonitor cannot score")
-def test_another_collective_ends_a_trace(tmp_path):
-    found = on_two_ranks(tmp_path, lambda m, b: total(m, b) / broadcast((b["y"] >= 0).sum()))
-    assert found.isnan().all()
+@pytest.mark.filterwarnings("ignore:HardSampleMonitor (scores each|discards)")
+@pytest.mark.parametrize("collective", [broadcast, functional_sum])
+def test_another_collective_ends_a_trace(tmp_path, collective):
+    found = on_two_ranks(tmp_path, lambda m, b: total(m, b) / collective((b["y"] >= 0).sum()))
+    torch.testing.assert_close(found, alone(partial(tokens, reduction="mean")))

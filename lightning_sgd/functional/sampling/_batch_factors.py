@@ -11,7 +11,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeAlias
 
-import torch
 from torch import Tensor
 
 CONSTANT, SCHEDULE, UNTRACEABLE = "constant", "schedule", "untraceable"
@@ -47,7 +46,7 @@ class Factor:
         is_confirmed: Whether the hypothesis has predicted a change.
         num_restarts: How often the ratio has changed.
         last: The latest value of a schedule, its change, and the batch size.
-        changes: How often it has changed, turned around, and changed by the ratio of two batch sizes.
+        changes: How often it was seen, has turned around, and changed by the ratio of two batch sizes.
     """
 
     hypothesis: str
@@ -91,12 +90,13 @@ class Factor:
             value: Of the factor, neither 0 nor infinite.
             counts: Of the batch.
             guess: Returns the hypothesis that this batch suggests by itself.
-            divides: Whether it is the inverse of a number that divides a sum, which is no place for a schedule.
+            divides: Whether it is the inverse of a number that divides a sum. An integer there is no schedule.
 
         Returns:
             The right factor of the earlier samples over the one that they got; NaN if that differs between them.
         """
         before = self.hypothesis
+        divides &= all(_equal(x, round(x)) for x in (1 / value, 1 / self.ratios[CONSTANT]))
         if before == SCHEDULE and self._follows_batch(value, counts):
             self.hypothesis = UNTRACEABLE
             return math.nan
@@ -146,10 +146,10 @@ class Factor:
         before, direction, size = self.last or (value, 0.0, samples.total)
         step, sizes = math.log(abs(value / before)), abs(math.log(samples.total / size))
         self.last = [value, step or direction, samples.total]
-        found = step != 0, step * direction < 0, sizes > 0.1 and abs(abs(step) - sizes) < 0.05
+        found = 1, step * direction < 0, sizes > 0.1 and abs(abs(step) - sizes) < 0.05
         self.changes = [a + b for a, b in zip(self.changes, found, strict=True)]
         num, turns, with_size = self.changes
-        return turns > max(2, num / 3) or (turns > 0 and with_size > 1)
+        return turns > max(2, num / 8) or (turns > 0 and with_size > 1)
 
 
 class FactorHistory:
@@ -173,9 +173,9 @@ class FactorHistory:
         self, value: float, counts: Counts, guess: Callable[[], str], divides: bool
     ) -> tuple[Factor | None, float]:
         """Return the next factor, unless this batch says nothing about it, and the result of its ``observe``."""
-        key, samples = f"{next(self._keys)} {divides}", counts[SAMPLES]()
+        key = f"{next(self._keys)} {divides}"
         is_first = key not in self._states
-        if not math.isfinite(value) or (is_first and samples is not None and samples.total == 1):
+        if not math.isfinite(value):
             return None, 1.0
         factor = self._continued(key, value, counts) if is_first else Factor(**self._states[key])
         factor = factor or Factor.first(value, counts, guess())
@@ -242,7 +242,7 @@ def unpadded_fractions(
 
     Returns:
         1 unless the term is known to cover padding, and ``None`` if the padding adds to it. Second, whether
-        this shows that padding was overlooked in earlier batches.
+        earlier batches were misjudged.
 
     Example:
         >>> lengths = {"x": torch.tensor([2, 1])}
@@ -252,21 +252,28 @@ def unpadded_fractions(
     size = int(sizes[0])
     if not sizes.min() == sizes.max() > 1:
         return 1.0, False
+    history["varies"] = history.get("varies") or history.setdefault("size", size) != size
+    fits = fills = False
+    followed = None
     # Labels that are shifted against the inputs have one position less.
-    options = {f"{name}-{k}": x - k for name, x in lengths.items() for k in (0, 1)}
-    for name, own in options.items():
-        longest = int(own.max())
+    for name, own in {f"{name}-{k}": x - k for name, x in lengths.items() for k in (0, 1)}.items():
+        longest, expected = int(own.max()), own * (targets / own).nan_to_num(0).max()
+        if targets.any() and targets.min() < size and targets.allclose(expected.clamp(max=size)):
+            fits, fills = True, fills or round(float(expected.max())) == size
         first = history.setdefault(name, [size, longest])
-        if size != first[0] and size * first[1] == first[0] * longest:
-            history["field"] = name
-        if targets.any() and torch.equal(targets * longest, own * targets.max()):
-            return targets / size, False
-    if (followed := options.get(history.get("field", ""))) is None:
-        history["was_overlooked"] = True
-        return 1.0, False
-    fractions = followed / followed.max()
-    is_masked = bool((targets <= fractions * size + 0.5).all())
-    return fractions if is_masked else None, history.pop("was_overlooked", False)
+        history[name] = first if first and size * first[1] == first[0] * longest else None
+        followed = own / longest if history[name] and history["varies"] else followed
+    # A collator that pads to a fixed size does so for a sample alone too.
+    was_padded = history.get("is_padded")
+    if history["varies"]:
+        is_padded = bool(was_padded) or fits or followed is not None
+    else:
+        is_padded = fills and was_padded is not False
+    history["is_padded"], has_changed = is_padded, was_padded not in (None, is_padded)
+    if fits or not is_padded:
+        return targets / size if is_padded else 1.0, has_changed
+    is_masked = followed is not None and bool((targets <= followed * size + 0.5).all())
+    return followed if is_masked else None, has_changed
 
 
 def _known(counts: Counts) -> dict[str, Count]:
