@@ -1,4 +1,4 @@
-"""Run the blocks of a model untraced, once a checked step has found no part of the loss in them."""
+"""Run those parts of a model untraced that compute no part of the loss."""
 
 from __future__ import annotations
 
@@ -17,49 +17,40 @@ from lightning_sgd.sampling._step_scores import StepScores
 from lightning_sgd.sampling._step_trace import StepTrace
 from lightning_sgd.sampling.loss_recorder import unobserved
 
-
-class _Forward:
-    """Stands for the ``forward`` of a module. A step that copies or saves the module gets the original."""
-
-    def __init__(self, original: Callable[..., Any], wrapper: Callable[..., Any]) -> None:
-        self.__wrapped__, self._wrapper = original, wrapper
-
-    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        if torch.compiler.is_compiling():
-            return self.__wrapped__(*args, **kwargs)
-        return self._wrapper(self.__wrapped__, *args, **kwargs)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return partial, (self.__wrapped__,)
-
-
-def wrap_forward(patches: Patches, module: nn.Module, wrapper: Callable[..., Any]) -> None:
-    """Call ``wrapper(forward, *args, **kwargs)`` in place of a module's ``forward``, outside of compiled code."""
-    patches.replace(module, "forward", _Forward(module.forward, wrapper))
+_HAVE_FAST_PATH = nn.TransformerEncoder, nn.TransformerEncoderLayer, nn.MultiheadAttention
+"""In evaluation mode, they use kernels that round differently, unless there is a function mode."""
 
 
 class PlainBlocks:
-    """The entries of a module's ``ModuleList`` objects, in which a deep model makes nearly all of its torch calls.
+    """Skips torch's fused layers, and those blocks in which a checked step has found no part of the loss.
 
-    A term that appears in a skipped block later is an unknown part of the loss, which the check of that step finds.
+    A block is an entry of a ``ModuleList``; a deep model makes nearly all of its torch calls there. A term that appears
+    in a skipped block later is an unknown part of the loss, which the check of that step finds.
+
+    Args:
+        module: What is trained.
+        skips_blocks: Whether one step may miss a new term.
     """
 
-    def __init__(self, module: nn.Module) -> None:
-        self._module = module
-        self._blocks: list[nn.Module] | None = None
-        self._skipped: set[nn.Module] = set()
+    def __init__(self, module: nn.Module, skips_blocks: bool) -> None:
+        self._module, self._skips_blocks = module, skips_blocks
+        self._parts: list[nn.Module] | None = None
+        self._trace: StepTrace | None = None
         self._calls: list[tuple[nn.Module, range]] = []  # with the orders of their formulas
-        self._needed: set[nn.Module] = set()
+        self._skipped, self._needed = set[nn.Module](), set[nn.Module]()
         self._has_skipped = False
 
     def patch(self, patches: Patches, trace: StepTrace, is_checked: bool) -> None:
-        """Watch all blocks in a step that is checked; in others, skip the plain ones."""
-        if self._blocks is None:
-            self._blocks = list(dict.fromkeys(_blocks_of(self._module)))
-        self._calls, self._has_skipped = [], False
-        self._skipped = set() if is_checked else self._skipped
-        for block in self._blocks:
-            wrap_forward(patches, block, partial(self._forward, block, trace))
+        """Prepare a step. One that is checked traces all blocks."""
+        if self._parts is None:
+            self._parts = list(dict.fromkeys(self._parts_of(self._module, False)))
+        self._trace, self._calls, self._has_skipped = trace, [], False
+        if is_checked:
+            self._skipped.clear()
+        for part in self._parts:
+            run = unobserved if isinstance(part, _HAVE_FAST_PATH) else partial(self._run, part)
+            patches.wrap(part, "__getstate__", partial(_unpatched, part.__dict__.get("forward")))
+            patches.wrap(part, "forward", partial(_unless_compiled, run))
 
     def note_loss(self, parts: Sequence[Formula]) -> None:
         """Keep tracing the blocks that have computed a part of a loss."""
@@ -69,49 +60,59 @@ class PlainBlocks:
 
     def review(self, found: StepScores) -> None:
         """Decide about the blocks after a step. A problem may come from any of them."""
+        self._trace = None
         if found.problem is not None:
-            self._blocks = []
+            self._needed.update(self._parts or ())
+            self._skipped.clear()
             if self._has_skipped and found.problem in (Problem.HIDDEN, Problem.UNASSIGNED):
                 found.problem, found.scores = Problem.UNTRACED, None
         elif found.has_loss:
             self._skipped |= {block for block, _ in self._calls} - self._needed
 
-    def _forward(
-        self,
-        block: nn.Module,
-        trace: StepTrace,
-        forward: Callable[..., Any],
-        /,
-        *args: Any,
-        **kwargs: Any,
+    def _parts_of(self, module: nn.Module, is_in_block: bool) -> Iterator[nn.Module]:
+        """Find the outermost fused layers and blocks, outside of compiled modules."""
+        for child in module.children():
+            if isinstance(child, _HAVE_FAST_PATH):
+                yield child
+            elif not _is_compiled(child):
+                is_entry = isinstance(module, nn.ModuleList) and any(True for _ in child.children())
+                is_container = isinstance(child, (nn.ModuleList, nn.ModuleDict))
+                is_block = self._skips_blocks and is_entry and not (is_container or is_in_block)
+                yield from [child] * is_block
+                yield from self._parts_of(child, is_in_block or is_block)
+
+    def _run(
+        self, block: nn.Module, forward: Callable[..., Any], /, *args: Any, **kwargs: Any
     ) -> Any:
-        if block in self._skipped:
+        trace = self._trace
+        if block in self._skipped or trace is None:
             self._has_skipped = True
             return unobserved(forward, *args, **kwargs)
         first, num_lookups, names = next_order(), len(trace.lookups), set(trace.names)
         output = forward(*args, **kwargs)
         self._calls.append((block, range(first, next_order())))
-        results = pytree.tree_leaves(output)
-        if trace.owners.table.among(results) or len(trace.lookups) > num_lookups:
+        if trace.owners.table.among(pytree.tree_leaves(output)) or len(trace.lookups) > num_lookups:
             self._needed.add(block)
         if block not in self._needed:
             trace.names = names  # the verdict must hold for the steps that skip it
         return output
 
 
-def is_compiled_part(module: nn.Module) -> bool:
-    """Return whether a submodule is scripted or compiled, so that it must not be patched."""
+def _unless_compiled(
+    run: Callable[..., Any], forward: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    return (
+        forward(*args, **kwargs) if torch.compiler.is_compiling() else run(forward, *args, **kwargs)
+    )
+
+
+def _unpatched(own_forward: Any, get_state: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+    """Return the state of a module for a step that copies it; the copy must not call the original."""
+    state = dict(get_state())
+    if state.pop("__getstate__", None) and state.pop("forward") and own_forward:
+        state["forward"] = own_forward
+    return state
+
+
+def _is_compiled(module: nn.Module) -> bool:
     return isinstance(module, torch.jit.ScriptModule) or type(module).__name__ == "OptimizedModule"
-
-
-def _blocks_of(module: nn.Module) -> Iterator[nn.Module]:
-    for child in (each for each in module.children() if not is_compiled_part(each)):
-        is_container = isinstance(child, (nn.ModuleList, nn.ModuleDict))
-        if (
-            isinstance(module, nn.ModuleList)
-            and not is_container
-            and any(True for _ in child.children())
-        ):
-            yield child
-        else:
-            yield from _blocks_of(child)

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 import torch
 from lightning.pytorch import LightningModule
 from lightning.pytorch.strategies import DDPStrategy, SingleDeviceStrategy
-from torch import Tensor, nn
+from torch import Tensor
 
 from lightning_sgd._inputs._errors import is_internal
 from lightning_sgd._inputs.validation import warn_at_user_line
@@ -17,11 +17,7 @@ from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._tensors.batches import loss_of
 from lightning_sgd._tensors.shards import is_sharded
-from lightning_sgd.callbacks.priority_sampling._plain_blocks import (
-    PlainBlocks,
-    is_compiled_part,
-    wrap_forward,
-)
+from lightning_sgd.callbacks.priority_sampling._plain_blocks import PlainBlocks
 from lightning_sgd.callbacks.priority_sampling.borrowed import avoid_reentrant_checkpoints
 from lightning_sgd.sampling import _torch_internals as internals
 from lightning_sgd.sampling._loss_checks import LossChecks
@@ -36,8 +32,6 @@ from lightning_sgd.sampling.loss_recorder import (
     unobserved,
 )
 
-_HAVE_FAST_PATH = nn.TransformerEncoder, nn.TransformerEncoderLayer, nn.MultiheadAttention
-"""In evaluation mode, they use kernels that round differently, unless there is a function mode."""
 _UNCHECKED = (
     f"Per-sample scores assume that the loss is a sum over samples: torch {torch.__version__} cannot check that in a "
     "step with hooks on saved tensors, as for offloading. Upgrade torch to have it checked."
@@ -57,9 +51,9 @@ class LossListener:
         if score is not None and (obstacle := internals.capture_obstacle()):
             raise RuntimeError(f"PrioritySampling cannot weight the loss, because {obstacle}.")
         self._watches_hooks = bool(internals.missing(internals.UNPACK_HOOK))
-        self._shielded: list[nn.Module] | None = None
+        self._has_begun = False
         # Weights must reach a term in the step in which it first appears.
-        self._blocks = PlainBlocks(module if score is None else nn.Module())
+        self._blocks = PlainBlocks(module, skips_blocks=score is None)
         self._reads_graph: bool | None = None
         self._logged: frozenset[int] | None = frozenset()
         """Loss calls of the last step that were only logged; ``None`` if that changes from step to step."""
@@ -137,24 +131,13 @@ class LossListener:
 
     def _patch(self, patches: Patches) -> None:
         strategy = self.module.trainer.strategy
-        if self._shielded is None:
-            self._shielded = list(_with_fast_path(self.module))
+        if not self._has_begun:
+            self._has_begun = True
             is_whole = not any(map(is_sharded, self.module.parameters()))
             self.checks.can_probe = is_whole and is_instance(
                 strategy, (SingleDeviceStrategy, DDPStrategy)
             )
-        for part in self._shielded:
-            wrap_forward(patches, part, unobserved)
         is_static = getattr(strategy.model, "static_graph", False)  # all steps must equal the first
         may_read_graph = self._score is not None and self._reads_graph is not False
         if self._score == "grad_norm" or (may_read_graph and not is_static):
             avoid_reentrant_checkpoints(patches)
-
-
-def _with_fast_path(module: nn.Module) -> Iterator[nn.Module]:
-    """Find the outermost modules with a fused kernel for inference, outside of compiled ones."""
-    for child in module.children():
-        if isinstance(child, _HAVE_FAST_PATH):
-            yield child
-        elif not is_compiled_part(child):
-            yield from _with_fast_path(child)

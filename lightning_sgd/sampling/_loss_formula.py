@@ -273,7 +273,7 @@ def losses_alone(
     """
     leaves: dict[Formula, Tensor] = {term: term.alone() for term in terms}
     trained = [term for term in terms if term.has_graph]
-    if sums_positions:
+    if sums_positions and len(trained) == 1:
         (term,) = trained
         for count in (each for each in terms if each is not term):
             if count.is_ragged or count.shape.numel() > len(leaves[term]):

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import copy
 import pickle
-from functools import partial
+import warnings
+from functools import partial, reduce
 
 import numpy as np
 import pytest
@@ -326,6 +327,22 @@ def test_a_term_that_starts_in_a_skipped_block_costs_one_batch(tmp_path):
     before, after = alone(Deep(np.inf)), alone(Deep(0))
     torch.testing.assert_close(found[:B], before[:B])
     torch.testing.assert_close(found[B:], (before + after)[B:] / 2)
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of torch's compiler
+def test_compiled_blocks_are_compiled_once(tmp_path):
+    def loss(m, b):
+        x = reduce(apply, m.blocks, m.net[0](b["x"][:, 0]))
+        return functional.cross_entropy(m.net[1](x), b["y"][:, 1])
+
+    torch.compiler.reset()
+    model, graphs = Model(loss), []
+    model.blocks = nn.ModuleList(Block() for _ in range(3))
+    apply = torch.compile(lambda x, block: block(x), backend=lambda x, _: graphs.append(x) or x)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "The .grad attribute")  # of torch's compiler
+        fit(tmp_path, model, data=loader(drop_last=True))
+    assert len(graphs) == 1
 
 
 @pytest.mark.parametrize("duplicate", [copy.deepcopy, lambda x: pickle.loads(pickle.dumps(x))])
