@@ -57,13 +57,17 @@ class LossFactors:
             counted = term.counted
             if counted is None or counted.sums is None or counted.masses is None or term.is_ragged:
                 continue
+            state = self.history.setdefault(f"term {k} {len(term.shape)} {term.is_sum}", {})
+            size = term.shape.numel() * term.span // self.trace.num_samples
+            is_mean = term.is_uniform and not term.is_sum
+            if not factors.must_check_padding(state, size, is_mean or "by size" in self.history):
+                continue
             targets, sizes = torch.stack([counted.sums, counted.masses]).cpu() * term.span
-            state = self.history.setdefault(f"term {k} of {len(self.trained)}", {})
             found, is_new = factors.unpadded_fractions(targets, sizes, self.trace.lengths, state)
             if isinstance(found, Tensor):
                 term.unpadded = upload(found, counted.sums.device)
             self._has_new_padding |= is_new
-            if is_new and (found is None or (term.is_uniform and not term.is_sum)):
+            if is_new and (found is None or is_mean):
                 self.correction = math.nan
             padded += [term] if found is None else []
         return padded
@@ -118,8 +122,9 @@ class LossFactors:
         # The weight of one of several means may adapt to the training in any way.
         if factor is None or (is_lost and not is_sum and len(self.trained) > 1):
             return None
-        if self._has_new_padding and factor.hypothesis[1:] in (factors.ELEMENTS, factors.LENGTH):
-            correction = math.nan
+        if factor.hypothesis[1:] in (factors.ELEMENTS, factors.LENGTH):
+            self.history["by size"] = True
+            correction = math.nan if self._has_new_padding else correction
         if correction != 1:
             is_scale = is_whole and self.is_linear and history.has_one_form
             is_scale = is_scale and self.without(group) == 0

@@ -152,6 +152,7 @@ class StepTrace:
         term = Term(result.detach().clone(), result.grad_fn, result.requires_grad)
         term.shape, term.is_sum = elements.shape, mass is None
         term.scales = self._scales.get(elements) or ()
+        term.span = getattr(self.owners.table.get(elements), "span", 1)
         self.credit(term, traced)
         term.measure(elements, 1.0 if mass is None else mass, self.num_samples, kept)
         self.count(term, counted or partial(self._targets_in, elements))
@@ -160,7 +161,8 @@ class StepTrace:
 
     def count(self, term: Term, counted: Callable[[], Tensor]) -> None:
         """Count the elements of a term, if a number may divide it or it may cover padding."""
-        if term.has_graph and (term.is_sum or self.lengths):
+        has_positions = term.shape.numel() * term.span > self.num_samples
+        if term.has_graph and (term.is_sum or (self.lengths and has_positions)):
             term.counted = Term(term.value, shape=term.shape, ids=term.ids)
             term.counted.measure(counted().expand(term.shape), 1.0, self.num_samples)
 
@@ -338,7 +340,6 @@ class StepTrace:
             term = self.add_term(result, values, ids, 1.0 if name == "mean" else None, kept)
             term.edges, term.reducer = edges_of([elements]), result.grad_fn
             term.is_ragged = self.owners.is_ragged([elements])
-            term.span = getattr(self.owners.table.get(elements), "span", 1)
         return is_term
 
     def _begin(

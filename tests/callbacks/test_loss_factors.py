@@ -213,7 +213,13 @@ PADDED = {
 @pytest.mark.parametrize("loss", PADDED.values(), ids=PADDED)
 def test_a_term_that_counts_padding_is_declined(tmp_path, loss):
     with pytest.warns(UserWarning, match="counts the padding|discards"):
-        assert fit(tmp_path, Model(loss)).scores.isnan().all()
+        assert fit(tmp_path, Model(loss), max_epochs=5).scores.isnan().all()
+
+
+@pytest.mark.parametrize("name", ["a mean over padding", "a sum over the padded size"])
+def test_padding_is_left_out_between_checks_too(tmp_path, name):
+    found = fit(tmp_path, Model(ANSWERED[name]), max_epochs=5).scores
+    torch.testing.assert_close(found, alone(ANSWERED[name]))
 
 
 def test_a_small_term_that_counts_padding_is_left_out(tmp_path):

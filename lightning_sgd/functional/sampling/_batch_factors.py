@@ -270,10 +270,25 @@ def unpadded_fractions(
     else:
         is_padded = fills and was_padded is not False
     history["is_padded"], has_changed = is_padded, was_padded not in (None, is_padded)
-    if fits or not is_padded:
-        return targets / size if is_padded else 1.0, has_changed
-    is_masked = followed is not None and bool((targets <= followed * size + 0.5).all())
-    return followed if is_masked else None, has_changed
+    if not is_padded:
+        return 1.0, has_changed
+    if followed is not None and (targets <= followed * size + 0.5).all():
+        return followed, has_changed
+    history["is_unmasked"] = history.get("is_unmasked") or not fits
+    return targets / size if fits else None, has_changed
+
+
+def must_check_padding(history: dict[str, Any], size: int, divides: bool) -> bool:
+    """Count a batch, and return whether it needs :func:`unpadded_fractions`, which waits for the device.
+
+    Args:
+        history: Of the term.
+        size: Number of its elements per sample.
+        divides: Whether the step divides by that number.
+    """
+    history["age"] = age = history.get("age", -1) + 1
+    is_open = divides if history.get("is_padded") else size != history.get("size")
+    return is_open or age % 256 < 8 or bool(history.get("is_unmasked"))
 
 
 def _known(counts: Counts) -> dict[str, Count]:
