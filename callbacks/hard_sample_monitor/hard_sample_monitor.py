@@ -40,8 +40,8 @@ class HardSampleMonitor(Monitor):
     A model fits a mislabeled sample late or never, so its mean loss stays high. The losses are those of the real
     training steps: a sample's loss is the one that it would have in a batch of its own. That is checked on the step,
     and a loss for which it fails causes a warning. There is no extra forward pass, no sample is dropped, and training
-    is bitwise identical. The closing message says whether a group of samples stands out from the others, or that the
-    run was too short to tell.
+    is bitwise identical, except that a compiled loss gets a graph break. The closing message says whether a group of
+    samples stands out from the others, or that the run was too short to tell.
 
     :attr:`scores` has one score per index of the training data set. At the end, ``hard_samples.csv`` in the log
     directory lists all samples, hardest first, ``hard_samples.pt`` holds the same as tensors, and ``lightning-sgd

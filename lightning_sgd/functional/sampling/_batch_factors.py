@@ -16,7 +16,9 @@ from torch import Tensor
 CONSTANT, SCHEDULE, UNTRACEABLE = "constant", "schedule", "untraceable"
 SAMPLES, TARGETS, ELEMENTS, LENGTH = "samples", "targets", "elements", "length"
 _POWERS = {"/": -1, "*": 1}
-_MAX_MULTIPLE = {TARGETS: 4, SAMPLES: 16}
+_MAX_SMALL = 4
+"""Up to which an integer is more often a constant than a size."""
+_MAX_MULTIPLE = {TARGETS: _MAX_SMALL, SAMPLES: 16}
 """Up to which a round divisor is taken for a multiple of a count; 1000 is rather a constant."""
 _MAX_RESTARTS = 2
 """An unknown count is a multiple of the batch size now and then, but it changes more often than a loss does."""
@@ -103,16 +105,18 @@ class Factor:
         if before in (SCHEDULE, UNTRACEABLE) or self.holds(value, counts):
             self.is_confirmed |= before[0] in _POWERS and not self.holds(value, counts, CONSTANT)
             return 1.0
-        for other in (each for each in self.ratios if self.holds(value, counts, each)):
+        fresh = Factor.first(value, counts, guess())
+        for other in (x for x in (fresh.hypothesis, *self.ratios) if self.holds(value, counts, x)):
             correction = self.shared.get(other, math.nan) / self.shared.get(before, math.nan)
             correction = 1.0 if math.isclose(correction, 1, rel_tol=1e-5) else correction
             # A ramp of 1, 2, 3, … soon meets a count that grows in the same way.
             is_chance = other[0] == "*" and other[1:] != SAMPLES
             if correction == 1 or not (self.is_confirmed or is_chance):
                 self.hypothesis = other
+                if correction != 1:  # the batch that suggested it cannot confirm it
+                    self.ratios, self.shared = fresh.ratios, {}
                 return correction
         # The loss may have changed its form, or the first batch had nothing to count.
-        fresh = Factor.first(value, counts, guess())
         rests = {name: abs(1 / x) for name, x in fresh.ratios.items() if name[0] == "/"}
         is_alike = before in rests and _equal(rests[before], round(rests[before]))
         rest = rests.get(fresh.hypothesis, 0)
@@ -188,8 +192,10 @@ class FactorHistory:
             for other, state in states.items():
                 if other.split()[1:] == key.split()[1:]:
                     factor = Factor(**state)
-                    is_untested = not factor.is_confirmed and factor.holds(value, counts, CONSTANT)
-                    if factor.holds(value, counts) or is_untested:
+                    open_ones = (
+                        () if factor.is_confirmed else factor.ratios if other == key else [CONSTANT]
+                    )
+                    if any(factor.holds(value, counts, x) for x in (factor.hypothesis, *open_ones)):
                         return factor
         return None
 
@@ -213,19 +219,20 @@ def first_hypothesis(
     """
     totals, divisor = {name: x.total for name, x in _known(counts).items()}, abs(1 / value)
     if not sizes:
-        if is_whole and _equal(abs(value), totals[SAMPLES]):
+        if is_whole and abs(value) > _MAX_SMALL and _equal(abs(value), totals[SAMPLES]):
             return "*" + SAMPLES
         is_length = is_division and _equal(divisor, totals.get(LENGTH, 0))
         return "/" + LENGTH if is_length else CONSTANT
-    found = [name for name, total in totals.items() if divisor > 1 and _equal(divisor, total)]
-    found += [
+    equal = [name for name, total in totals.items() if divisor > 1 and _equal(divisor, total)]
+    equal += [
         ELEMENTS for size in sizes if size > 1 and ELEMENTS in totals and _equal(divisor, size)
     ]
-    for name, limit in _MAX_MULTIPLE.items():
-        rest = divisor / (totals.get(name) or 1)
-        is_multiple = is_division and _equal(rest, round(rest)) and rest <= limit
-        if rest != divisor and (is_multiple or _digits(rest) < _digits(divisor)):
-            found.append(name)
+    rests = {name: divisor / totals[name] for name in _MAX_MULTIPLE if totals.get(name, 0) > 1}
+    integers = {name: x for name, x in rests.items() if is_division and _equal(x, round(x))}
+    multiples = [name for name, rest in integers.items() if rest <= _MAX_MULTIPLE[name]]
+    rounder = [name for name, rest in rests.items() if _digits(rest) < _digits(divisor)]
+    # A sum is seldom divided by a length and not by the batch size.
+    found = [*(x for x in equal if x != LENGTH), *multiples, *equal, *rounder]
     return "/" + found[0] if found else CONSTANT
 
 

@@ -263,7 +263,9 @@ def ensemble(d):
         "averaged": ("torch.stack(votes).mean(0)", "y"),
     }[how]
     d.write(f"logits = {logits}")
-    return classify(d, "class_loss", "logits", target, ("votes", "logits"))
+    classify(d, "class_loss", "logits", target, ("votes", "logits"))
+    d.terms[-1].positions = None if how == "averaged" else f"{target}.numel()"
+    return None
 
 
 def distillation(d):
