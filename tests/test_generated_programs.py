@@ -50,6 +50,19 @@ def test_no_program_is_silently_wrong_and_most_are_answered(name):
     assert len(declined) <= 0.15 * len(separable), declined
 
 
+@pytest.mark.parametrize(
+    ("seed", "name"),
+    [
+        pytest.param(73000641, "HardSampleMonitor", id="positions added to a frozen embedding"),
+        pytest.param(73000429, "PrioritySampling", id="a small nonlinear term"),
+        pytest.param(73000177, "PrioritySampling", id="a coupled term in place of a logged one"),
+        pytest.param(72000509, "HardSampleMonitor", id="a ramp that grows as the batch does"),
+    ],
+)
+def test_a_rare_program_is_not_silently_wrong(seed, name):
+    assert judge(generate(seed, has_divisors=True), name).outcome != WRONG
+
+
 def test_a_seed_determines_its_program_and_few_are_coupled():
     programs = [generate(seed) for seed in range(500)]
     assert programs == [generate(seed) for seed in range(500)]

@@ -435,7 +435,8 @@ class PriorityRun:
         elif found.has_loss and not (found.is_scored or found.was_missed):
             raise RuntimeError(self._rejection(found.problem, num_rows))
         found.report(Problem.COUNT if found.correction != 1 or found.is_own_mean else None)
-        if found.problem and not (self._warned_of_loss or found.was_missed):
+        is_passing = found.was_missed and found.problem is Problem.UNSCORED
+        if found.problem and not (self._warned_of_loss or is_passing):
             self._warned_of_loss = True
             warn_at_user_line(
                 f"PrioritySampling cannot weight and score the loss exactly, because a term {found.problem.value}. "

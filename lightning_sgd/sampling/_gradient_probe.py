@@ -43,7 +43,9 @@ class GradientProbe:
         self._graph, self._shared = graph, set(lookups)
         self._sees_hooks = not internals.missing(internals.UNPACK_HOOK)
         for node, inputs in graph.data.items():
-            if inputs and all(edge.node in self._shared for edge in inputs.values()):
+            # What has no graph, such as the output of a frozen embedding, may come from the batch.
+            adds_data = node.name().startswith("AddBackward") and (None, 0) in node.next_functions
+            if inputs and not adds_data and all(x.node in self._shared for x in inputs.values()):
                 self._shared.add(node)
 
     def separates(self, credited: Credited, num_layers: float) -> bool:

@@ -24,6 +24,7 @@ from lightning_sgd.sampling._step_trace import StepTrace
 from lightning_sgd.sampling.loss_graph import LossGraph
 
 CHECK_EVERY = 256
+_CASTS = frozenset({"to", "type", "type_as", "float", "half", "bfloat16", "cuda"})
 _NUM_LAYERS = 2
 """Behind a layer, features are mixed and samples are not, which tells their dimensions apart."""
 
@@ -261,11 +262,14 @@ class _Check:
         self._leave_out([term for term in self.credited if not _adds_up(term)], Problem.MISMATCH)
         # In the batch; without what is left out; and at four points that a linear function maps to a parallelogram.
         leaves: dict[Formula, Tensor] = {}
+        # Double precision shows the curvature of a small term, unless the formula converts its values.
+        is_exact = _CASTS.isdisjoint(getattr(each, "name", "") for each in parts)
+        read = _double if is_exact else _float
         for k, term in enumerate(self.credited):
             other = 0.3 + 1 / (k + 2)
-            leaves[term] = torch.stack([x * _float(term) for x in (1, 1, 2, 1 + other, 2 + other)])
+            leaves[term] = torch.stack([x * read(term) for x in (1, 1, 2, 1 + other, 2 + other)])
         for part in (parts[k] for k in verdict.left_out):
-            leaves[part] = torch.stack([x * _float(part) for x in (1, 0, 1, 1, 1)])
+            leaves[part] = torch.stack([x * read(part) for x in (1, 0, 1, 1, 1)])
         try:
             values = evaluate(parts, leaves) if self.credited else None
         except RuntimeError:  # an operation that `vmap` does not support
@@ -282,7 +286,12 @@ class _Check:
             kept = math.nan
         rest = abs(whole - kept) / ((abs(whole - kept) + abs(kept)) or 1.0)
         verdict.fraction = rest if math.isfinite(rest) else 1.0
-        verdict.is_linear = abs(whole - corners[0] - corners[1] + corners[2]) <= 1e-5 * scale
+        curvature = abs(whole - corners[0] - corners[1] + corners[2])
+        verdict.is_linear = curvature <= (1e-11 if is_exact else 1e-5) * scale
+
+
+def _double(part: Formula) -> Tensor:
+    return part.value.cpu().double()
 
 
 def _float(part: Formula) -> Tensor:

@@ -213,6 +213,7 @@ def first_hypothesis(
         is_whole: Whether it scales all terms, so that a wrong guess cannot change the ranking.
 
     Example:
+        >>> import torch
         >>> counts = {"samples": lambda: Count(32, torch.ones(32))}
         >>> [first_hypothesis(x, counts, [32], False, True) for x in (0.1 / 32, 0.1)]
         ['/samples', 'constant']
@@ -252,6 +253,7 @@ def unpadded_fractions(
         earlier batches were misjudged.
 
     Example:
+        >>> import torch
         >>> lengths = {"x": torch.tensor([2, 1])}
         >>> unpadded_fractions(torch.tensor([6.0, 3.0]), torch.tensor([6.0, 6.0]), lengths, {})
         (tensor([1.0000, 0.5000]), False)
