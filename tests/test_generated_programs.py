@@ -56,6 +56,9 @@ def test_no_program_is_silently_wrong_and_most_are_answered(name):
         pytest.param(73000641, "HardSampleMonitor", id="positions added to a frozen embedding"),
         pytest.param(73000429, "PrioritySampling", id="a small nonlinear term"),
         pytest.param(73000177, "PrioritySampling", id="a coupled term in place of a logged one"),
+        pytest.param(74000425, "HardSampleMonitor", id="no rescaling after a term is left out"),
+        pytest.param(74000520, "HardSampleMonitor", id="a ramp that equals the inverse size"),
+        pytest.param(74000582, "HardSampleMonitor", id="a learned weight of frozen features"),
         pytest.param(72000509, "HardSampleMonitor", id="a ramp that grows as the batch does"),
     ],
 )

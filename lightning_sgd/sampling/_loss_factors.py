@@ -84,7 +84,7 @@ class LossFactors:
         is_common = len(loop) > 2 and all(each.scales == loop[0].scales for each in loop)
         scaled |= {x: x.scales for x in self.trained if x.shape or (is_common and x is loop[0])}
         names = {x: getattr(x, "name", "sum") for x in self.parts if scaled.get(x)}
-        history = FactorHistory(self.history, list(names.values()))
+        history = FactorHistory(self.history, list(names.values()), len(self.trained) - len(loop))
         sums = set[Formula](term for term in self.trained if term.is_sum)  # not divided by a count
         corrections: dict[Formula, Tensor] = {}
         for part in self.parts:
@@ -117,7 +117,7 @@ class LossFactors:
         sizes = [x.shape[:k].numel() for x in terms[:is_sum] for k in range(len(x.shape) + 1)]
         is_division = any(power < 0 for _, power in scales)
         guess = partial(factors.first_hypothesis, value, counts, sizes, is_division, is_whole)
-        factor, correction = history.observe(value, counts, guess, is_sum and is_division)
+        factor, correction = history.observe(value, counts, guess, is_sum, is_division)
         is_lost = factor is not None and factor.hypothesis == factors.UNTRACEABLE
         # The weight of one of several means may adapt to the training in any way.
         if factor is None or (is_lost and not is_sum and len(self.trained) > 1):

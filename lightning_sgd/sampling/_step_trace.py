@@ -217,7 +217,10 @@ class StepTrace:
     def _note_data(self, name: str, operands: Sequence[Any], result: Any) -> None:
         """Mark small results without a gradient that depend on the values of activations."""
         for each in result if isinstance(result, tuple) else (result,):
-            if type(each) is not Tensor or each.requires_grad or each.numel() > _MAX_ELEMENTS:
+            if type(each) is not Tensor or each.numel() > _MAX_ELEMENTS:
+                continue
+            if each.requires_grad:  # a parameter may scale such a result
+                self._data.set(each, (not each.ndim and any(self._data.among(operands))) or None)
                 continue
             read = operands[:1] if name == "to" or name.endswith("_as") else operands
             read = () if name.startswith("new") or name.endswith("_like") else read

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any, NamedTuple, TypeAlias
 
 from torch import Tensor
@@ -162,41 +163,46 @@ class FactorHistory:
     Args:
         state: Plain values that last for the run, updated in place.
         names: Of the operations that apply the factors. They identify the form of the loss.
+        num_terms: Of the loss. Its scores so far can be rescaled only if it has always had these terms.
     """
 
-    def __init__(self, state: dict[str, Any], names: Sequence[str]) -> None:
+    def __init__(self, state: dict[str, Any], names: Sequence[str], num_terms: int) -> None:
         self._forms: dict[str, dict[str, Any]] = state.setdefault("forms", {})
         self._keys = (f"{k} {name}" for k, name in enumerate(names))
         form = " ".join(names)
         self._states = self._forms[form] = self._forms.pop(form, {})
         if len(self._forms) > _MAX_FORMS:
             del self._forms[next(iter(self._forms))]
-        self.has_one_form = len(self._forms) == 1
+        state["num_terms"] = num_terms if state.get("num_terms", num_terms) == num_terms else -1
+        self.has_one_form = len(self._forms) == 1 and state["num_terms"] >= 0
 
     def observe(
-        self, value: float, counts: Counts, guess: Callable[[], str], divides: bool
+        self,
+        value: float,
+        counts: Counts,
+        guess: Callable[[], str],
+        is_sum: bool,
+        is_division: bool,
     ) -> tuple[Factor | None, float]:
         """Return the next factor, unless this batch says nothing about it, and the result of its ``observe``."""
-        key = f"{next(self._keys)} {divides}"
+        key = f"{next(self._keys)} {is_sum} {is_division}"
         is_first = key not in self._states
         if not math.isfinite(value):
             return None, 1.0
         factor = self._continued(key, value, counts) if is_first else Factor(**self._states[key])
         factor = factor or Factor.first(value, counts, guess())
         self._states[key] = vars(factor)
-        return factor, factor.observe(value, counts, guess, divides)
+        return factor, factor.observe(value, counts, guess, is_sum and is_division)
 
     def _continued(self, key: str, value: float, counts: Counts) -> Factor | None:
         """Find the history of a factor in another form of the loss, such as one with fewer terms."""
-        for states in self._forms.values():
-            for other, state in states.items():
-                if other.split()[1:] == key.split()[1:]:
-                    factor = Factor(**state)
-                    open_ones = (
-                        () if factor.is_confirmed else factor.ratios if other == key else [CONSTANT]
-                    )
-                    if any(factor.holds(value, counts, x) for x in (factor.hypothesis, *open_ones)):
-                        return factor
+        for other, state in chain.from_iterable(each.items() for each in self._forms.values()):
+            if other.split()[1:] == key.split()[1:]:  # the same kind of operation
+                factor = Factor(**state)
+                alternatives = list(factor.ratios) if other == key else [CONSTANT]
+                possible = [factor.hypothesis, *([] if factor.is_confirmed else alternatives)]
+                if any(factor.holds(value, counts, each) for each in possible):
+                    return factor
         return None
 
 
