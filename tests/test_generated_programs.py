@@ -59,6 +59,8 @@ def test_no_program_is_silently_wrong_and_most_are_answered(name):
         pytest.param(74000425, "HardSampleMonitor", id="no rescaling after a term is left out"),
         pytest.param(74000520, "HardSampleMonitor", id="a ramp that equals the inverse size"),
         pytest.param(74000582, "HardSampleMonitor", id="a learned weight of frozen features"),
+        pytest.param(75000446, "PrioritySampling", id="a checked batch that was sorted already"),
+        pytest.param(75000874, "PrioritySampling", id="a nonlinear term with a weight of 0"),
         pytest.param(72000509, "HardSampleMonitor", id="a ramp that grows as the batch does"),
     ],
 )

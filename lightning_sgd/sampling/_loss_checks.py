@@ -133,7 +133,9 @@ class LossChecks:
 
 def _structure(part: Formula, layouts: Mapping[Term, Sequence[Layout]]) -> Hashable:
     if not isinstance(part, Term):
-        return type(part), getattr(part, "name", ""), part.has_graph
+        # A weight of 0, as at the start of a ramp, hides what a term is like.
+        has_zero = any(type(x) in (int, float) and x == 0 for x in getattr(part, "arguments", ()))
+        return type(part), getattr(part, "name", ""), part.has_graph, has_zero
     choices = tuple((each.dim, each.source) for each in layouts.get(part, ()))
     is_mixed = part.traced is not None and part.traced.is_cpu and SEVERAL in part.traced
     return len(part.shape), part.traced is None, is_mixed, part.has_graph, choices

@@ -200,7 +200,8 @@ class CheckedLoss:
         self.found.reads_graph, edges = True, graph.outputs
         credited = {term: term.ids for term in self.trained if term.ids is not None}
         can_probe = self.checks.can_probe and self.num_samples > 1
-        has_rows = all(map(graph.has_rows, edges))
+        # A step that sorts its samples may have left them in order when it was checked.
+        has_rows = all(map(graph.has_rows, edges)) and self.recorder.trace.owners.inputs_have_rows()
         if can_probe and has_rows and verdict.has_rows is None:
             verdict.has_rows = GradientProbe(graph).keeps_rows(credited, edges)
         owners: list[Tensor | None] = [None] * len(edges)
