@@ -1,6 +1,9 @@
 """Measure the peak memory and step time of capturing per-sample losses, relative to the plain run.
 
+export MALLOC_ARENA_MAX=1 MALLOC_TRIM_THRESHOLD_=1000000000 MALLOC_MMAP_THRESHOLD_=33554432
 python benchmarks/loss_capture.py --output docs/results/loss_capture.md
+
+Without those settings of glibc, page faults change the time of a run with large tensors by up to a third.
 
 Memory is the peak of all tensors during `fit`, weights included, from the profiler's allocation events. Time is the
 median CPU time of a step in runs that take turns; the first two steps check the loss, and are listed apart.
