@@ -174,7 +174,7 @@ def step_times(workload: tuple[int, int, str, str]) -> list[list[float]]:
         return torch.tensor(turns.times, dtype=torch.float64).diff().tolist()
 
     gates = [Semaphore(1), Semaphore(0), Semaphore(0)]
-    with ThreadPoolExecutor(3, initializer=torch.set_num_threads, initargs=[1]) as pool:
+    with ThreadPoolExecutor(3, initializer=torch.set_num_threads, initargs=(1,)) as pool:
         return list(pool.map(run, CALLBACKS.values(), map(Turns, gates, gates[1:] + gates[:1])))
 
 
