@@ -262,16 +262,17 @@ class _Check:
     def _check_values(self) -> None:
         verdict, parts = self.verdict, self.parts
         self._leave_out([term for term in self.credited if not _adds_up(term)], Problem.MISMATCH)
-        # In the batch; without what is left out; and at four points that a linear function maps to a parallelogram.
-        leaves: dict[Formula, Tensor] = {}
         # Double precision shows the curvature of a small term, unless the formula converts its values.
         is_exact = _CASTS.isdisjoint(getattr(each, "name", "") for each in parts)
-        read = _double if is_exact else _float
+        is_exact &= self.loss.device.type != "mps"
+        dtype = torch.float64 if is_exact else torch.promote_types(self.loss.dtype, torch.float32)
+        # In the batch; without what is left out; and at four points that a linear function maps to a parallelogram.
+        leaves: dict[Formula, Tensor] = {}
         for k, term in enumerate(self.credited):
-            other = 0.3 + 1 / (k + 2)
-            leaves[term] = torch.stack([x * read(term) for x in (1, 1, 2, 1 + other, 2 + other)])
+            value, other = term.value.to(dtype), 0.3 + 1 / (k + 2)
+            leaves[term] = torch.stack([x * value for x in (1, 1, 2, 1 + other, 2 + other)])
         for part in (parts[k] for k in verdict.left_out):
-            leaves[part] = torch.stack([x * read(part) for x in (1, 0, 1, 1, 1)])
+            leaves[part] = torch.stack([x * part.value.to(dtype) for x in (1, 0, 1, 1, 1)])
         try:
             values = evaluate(parts, leaves) if self.credited else None
         except RuntimeError:  # an operation that `vmap` does not support
@@ -290,14 +291,6 @@ class _Check:
         verdict.fraction = rest if math.isfinite(rest) else 1.0
         curvature = abs(whole - corners[0] - corners[1] + corners[2])
         verdict.is_linear = curvature <= (1e-11 if is_exact else 1e-5) * scale
-
-
-def _double(part: Formula) -> Tensor:
-    return part.value.cpu().double()
-
-
-def _float(part: Formula) -> Tensor:
-    return part.value.to(torch.promote_types(part.value.dtype, torch.float32))
 
 
 def _equal(one: Tensor, other: Tensor) -> bool:
