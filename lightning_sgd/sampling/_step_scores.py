@@ -127,7 +127,9 @@ class CheckedLoss:
             found.correction *= factors.correction
             found.is_own_mean |= factors.is_own_mean
             left_out = {parts[k] for k in verdict.left_out}
-            if factors.is_untraceable:
+            if (factors.is_untraceable or padded) and not self.loss.isfinite():
+                pass  # padding is NaN too, so that nothing can be counted
+            elif factors.is_untraceable:
                 found.problem, found.fraction = Problem.COUNT, 1.0
             elif padded:
                 found.report(Problem.PADDED)

@@ -174,6 +174,16 @@ def test_scores_that_cannot_be_corrected_are_discarded_once(tmp_path):
     torch.testing.assert_close(monitor.scores, alone(loss))
 
 
+@pytest.mark.parametrize("name", ["a mean over padding", "losses of zero"])
+def test_a_diverged_run_keeps_its_scores_and_blames_no_factor(tmp_path, name):
+    def loss(m, b):
+        if m.current_epoch:
+            m.net[1].bias.data.fill_(torch.nan)
+        return ANSWERED[name](m, b)
+
+    torch.testing.assert_close(fit(tmp_path, Model(loss)).scores, alone(ANSWERED[name]))
+
+
 def test_a_schedule_counts_with_its_value(tmp_path):
     def loss(m, b):
         return first(m, b) + (m.global_step + 1) / 7 * total(m, b)

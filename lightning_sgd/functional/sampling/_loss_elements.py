@@ -91,7 +91,7 @@ def counted_elements(
 
 def nonzero_or_kept(elements: Tensor, mask: Tensor) -> Tensor:
     """Return which elements count. The loss of a memorized token is 0, but a mask of zeros and ones shows it."""
-    return (elements != 0) | ((mask == 1) & ((mask == 0) | (mask == 1)).all())
+    return torch.where(((mask == 0) | (mask == 1)).all(), mask == 1, elements != 0)
 
 
 class RowLoss:
