@@ -21,7 +21,7 @@ from lightning_sgd.sampling._gradient_probe import GradientProbe
 from lightning_sgd.sampling._loss_formula import Formula, Layout, Term, evaluate
 from lightning_sgd.sampling._owners import NOBODY, SEVERAL, by_position
 from lightning_sgd.sampling._step_trace import StepTrace
-from lightning_sgd.sampling.loss_graph import LossGraph
+from lightning_sgd.sampling.loss_graph import LossGraph, _was_shaped
 
 CHECK_EVERY = 256
 _CASTS = frozenset({"to", "type", "type_as", "float", "half", "bfloat16", "cuda"})
@@ -241,7 +241,7 @@ class _Check:
             return False
         length = term.shape[0] // num
         shape = (num, length) if is_blocks else (length, num)
-        if length != num and any(self.graph.was_shaped(x, shape) for x, _ in term.edges):
+        if length != num and any(_was_shaped(self.graph, x, shape) for x, _ in term.edges):
             return True
         rows = None if term.target is None else term.target.view(shape)
         return rows is not None and has_rows_of(rows if is_blocks else rows.T, self.batch)

@@ -146,7 +146,8 @@ class LossFactors:
         source = number if isinstance(number, Formula) else next(reads, None)
         if isinstance(source, Operation) and not any(isinstance(x, Term) for x in source.parts()):
             local = {x: x.value[None].float() for x in source.parts() if type(x) is Formula}
-            value = float(evaluate(source.parts(), local))  # type: ignore[arg-type]  # it has these leaves
+            found = evaluate(source.parts(), local)
+            value = real if found is None else float(found)
         return (real or math.nan) ** power, (value or math.nan) ** power
 
     def _counts(self, terms: Sequence[Term]) -> Counts:

@@ -127,11 +127,11 @@ class CheckedLoss:
             found.correction *= factors.correction
             found.is_own_mean |= factors.is_own_mean
             left_out = {parts[k] for k in verdict.left_out}
-            if (factors.is_untraceable or padded) and not self.loss.isfinite():
-                pass  # padding is NaN too, so that nothing can be counted
-            elif factors.is_untraceable:
+            # After a divergence the padding is NaN too, so that nothing can be counted.
+            has_problem = (factors.is_untraceable or padded) and self.loss.isfinite()
+            if has_problem and factors.is_untraceable:
                 found.problem, found.fraction = Problem.COUNT, 1.0
-            elif padded:
+            elif has_problem:
                 found.report(Problem.PADDED)
                 rest, whole = factors.without(padded), factors.without([])
                 found.fraction += abs(whole - rest) / (abs(whole - rest) + abs(rest) or 1.0)

@@ -134,13 +134,6 @@ class LossGraph:
         layers = _ancestors(edge.node for edge in edges) & self.layers
         return _ancestors(before for node in layers for before in _inputs(node))
 
-    def was_shaped(self, edge: GradientEdge, shape: tuple[int, ...]) -> bool:
-        """Return whether a tensor is reshaped from one with these leading dimensions."""
-        source = self.data.get(edge.node, {}).get(0)
-        if source is None or not _RESHAPING.search(edge.node.name()):
-            return False
-        return _shape(source)[: len(shape)] == shape or self.was_shaped(source, shape)
-
     def has_rows(self, edge: GradientEdge) -> bool:
         """Return whether a tensor has one row per sample, or is such a tensor flattened."""
         shape, num = _shape(edge), self.num_samples
@@ -164,6 +157,14 @@ def is_of_parameters(tensor: Tensor) -> bool:
         if not stack:
             return True
     return False
+
+
+def _was_shaped(graph: LossGraph, edge: GradientEdge, shape: tuple[int, ...]) -> bool:
+    """Return whether a tensor is reshaped from one with these leading dimensions."""
+    source = graph.data.get(edge.node, {}).get(0)
+    if source is None or not _RESHAPING.search(edge.node.name()):
+        return False
+    return _shape(source)[: len(shape)] == shape or _was_shaped(graph, source, shape)
 
 
 def _reads_data(node: Node, inputs: list[GradientEdge]) -> bool:

@@ -418,8 +418,8 @@ class LossInterceptor(TorchFunctionMode):
     ) -> None:
         super().__init__()
         self.recorder, self.before_backward = recorder, before_backward
-        # Compiled code is guarded by what it reads, so it reads only what is the same in every step.
-        self.only_observes, self.has_left_graph = recorder.only_observes, False
+        # Compiled code is guarded by what it reads, so it reads only what repeats in every step.
+        self.only_observes, self._has_left_graph = recorder.only_observes, False
         self.notes_linear = recorder.score == "last_layer"
         torch.compiler.assume_constant_result(internals.allows_graph_break)
 
@@ -465,13 +465,13 @@ class LossInterceptor(TorchFunctionMode):
 
     def _is_loss(self, func: Callable[..., Any], args: tuple[Any, ...], kwargs: Any) -> bool:
         """Return whether a compiled call computes a term, or combines terms."""
-        if func in _ARITHMETIC and self.has_left_graph:
+        if func in _ARITHMETIC and self._has_left_graph:
             return all(x.ndim == 0 for x in args if isinstance(x, Tensor))
         is_total = func in _TOTALS and len(args) == 1 and not kwargs and args[0].requires_grad
         return is_total or func in REDUCED_DIMS
 
     def _outside_of_graph(self, *call: Any) -> Any:
-        self.has_left_graph = True
+        self._has_left_graph = True
         return self.__torch_function__(*call)
 
 

@@ -208,8 +208,9 @@ def test_an_untraceable_count_gives_the_own_mean_or_no_score(tmp_path, loss):
     torch.testing.assert_close(found, alone(partial(tokens, reduction="mean")))
 
 
+@pytest.mark.filterwarnings("ignore:HardSampleMonitor discards")
 def test_an_untraceable_count_beside_another_term_gives_no_score(tmp_path):
-    with pytest.warns(UserWarning, match="untraced number that changes|discards"):
+    with pytest.warns(UserWarning, match="untraced number that changes"):
         monitor = fit(tmp_path, Model(lambda m, b: first(m, b) + UNTRACEABLE["divisor"](m, b)))
     assert monitor.scores.isnan().all()
 
@@ -220,9 +221,10 @@ PADDED = {
 }
 
 
+@pytest.mark.filterwarnings("ignore:HardSampleMonitor discards")
 @pytest.mark.parametrize("loss", PADDED.values(), ids=PADDED)
 def test_a_term_that_counts_padding_is_declined(tmp_path, loss):
-    with pytest.warns(UserWarning, match="counts the padding|discards"):
+    with pytest.warns(NoEffectWarning, match="counts the padding"):
         assert fit(tmp_path, Model(loss), max_epochs=5).scores.isnan().all()
 
 
@@ -232,11 +234,12 @@ def test_padding_is_left_out_between_checks_too(tmp_path, name):
     torch.testing.assert_close(found, alone(ANSWERED[name]))
 
 
+@pytest.mark.filterwarnings("ignore:HardSampleMonitor discards")
 def test_a_small_term_that_counts_padding_is_left_out(tmp_path):
     def loss(m, b):
         return tokens(m, b, "mean") + 0.01 * PADDED["unmasked"](m, b)
 
-    with pytest.warns(UserWarning, match=r"leave out 1\.\d% .* counts the padding|discards"):
+    with pytest.warns(UserWarning, match=r"leave out 1\.\d% .* counts the padding"):
         found = fit(tmp_path, Model(loss)).scores
     torch.testing.assert_close(found, alone(partial(tokens, reduction="mean")))
 
@@ -265,10 +268,11 @@ def test_padding_to_a_multiple_is_left_out(tmp_path):
     torch.testing.assert_close(found, alone(errors)[:-1])
 
 
+@pytest.mark.filterwarnings("ignore:HardSampleMonitor discards")
 def test_a_count_over_several_batches_of_one_sample_is_noticed(tmp_path):
     counts = [sum(map(len, sequences()[k : k + 4])) for k in range(0, N, 4)]
     model = Model(lambda m, b: total(m, b) / counts[m.global_step % N // 4])
-    with pytest.warns(UserWarning, match="own elements|discards"):
+    with pytest.warns(UserWarning, match="own elements"):
         found = fit(tmp_path, model, data=loader(1)).scores
     torch.testing.assert_close(found, alone(partial(tokens, reduction="mean")))
 

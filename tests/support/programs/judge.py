@@ -226,7 +226,7 @@ def judge_monitor(program, monitor, messages):
     rows = [i for i in defined if not scores[i].isnan()]
     # After a warning, a score may lack visits, and the terms that a warning has named.
     counts = monitor._table.counts.tolist() if messages else list(map(len, visits))
-    lacks_terms = any("scores leave out" in each for each in messages)
+    lacks_terms = any("% of the loss" in each for each in messages)
     readings = [
         nearest_means(scores[rows], [(visits[i], counts[i]) for i in rows], dropped, program)
         for dropped in subsets(range(len(program.terms) * lacks_terms))
