@@ -141,7 +141,7 @@ def _diloco(lab: Lab, replica: int, model: Workload, data: Any, meter: Meter, **
 
 CONTENDERS: dict[str, Callable[[Lab, int, Workload, Any, Meter], None]] = {
     OURS: _elastic,
-    CONTROL: _local,
+    CONTROL: partial(_local, sigterm_every_n_batches=1),
     f"{CONTROL}, no SIGTERM checks": partial(_local, sigterm_every_n_batches=0),
     PEER: _diloco,
     f"{PEER}, one bucket": partial(_diloco, use_bucketization=True),

@@ -43,13 +43,14 @@ ONE_GRADIENT = (
 RUN_ONE_BATCH = "Run one batch through the module in its constructor, under `torch.no_grad()`."
 
 
-def expect_waiting_times(timeout: timedelta, sigterm_every_n_batches: int) -> None:
+def expect_waiting_times(timeout: timedelta, sigterm_every_n_batches: int | None) -> None:
     """Raise unless the timeout is positive, and the interval a non-negative integer."""
     remedy = "For example, pass datetime.timedelta(minutes=30)."
     is_long = isinstance(timeout, timedelta) and timeout > timedelta(0)
     expect(is_long, "timeout", "a timedelta above 0", timeout, remedy)
     remedy = "Use 1 to check after every batch, or 0 to disable the check."
-    expect_whole(sigterm_every_n_batches, 0, "sigterm_every_n_batches", remedy)
+    if sigterm_every_n_batches is not None:
+        expect_whole(sigterm_every_n_batches, 0, "sigterm_every_n_batches", remedy)
 
 
 def refuse_unsupported(strategy: DDPStrategy, why_unsynced: str, takes_shards: bool) -> None:

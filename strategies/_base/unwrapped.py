@@ -25,6 +25,7 @@ from lightning_sgd._run.preflight import preflight
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.optimizers._frozen import drop_stale_gradients, note_applied_gradients
 from lightning_sgd.strategies._base import agreement, failure_handling, replica_layout, requirements
+from lightning_sgd.strategies._base._on_demand_stop import _OnDemandStop
 from lightning_sgd.strategies._base.checkpoints._single_file import is_streamed
 from lightning_sgd.strategies._base.checkpoints.contents import Layout
 from lightning_sgd.strategies._base.checkpoints.memory import warn_unless_it_fits
@@ -52,7 +53,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         self,
         *,
         initial_weights: InitialWeights,
-        sigterm_every_n_batches: int,
+        sigterm_every_n_batches: int | None,
         process_group_backend: str | None,
         timeout: timedelta,
         start_method: StartMethod,
@@ -98,6 +99,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
 
     def make_shared_stop(self, exchange: Collectives) -> SharedStop:
         """Create the agreement of all ranks on when to react to signals."""
+        if self.sigterm_every_n_batches is None:
+            return _OnDemandStop(self._trainer, exchange, 1)
         return SharedStop(self._trainer, exchange, self.sigterm_every_n_batches)
 
     @contextmanager

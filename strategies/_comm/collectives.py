@@ -371,6 +371,15 @@ class Collectives:
             pending.wait()
         return pending.request.bool().tolist()
 
+    def _largest(self, number: int) -> int:
+        """Return the maximum over the ranks. Messages are matched by tag, so a second thread may call this."""
+        numbers = torch.full((self.num_ranks, 1), number)
+        others = {peer: [row] for peer, row in enumerate(numbers) if peer != self.rank}
+        send = dict.fromkeys(others, (numbers[self.rank],))
+        for work in start_messages(send, others, self.objects, first_tag=1):  # checkpoints use 0
+            work.wait()
+        return int(numbers.max())
+
     def gather_numbers(self, numbers: Sequence[int]) -> list[list[int]]:
         """Gather as many integers from every rank on every rank, in order of rank."""
         rows: list[list[int]] = gather(torch.tensor(numbers), self.num_ranks, self.objects).tolist()

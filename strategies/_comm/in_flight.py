@@ -34,6 +34,11 @@ class ThreadedWork:
         except Exception as error:  # raised by `wait`
             self._error = error
 
+    def _join(self, seconds: float) -> None:
+        """Wait for the thread for a limited time, and drop its error, whose traceback may hold a process group."""
+        self._thread.join(seconds)
+        self._error = None
+
     def wait(self) -> None:
         """Wait for the thread, and raise its error."""
         self._thread.join()

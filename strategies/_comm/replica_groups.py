@@ -14,17 +14,24 @@ from torch import Tensor
 from lightning_sgd._tensors.devices import block_size
 from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers
 from lightning_sgd.functional.distributed.quantization import BLOCK
-from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
-from lightning_sgd.strategies._comm.all_to_all import all_gather_single
+from lightning_sgd.functional.distributed.traffic import all_reduce_traffic, send_traffic
+from lightning_sgd.strategies._comm.all_to_all import _payload_tag, all_gather_single
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import short_hash
-from lightning_sgd.strategies._comm.in_flight import InFlight, PendingMean, ThreadedWork
+from lightning_sgd.strategies._comm.in_flight import (
+    InFlight,
+    PendingMean,
+    ThreadedWork,
+    start_messages,
+)
 
 if TYPE_CHECKING:
     from datetime import timedelta
 
 BUCKET = 2**20
 """Elements per all-reduce inside a replica, on a CPU."""
+
+_PLACE_BYTES = 16  # purpose and step, as int64
 
 
 class ReplicaGroup(Collectives):
@@ -172,20 +179,26 @@ class Counterparts(Collectives):
         """Start an all-reduce of bytes: rank i combines the i-th rows of all ranks, and sends the result to all.
 
         Args:
-            packed: Tensor of shape (n, …).
+            packed: Tensor of shape (n, …), which may be overwritten.
             combine: Maps such a tensor to one of its rows. In the background, it runs in a thread and on the CPU.
             purpose: The same on all ranks.
             step: Optimizer steps so far.
         """
         pending = PendingPacked(step=step, purpose=purpose)
+        run = partial(self._all_reduce_messages, combine=combine, pending=pending)
         if self._in_background:
             with self._timed(purpose, step):
                 (packed,) = self._wait(pending, [packed])
-            run = partial(self._all_reduce_in_thread, self.background, packed, combine, pending)
             # One after the other, because collectives are matched by their order.
-            pending.works = [
-                ThreadedWork(run, after=[w for each in self._in_flight for w in each.works])
-            ]
+            earlier = [work for each in self._in_flight for work in each.works]
+            pending.works = [ThreadedWork(partial(run, self.background, packed), after=earlier)]
+            self._count_places()
+        elif packed.is_cpu:
+            self._meet_inside(purpose, step)
+            with self._timed(purpose, step):
+                run(self.control_group, packed)
+            self._count_places()
+            self._expect_same(pending.places)
         else:
             self._enter(purpose, step)
             with self._timed(purpose, step):
@@ -199,24 +212,35 @@ class Counterparts(Collectives):
         self._in_flight.remove(pending)
         with self._timed(pending.purpose, pending.step):
             self._wait(pending)
-        if pending.result is None:
-            assert pending.places is not None
-            self._raise_out_of_sync(pending.places)
+        self._expect_same(pending.places)
+        assert pending.result is not None
         return pending.result
 
-    def _all_reduce_in_thread(
+    def _all_reduce_messages(
         self,
         group: dist.ProcessGroup,
         packed: Tensor,
         combine: Callable[[Tensor], Tensor],
         pending: PendingPacked,
     ) -> None:
-        mine = torch.tensor([pending.purpose, pending.step])
-        places = mine.new_empty(self.num_ranks, 2)
-        all_gather_single(places.view(-1), mine, group=group)
-        pending.places = places
-        if bool((places == mine).all()):
-            pending.result = _all_reduce_packed(group, packed, combine)
+        """All-reduce over gloo in two hops, where its all-gather alone takes one per rank."""
+        received, tag = torch.empty_like(packed), _payload_tag(pending.purpose, pending.step, 0)
+        peers = [(self.rank + shift) % self.num_ranks for shift in range(1, self.num_ranks)]
+        rows = {peer: [packed[peer]] for peer in peers}
+        # Tagged, so that the payload can leave together with the check that all ranks are in this exchange.
+        scattered = start_messages(rows, {peer: [received[peer]] for peer in peers}, group, tag)
+        # A peer answers only after it has received its row, so the answer can take the place of that row.
+        gathered = start_messages({}, rows, group, tag + 1)
+        pending.places = _gather_places(group, pending.purpose, pending.step)
+        if _differ(pending.places):
+            return
+        for work in scattered:
+            work.wait()
+        received[self.rank] = packed[self.rank]
+        mine = packed[self.rank].copy_(combine(received))
+        for work in start_messages(dict.fromkeys(peers, (mine,)), {}, group, tag + 1) + gathered:
+            work.wait()
+        pending.result = packed
 
     def all_reduce_mean_async(self, flat: FlatBuffers, step: int) -> PendingMean:
         """Start an average; outside of the background it shares its group with the blocking exchanges."""
@@ -230,9 +254,22 @@ class Counterparts(Collectives):
 
     def _enter(self, purpose: Purpose, step: int) -> None:
         # Payloads differ in size and kind, so their tags cannot be compared.
+        self._meet_inside(purpose, step)
+        with self._timed(purpose, step):
+            places = _gather_places(self.control_group, purpose, step)
+        self._count_places()
+        self._expect_same(places)
+
+    def _meet_inside(self, purpose: Purpose, step: int) -> None:
         if self._replica is not None:
             self._replica.meet(purpose, step)
-        self.meet(purpose, step)
+
+    def _count_places(self) -> None:
+        self._count(*send_traffic(_PLACE_BYTES, self.num_ranks - 1))
+
+    def _expect_same(self, places: Tensor | None) -> None:
+        if places is not None and _differ(places):
+            self._raise_out_of_sync(places)
 
     def _to_wire(self, buffer: Tensor, step: int, *, is_async: bool = False) -> Tensor:
         wire = self.slices.wire(buffer)
@@ -248,6 +285,18 @@ class Counterparts(Collectives):
     def _from_wire(self, wire: Tensor, buffer: Tensor, purpose: Purpose, step: int) -> None:
         if wire is not buffer:
             self.slices.put(wire[HEADER:], buffer, purpose, step)
+
+
+def _gather_places(group: dist.ProcessGroup, purpose: Purpose, step: int) -> Tensor:
+    """Gather purpose and step from all ranks, as an all-to-all of copies, which takes one hop."""
+    copies = torch.tensor([[purpose, step]] * group.size())
+    places = torch.empty_like(copies)
+    dist.all_to_all_single(places, copies, group=group)
+    return places
+
+
+def _differ(places: Tensor) -> bool:
+    return bool((places != places[0]).any())
 
 
 def _all_reduce_packed(

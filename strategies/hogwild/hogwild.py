@@ -30,6 +30,7 @@ from lightning_sgd.functional.distributed.hogwild import (
 )
 from lightning_sgd.functional.robust.stacked_rows import all_finite
 from lightning_sgd.lr_schedulers.diminishing import DiminishingLR
+from lightning_sgd.strategies._base._on_demand_stop import _OnDemandStop
 from lightning_sgd.strategies._base.agreement import broadcast_weights, verify_trainable
 from lightning_sgd.strategies._base.checkpoints import contents
 from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
@@ -39,7 +40,7 @@ from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.unwrapped import StartMethod
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import weights_fingerprint
-from lightning_sgd.strategies.hogwild.board import Board, BoardStop
+from lightning_sgd.strategies.hogwild.board import Board
 from lightning_sgd.strategies.hogwild.shared_model import SharedModel, _refuse_unfreezing
 
 LOOK_SECONDS = 0.5
@@ -89,8 +90,8 @@ class HogwildStrategy(EqualReplicasStrategy):
         threads_per_process: Number of intra-op threads per process.
         lockstep: For debugging: all processes read the same parameters, then write in turn. Runs are bitwise
             identical, at the pace of the slowest process.
-        sigterm_every_n_batches: Interval in batches at which processes check, without communication, whether any
-            has received SIGTERM. With 0, each process stops independently.
+        sigterm_every_n_batches: Interval in batches at which a process tells the others if it has received
+            SIGTERM; until then none waits. With 0, each process stops independently.
         timeout: How long a process waits for the others before raising an error.
 
     Raises:
@@ -251,10 +252,10 @@ class HogwildStrategy(EqualReplicasStrategy):
 
     def make_shared_stop(self, exchange: Collectives) -> SharedStop:
         """Create the coordinated stop on signals, which does not block until a signal arrives."""
-        if self.shared is None or self.lockstep:
-            return super().make_shared_stop(exchange)
         every = self.sigterm_every_n_batches
-        return BoardStop(self._trainer, exchange, every, self.shared.board, self._look_for_lost)
+        if self.shared is None or self.lockstep or not every:
+            return super().make_shared_stop(exchange)
+        return _OnDemandStop(self._trainer, exchange, every)
 
     # Training.
 

@@ -91,10 +91,9 @@ class DelayedRounds:
         """At a boundary: take the outer step for the fragment that has travelled, and start averaging the next one."""
         self._take_outer_step()
         tensors = list(self.replica.tensors)
-        begun, mean = self._buffers(tensors, fragment), self._buffers(tensors, fragment)
+        begun = self._buffers(tensors, fragment)
         begun.pack()
-        mean.pack()
-        weights = self.outer.fragment(tensors, fragment)
+        mean, weights = begun._clone(), self.outer.fragment(tensors, fragment)
         self.moved[fragment] = distance(begun.views, weights)
         self.travelling = Travelling(fragment=fragment, tensors=tensors, begun=begun, mean=mean)
         if self.means:

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
+from functools import partial
 from typing import Any, ClassVar, Literal, TypeAlias
 
 from lightning.pytorch import Trainer
 from torch import Tensor
+from torch.optim import SGD
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import (
@@ -21,7 +23,6 @@ from lightning_sgd._run._message import detail
 from lightning_sgd.functional.distributed.flat_buffers import elements
 from lightning_sgd.functional.distributed.outer_optimizer import (
     MakeOptimizer,
-    OuterOptimizerName,
     describe_outer_step,
     due_fragments,
     join_fragments,
@@ -48,6 +49,7 @@ from lightning_sgd.strategies.overlap_local_sgd.anchor import Anchor
 from lightning_sgd.strategies.overlap_local_sgd.delayed_rounds import DelayedRounds
 
 EvaluatedModel: TypeAlias = Literal["mean", "anchor", "local"]
+_OuterRule: TypeAlias = Literal["average", "delayed_average", "nesterov", "adam"]
 
 PULLBACK, ANCHOR_MOMENTUM = 0.6, 0.7
 
@@ -74,8 +76,8 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
 
     An ``outer_optimizer`` replaces the anchor and the pullback. Its gradient is :math:`z - \bar x`, for the shared
     weights z and the models :math:`x_i` at the start of the exchange. Each rank continues from its result plus the
-    local updates made since. With Nesterov momentum this is DiLoCo with overlapped communication. With ``fragments``,
-    each exchange overlaps with ``period / fragments`` steps.
+    local updates made since. With ``delayed_average`` that result is the mean itself. With Nesterov momentum this is
+    DiLoCo with overlapped communication. With ``fragments``, each exchange overlaps with ``period / fragments`` steps.
 
     Cost per rank: 2(n − 1)/n times the bytes of the parameters (32 bits or more) every τ steps, in the background;
     three copies of the parameters in memory, two more than DDP; with ``fragments``, a fourth during validation. An
@@ -112,13 +114,14 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         buffers: How to treat floating-point buffers, such as batch norm statistics, for validation, checkpoints and
             the final model: ``average`` them, keep them ``local``, or copy from ``rank0``.
         initial_weights: ``broadcast`` the weights of rank 0, or only ``verify`` that they match on all ranks.
-        sigterm_every_n_batches: Interval in batches at which the ranks agree, asynchronously, whether to stop on
-            SIGTERM. Ranks stay less than two intervals apart. With 0, each rank stops independently.
+        sigterm_every_n_batches: Interval in batches at which the ranks agree whether to stop on SIGTERM, which keeps
+            them less than two intervals apart. Null communicates only after a signal. With 0, each rank stops alone.
         process_group_backend: As in ``DDPStrategy``; defaults to NCCL on GPUs and gloo elsewhere.
         timeout: How long a rank waits for the others before raising an error.
         start_method: How processes are started on one machine; ``popen`` for scripts, ``fork`` for notebooks.
-        outer_optimizer: Pull models towards their ``average``, or move them by a step of ``nesterov`` or ``adam`` along
-            their mean displacement; or the class of any optimizer, with its settings.
+        outer_optimizer: Pull models towards their ``average``, continue from their ``delayed_average``, or move them by
+            a step of ``nesterov`` or ``adam`` along their mean displacement; or the class of any optimizer, with its
+            settings.
         outer_lr: Learning rate of ``nesterov`` or ``adam``; null for 0.7 and 0.01.
         fragments: Number of fragments to split the weights into. Each is exchanged every ``period`` steps,
             staggered so that a step sends at most one.
@@ -164,11 +167,11 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         eval_model: EvaluatedModel = "mean",
         buffers: BufferPolicy = "average",
         initial_weights: InitialWeights = "broadcast",
-        sigterm_every_n_batches: int = 1,
+        sigterm_every_n_batches: int | None = None,
         process_group_backend: str | None = None,
         timeout: timedelta = timedelta(minutes=30),
         start_method: StartMethod = "popen",
-        outer_optimizer: OuterOptimizerName | MakeOptimizer = "average",
+        outer_optimizer: _OuterRule | MakeOptimizer = "average",
         outer_lr: float | None = None,
         fragments: int = 1,
         ranks_per_replica: RanksPerReplica = 1,
@@ -198,7 +201,13 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         self.lr_compensation, self.scale_velocity_with_lr = lr_compensation, scale_velocity_with_lr
         self.warmup_steps, self.in_background = warmup_steps, overlap
         self.eval_model = eval_model
-        self.make_outer = read_outer_settings(outer_optimizer, outer_lr, fragments, period)
+        if not callable(outer_optimizer):
+            remedy = (
+                "Or give an optimizer: functools.partial(torch.optim.SGD, lr=0.5), for example."
+            )
+            expect_one_of(outer_optimizer, _OuterRule, "outer_optimizer", remedy)
+        outer = partial(SGD, lr=1.0) if outer_optimizer == "delayed_average" else outer_optimizer
+        self.make_outer = read_outer_settings(outer, outer_lr, fragments, period)
         self.outer_optimizer, self.outer_lr, self.fragments = outer_optimizer, outer_lr, fragments
         expect_compression(compression)
         self.compression = compression
@@ -244,8 +253,10 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         parts += "" if self.compression is None else f" as {self.compression}"
         begin = describe_warm_up(self.warmup_steps)
         if self.make_outer is not None:
-            step = describe_outer_step(self.make_outer)
-            return f"{begin}averaged every {self.period} steps{parts}{waits}, after each exchange {step}"
+            step = f"after each exchange {describe_outer_step(self.make_outer)}"
+            if self.outer_optimizer == "delayed_average":
+                step = "applied one exchange later"
+            return f"{begin}averaged every {self.period} steps{parts}{waits}, {step}"
         effective = effective_step(self.pullback, self.anchor_momentum)
         steps = "compensated" if self.lr_compensation else f"effectively scaled by {effective:.2f}"
         when = f"every {self.period} steps{parts}{waits}"

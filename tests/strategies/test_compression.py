@@ -5,6 +5,9 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
+import torch.distributed as dist
+from lightning.pytorch import Callback
+from support.rank_processes import run_as_torchrun
 from support.replica_training import (
     EXACT,
     Sharded,
@@ -14,10 +17,14 @@ from support.replica_training import (
     network,
     train_each,
 )
-from support.training import loss_of
+from support.strategy_training import loader, sgd
+from support.training import Regression, loss_of, trainer
+from support.waiting import HANG_SECONDS, HANG_TIMEOUT
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from lightning_sgd import LocalSGDStrategy, OverlapLocalSGDStrategy
+from lightning_sgd.functional.distributed.traffic import Traffic
+from lightning_sgd.strategies._comm import replica_groups
 
 
 def rounded(vector, kind):
@@ -119,20 +126,88 @@ def test_bytes_are_packed_in_both_directions(tmp_path, monkeypatch):
             super().__init__()
             self.net = network(5000)
 
-    exchange = torch.distributed.all_to_all_single
+    exchange = torch.distributed.batch_isend_irecv
     size = sum(param.numel() for param in network(5000).parameters())
 
-    def checked(output, source, **kwargs):
-        assert source.dtype == torch.uint8
-        assert source.nbytes < 2.02 * size
-        return exchange(output, source, **kwargs)
+    def checked(operations):
+        assert all(each.tensor.dtype == torch.uint8 for each in operations)
+        assert all(each.tensor.nbytes < 1.01 * size for each in operations)
+        return exchange(operations)
 
-    monkeypatch.setattr(torch.distributed, "all_to_all_single", checked)
+    monkeypatch.setattr(torch.distributed, "batch_isend_irecv", checked)
     sizes = {"bf16": 2, "int8": 260 / 256, "int4": 132 / 256}
     runs = [(partial(LocalSGDStrategy, period=7, compression=kind), Wide) for kind in sizes]
     found = train_each(tmp_path, 2, runs, max_epochs=1, limit_val_batches=0)
     for per_weight, ranks in zip(sizes.values(), found, strict=True):
         assert ranks[0]["num_bytes"] == pytest.approx(per_weight * size, rel=0.01)
+
+
+COMPRESSED = {
+    "blocking": partial(LocalSGDStrategy, period=2, compression="int4"),
+    "overlapped": partial(
+        OverlapLocalSGDStrategy, period=2, compression="int4", outer_optimizer="delayed_average"
+    ),
+}
+
+
+class Wire(Callback):
+    """Lists the size of each message that a rank passes to torch in steps 2 to 5; other collectives fail."""
+
+    def start(self, trainer):
+        self.sizes, self.patch = [], pytest.MonkeyPatch()
+        self.before = trainer.strategy.traffic - Traffic()
+        batch, all_to_all = dist.batch_isend_irecv, dist.all_to_all_single
+
+        def messages(operations):
+            self.sizes += [each.tensor.nbytes for each in operations if each.op is dist.isend]
+            return batch(operations)
+
+        def rows(output, source, **kwargs):
+            self.sizes += [row.nbytes for row in source[1:]]
+            return all_to_all(output, source, **kwargs)
+
+        self.patch.setattr(dist, "batch_isend_irecv", messages)
+        self.patch.setattr(dist, "all_to_all_single", rows)
+        for name in ("all_reduce", "all_gather", "broadcast", "barrier"):
+            self.patch.delattr(dist, name)
+        self.patch.delattr(replica_groups, "all_gather_single")
+
+    def on_train_batch_end(self, trainer, *_):
+        if trainer.global_step == 1:
+            self.start(trainer)
+        if trainer.global_step == 5:
+            with trainer.strategy._paused():
+                self.counted = trainer.strategy.traffic - self.before
+            self.patch.undo()
+
+
+@pytest.mark.ranks
+@pytest.mark.parametrize("kind", COMPRESSED)
+def test_every_message_of_a_round_is_counted_and_none_takes_a_ring(tmp_path, kind):
+    def work(rank):
+        wire, strategy = Wire(), COMPRESSED[kind](timeout=HANG_TIMEOUT)
+        settings = {"callbacks": [wire], "use_distributed_sampler": False, "max_epochs": 1}
+        trainer(tmp_path, devices=3, strategy=strategy, **settings).fit(Regression(sgd), loader(3))
+        return sorted(wire.sizes), wire.counted.num_bytes, wire.counted.num_messages
+
+    # Two rounds. Each of two peers gets purpose and step, a block of 132 bytes to average, and one that is averaged.
+    sizes = [16] * 4 + [132] * 8
+    for outcome in run_as_torchrun(work, 3, tmp_path):
+        assert outcome.result == (sizes, sum(sizes), len(sizes)), outcome.error
+
+
+@pytest.mark.drill
+@pytest.mark.ranks
+@pytest.mark.parametrize("kind", COMPRESSED)
+def test_a_rank_in_another_round_is_named(tmp_path, kind):
+    def work(rank):
+        strategy = COMPRESSED[kind](timeout=HANG_TIMEOUT, period=1 if rank == 2 else 2)
+        quiet = trainer(tmp_path, devices=3, strategy=strategy, use_distributed_sampler=False)
+        quiet.fit(Regression(sgd), loader(3))
+
+    for outcome in run_as_torchrun(work, 3, tmp_path):
+        assert "ranks 0, 1: round after step 2; rank 2: round after step 1" in outcome.error
+        assert outcome.seconds < HANG_SECONDS
 
 
 @pytest.mark.parametrize("strategy", [LocalSGDStrategy, OverlapLocalSGDStrategy])

@@ -105,6 +105,7 @@ class Pulled(Boundaries):
         ("nesterov", NESTEROV, 4, 2),
         ("adam", ADAM, 2, 4),
         (PLAIN, PLAIN, 2, 1),  # CoCoD-SGD
+        ("delayed_average", PLAIN, 2, 4),
     ],
 )
 def test_every_step_is_that_of_plain_loops(tmp_path, name, make, num_ranks, fragments):
@@ -113,6 +114,13 @@ def test_every_step_is_that_of_plain_loops(tmp_path, name, make, num_ranks, frag
     between = 4 // fragments
     expected = partial(simulate, sgd, num_ranks, lambda step: step % between == 0)
     close(run.trace, expected(average=OuterSteps(make, fragments)))
+
+
+def test_the_delayed_average_is_named_in_messages():
+    strategy = overlap(period=4, outer_optimizer="delayed_average")
+    assert strategy.describe() == "averaged every 4 steps, applied one exchange later"
+    with pytest.raises(ValueError, match="average, delayed_average, nesterov, adam, got 'delayed'"):
+        overlap(outer_optimizer="delayed")
 
 
 @pytest.mark.ranks

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
+from functools import partial
 
 import pytest
 import torch
-from lightning.pytorch import Callback, seed_everything
+from lightning.pytorch import Callback, Trainer, seed_everything
 from lightning.pytorch.callbacks import OnExceptionCheckpoint
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 from support.callback_training import Classifier, digits
@@ -15,8 +17,9 @@ from support.once import once
 from support.rank_processes import run_as_torchrun
 from support.strategy_training import flat
 from support.training import trainer
-from support.waiting import HANG_TIMEOUT
+from support.waiting import HANG_SECONDS, HANG_TIMEOUT, is_running, wait_until
 
+from lightning_sgd import GossipPGAStrategy, LocalSGDStrategy, OverlapLocalSGDStrategy
 from lightning_sgd.strategies._base.checkpoints.contents import KEY
 
 pytestmark = [
@@ -188,3 +191,139 @@ def test_a_signal_in_the_last_step_is_left_to_lightning(make, tmp_path):
     outcomes = run_as_torchrun(work, 2, tmp_path)
     assert [outcome.error for outcome in outcomes] == ["", ""]
     assert outcomes[1].result
+
+
+# The default of strategies with rounds: no communication before a signal.
+
+ROUNDS = {
+    "local": partial(LocalSGDStrategy, period=8),
+    "int4": partial(LocalSGDStrategy, period=8, compression="int4"),
+    "overlap": partial(
+        OverlapLocalSGDStrategy, period=4, compression="int4", outer_optimizer="delayed_average"
+    ),
+}
+"""The first step that waits for another rank is the eighth."""
+
+
+class Straggler(Callback):
+    """Holds rank 1 in its second step until rank 0 is in a given one, counted from 1."""
+
+    def __init__(self, folder, step):
+        self.file, self.step = folder / "ahead", step
+
+    def on_before_backward(self, trainer, *_):
+        place = trainer.global_rank, trainer.global_step + 1
+        if place == (0, self.step):
+            self.file.touch()
+        if place == (1, 2):
+            wait_until(self.file.exists)
+
+
+class UntilAgreed(Callback):
+    """Holds rank 1 in its second step until its thread has answered a request to stop."""
+
+    def on_before_backward(self, trainer, *_):
+        if (trainer.global_rank, trainer.global_step) == (1, 1):
+            wait_until(lambda: trainer.strategy.shared_stop._stop_before)
+
+
+def weights_without_signals(make, folder):
+    folder.mkdir()
+    return [each.result for each in run_as_torchrun(train(make, folder, {}), 2, folder)]
+
+
+@pytest.mark.parametrize("kind", ROUNDS)
+def test_with_all_defaults_a_step_between_rounds_waits_for_no_rank(tmp_path, kind):
+    def work(rank):
+        strategy, callbacks = ROUNDS[kind](timeout=HANG_TIMEOUT), [Straggler(tmp_path, 8)]
+        settings = {"default_root_dir": tmp_path, "max_steps": STEPS, "log_every_n_steps": 2}
+        run = Trainer(
+            accelerator="cpu", devices=2, strategy=strategy, callbacks=callbacks, **settings
+        )
+        run.fit(
+            Classifier(), datamodule=digits(8)
+        )  # an epoch, after which ranks validate, is longer
+        return run.global_step, [t.name for t in threading.enumerate() if t.name.endswith("(_run)")]
+
+    for outcome in run_as_torchrun(work, 2, tmp_path):
+        assert outcome.result == (STEPS, []), outcome.error
+
+
+@pytest.mark.parametrize("kind", ROUNDS)
+@pytest.mark.parametrize(
+    ("batches", "ahead"),
+    [({1: 1}, 8), ({0: 5}, 6)],
+    ids=["the straggler, while the other waits in a round", "the rank that is ahead"],
+)
+def test_after_a_signal_the_straggler_catches_up(tmp_path, kind, batches, ahead):
+    make = ROUNDS[kind]
+    others = [Straggler(tmp_path, ahead) if 1 in batches else UntilAgreed(), Signals(batches)]
+    stopped = run_as_torchrun(train(make, tmp_path, {}, every=None, others=others), 2, tmp_path)
+    assert [outcome.error for outcome in stopped] == ["SIGTERMException: 143"] * 2
+    through = weights_without_signals(make, tmp_path / "through")
+    assert_resumes(make, tmp_path, "on_exception.ckpt", ahead, through)
+
+
+@pytest.mark.parametrize(
+    ("number", "error"),
+    [(signal.SIGTERM, "SIGTERMException: 143"), (signal.SIGINT, "SystemExit: 1")],
+)
+def test_ranks_that_exchange_in_every_step_stop_within_a_batch(tmp_path, number, error):
+    make, others = partial(GossipPGAStrategy, period=3), [Signals({1: 4}, number)]
+    stopped = run_as_torchrun(train(make, tmp_path, {}, every=None, others=others), 2, tmp_path)
+    assert [outcome.error for outcome in stopped] == [error] * 2
+    step = torch.load(tmp_path / "on_exception.ckpt", weights_only=True)["global_step"]
+    assert step in (5, 6)
+    through = weights_without_signals(make, tmp_path / "through")
+    assert_resumes(make, tmp_path, "on_exception.ckpt", step, through)
+
+
+def test_sigterm_is_still_answered_after_the_signal_of_slurm(tmp_path, monkeypatch):
+    requests, make = fake_scontrol(tmp_path, monkeypatch), partial(LocalSGDStrategy, period=3)
+
+    def work(rank):
+        os.environ |= {"SLURM_PROCID": str(rank), "SLURM_LOCALID": str(rank), "SLURM_NODEID": "0"}
+        os.environ |= {"SLURM_NTASKS": "2", "SLURM_NTASKS_PER_NODE": "2", "SLURM_JOB_ID": "7"}
+        others = [Signals({0: 1, 1: 3}, signal.SIGUSR1)]
+        plugins = [SLURMEnvironment(auto_requeue=True)]
+        return train(make, tmp_path, {1: 7}, every=None, others=others, plugins=plugins)(rank)
+
+    assert [each.error for each in run_as_torchrun(work, 2, tmp_path)] == [
+        "SIGTERMException: 143"
+    ] * 2
+    assert requests.read_text() == "requeue 7\n"
+    through = weights_without_signals(make, tmp_path / "through")
+    for name, steps in (("on_exception.ckpt", (8, 9)), ("hpc_ckpt_1.ckpt", (2, 3))):
+        step = torch.load(tmp_path / name, weights_only=True)["global_step"]
+        assert step in steps
+        assert_resumes(make, tmp_path, name, step, through)
+
+
+def test_a_rank_that_has_finished_lets_the_signaled_straggler_finish(tmp_path):
+    class Seen(Callback):
+        def on_fit_end(self, trainer, pl_module):
+            self.result = trainer.global_step, trainer.received_sigterm
+
+    def work(rank):
+        others = [Straggler(tmp_path, STEPS), Signals({1: 1}), seen := Seen()]
+        train(partial(LocalSGDStrategy, period=None), tmp_path, {}, every=None, others=others)(rank)
+        return seen.result
+
+    for outcome in run_as_torchrun(work, 2, tmp_path):
+        assert outcome.result == (STEPS, True), outcome.error
+
+
+def test_a_signaled_rank_names_a_rank_that_was_killed(tmp_path):
+    class Killed(Callback):
+        def on_before_backward(self, trainer, *_):
+            if trainer.global_rank == 1:
+                (tmp_path / "new").write_text(str(os.getpid()))
+                (tmp_path / "new").rename(tmp_path / "pid")
+                os.kill(os.getpid(), signal.SIGKILL)
+            wait_until((tmp_path / "pid").exists)
+            wait_until(lambda: not is_running(int((tmp_path / "pid").read_text())))
+
+    work = train(ROUNDS["local"], tmp_path, {0: 0}, every=None, others=[Killed()])
+    first, _ = run_as_torchrun(work, 2, tmp_path, seconds=2 * HANG_SECONDS)
+    assert "Rank 1 does not answer" in first.error
+    assert first.seconds < HANG_SECONDS

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from copy import copy
 from itertools import accumulate
 
 import torch
@@ -40,18 +41,25 @@ class FlatBuffers:
     def __init__(self, tensors: Sequence[Tensor], *, exact: bool = False) -> None:
         self.tensors = unique(tensors)
         self.exact = exact
-        self._keys = [self._key(tensor) for tensor in map(elements, self.tensors)]
+        local = list(map(elements, self.tensors))
+        self._keys, self._shapes = list(map(self._key, local)), [x.shape for x in local]
         # In order of first occurrence, which is that of the parameters and so the same on all ranks: buffers need no
         # names.
-        sizes = dict.fromkeys(self._keys, HEADER)
-        for key, tensor in zip(self._keys, map(elements, self.tensors), strict=True):
-            sizes[key] += tensor.numel()
-        flat = {
-            (device, dtype): torch.zeros(size, device=device, dtype=dtype)
-            for (device, dtype), size in sizes.items()
-        }
-        self.buffers = list(flat.values())
-        self.views = self._carve(flat)
+        self._sizes = {key: [HEADER] for key in self._keys}
+        for key, tensor in zip(self._keys, local, strict=True):
+            self._sizes[key].append(tensor.numel())
+        self.buffers = [
+            torch.zeros(sum(sizes), device=device, dtype=dtype)
+            for (device, dtype), sizes in self._sizes.items()
+        ]
+        self.views = self._carve()
+
+    def _clone(self) -> FlatBuffers:
+        """Return new buffers with the same contents, for the same tensors."""
+        other = copy(self)
+        other.buffers = [buffer.clone() for buffer in self.buffers]
+        other.views = other._carve()
+        return other
 
     @property
     def num_bytes(self) -> int:
@@ -74,13 +82,13 @@ class FlatBuffers:
         dtype = torch.float64 if self.exact else accumulation_dtype(tensor.dtype)
         return tensor.device, dtype
 
-    def _carve(self, flat: dict[tuple[torch.device, torch.dtype], Tensor]) -> list[Tensor]:
-        offsets, views = dict.fromkeys(flat, HEADER), []
-        for key, tensor in zip(self._keys, map(elements, self.tensors), strict=True):
-            begin = offsets[key]
-            offsets[key] = begin + tensor.numel()
-            views.append(flat[key][begin : offsets[key]].view(tensor.shape))
-        return views
+    def _carve(self) -> list[Tensor]:
+        parts = {
+            key: iter(buffer.split_with_sizes(sizes)[1:])
+            for (key, sizes), buffer in zip(self._sizes.items(), self.buffers, strict=True)
+        }
+        pairs = zip(self._keys, self._shapes, strict=True)
+        return [next(parts[key]).view(shape) for key, shape in pairs]
 
 
 @torch.no_grad()

@@ -123,12 +123,14 @@ def fragment_of(tensor: Tensor, fragment: int, num_fragments: int) -> Tensor:
     if num_fragments == 1:
         return whole
     rows = whole if whole.dim() else whole.reshape(1)
-    return rows.tensor_split(num_fragments)[fragment]
+    span = _fragment_rows(rows.shape[0], fragment, num_fragments)
+    return rows[span.start : span.stop]
 
 
 def _fragment_rows(num_rows: int, fragment: int, num_fragments: int) -> range:
     size, rest = divmod(num_rows, num_fragments)  # as `tensor_split` cuts
-    return range(*(k * size + min(k, rest) for k in (fragment, fragment + 1)))
+    start = fragment * size + min(fragment, rest)
+    return range(start, start + size + (fragment < rest))
 
 
 def fragment_to_save(
@@ -236,9 +238,11 @@ class OuterOptimizer:
         for tensor, weight, mean in zip(tensors, weights, means, strict=True):
             is_reused = overwrites and mean.stride() == weight.stride()
             weight.grad = mean if is_reused else torch.empty_like(weight)
+            dtype = elements(tensor).dtype
             for begin, end, gradient in chunks(weight, mean, weight.grad):
                 # Parameters of 16 bits began at rounded weights; what rounding did to them is no displacement.
-                gradient.copy_(difference(begin.to(elements(tensor).dtype).to(weight.dtype), end))
+                rounded = begin if dtype == weight.dtype else begin.to(dtype).to(weight.dtype)
+                gradient.copy_(difference(rounded, end))
         # Optimizers skip weights without a gradient, which are those of the other fragments.
         self.optimizer.step()
         self.optimizer.zero_grad()
