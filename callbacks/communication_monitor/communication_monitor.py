@@ -81,8 +81,8 @@ class CommunicationMonitor(Monitor):
 
     A step is a batch, or an accumulated group of batches, that ends with an update, regardless of the number of
     optimizers. This package's strategies log the first three keys themselves, every ``log_every_n_steps``. With other
-    strategies the monitor times the waits, using CUDA events on a GPU. For DDP without a communication hook it also
-    reports the bytes of gradients and buffers. Unavailable values are NaN, as the start message says.
+    strategies the monitor times the waits, using CUDA events on a GPU. For DDP it also reports the bytes of gradients
+    and buffers, as torch's 16-bit and PowerSGD hooks compress them. Unavailable values are NaN.
 
     **Stragglers.** Under DDP or FSDP all ranks have the same step time, because they wait for the slowest. A rank is
     reported, with its host, if its own work exceeds that of most ranks by both 10% of the time and 0.1 s in two

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from typing import Protocol
+from typing import Any, Protocol
 
 from lightning.pytorch import Trainer
+from torch.nn import Parameter
 from torch.nn.parallel import DistributedDataParallel
 
 from lightning_sgd._run.protocols import CountsTraffic
@@ -54,7 +55,8 @@ class ReducedGradients:
     """Count what DDP sends: all trained gradients in every backward pass that synchronises, and the buffers before it.
 
     The reducer is compiled code that reports nothing except to a communication hook, and a hook may change how sums are
-    rounded. But the wrapper says in public whether a backward pass synchronises.
+    rounded. But the wrapper says in public whether a backward pass synchronises. Of the user's hooks, torch's casts
+    and PowerSGD are counted; with any other the bytes are unknown.
     """
 
     description = "bytes of gradients and buffers, but not messages, which DDP does not report"
@@ -62,6 +64,7 @@ class ReducedGradients:
     def __init__(self, wrapper: DistributedDataParallel, num_ranks: int) -> None:
         self.wrapper, self.num_ranks = wrapper, num_ranks
         self.num_bytes = 0.0
+        self._compressed = _num_compressed(_comm_hook(wrapper)[1])
 
     def read(self) -> Traffic:
         """Return the bytes alone."""
@@ -72,11 +75,43 @@ class ReducedGradients:
         if not self.wrapper.require_backward_grad_sync:
             return
         module = self.wrapper.module
-        gradients = sum(p.nbytes for p in module.parameters() if p.requires_grad)
-        self.num_bytes += all_reduce_traffic(gradients, self.num_ranks)[0]
+        gradients = [p for p in module.parameters() if p.requires_grad]
+        reduced = self._reduced_bytes(gradients)
+        self.num_bytes += (
+            math.nan if reduced is None else all_reduce_traffic(reduced, self.num_ranks)[0]
+        )
         if self.wrapper.broadcast_buffers:
             buffers = sum(buffer.nbytes for buffer in module.buffers())
             self.num_bytes += broadcast_traffic(buffers, self.num_ranks)[0]
+
+    def _reduced_bytes(self, gradients: list[Parameter]) -> int | None:
+        """Return the size of what this pass all-reduced; ``None`` if that is unknown."""
+        hook, state = _comm_hook(self.wrapper)
+        if hook in ("fp16_compress_hook", "bf16_compress_hook"):
+            return 2 * sum(p.numel() for p in gradients)
+        if hook == "powerSGD_hook":
+            before, self._compressed = self._compressed, _num_compressed(state)
+            if self._compressed > before:  # its first steps are not compressed
+                size, *others = {p.element_size() for p in gradients}
+                return None if others else size * (self._compressed - before)
+        elif hook != "allreduce_hook":
+            return None
+        return sum(p.nbytes for p in gradients)
+
+
+def _comm_hook(wrapper: DistributedDataParallel) -> tuple[str | None, Any]:
+    """Return the name of torch's communication hook that is in effect, and its state; ``None`` for any other."""
+    hooks = getattr(wrapper, "_comm_hooks", None)
+    if not hooks:
+        return None if hooks is None else "allreduce_hook", None
+    hook, state = hooks[0]
+    is_known = hook.__module__.startswith("torch.") and not hasattr(hook, "__wrapped__")
+    return hook.__name__ if is_known else None, state
+
+
+def _num_compressed(state: Any) -> int:
+    """Return how many elements PowerSGD has all-reduced since it began to compress."""
+    return int(getattr(state, "total_numel_after_compression", 0))
 
 
 class FixedTraffic:

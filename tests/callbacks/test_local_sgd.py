@@ -9,10 +9,14 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+import torch.distributed as dist
 from lightning.pytorch import Callback
 from lightning.pytorch.loggers import CSVLogger
-from support.strategy_training import FORK, Run, ddp, sgd
-from support.training import Regression, TwoOptimizers
+from lightning.pytorch.strategies import DDPStrategy
+from support.rank_processes import run_as_torchrun
+from support.strategy_training import FORK, Run, ddp, loader, sgd
+from support.training import Regression, TwoOptimizers, trainer
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
 from lightning_sgd import CommunicationMonitor, LocalSGDStrategy
 from lightning_sgd.callbacks.communication_monitor.communication_monitor import COUNTS
@@ -20,6 +24,7 @@ from lightning_sgd.callbacks.communication_monitor.rank_table import rank_table
 from lightning_sgd.callbacks.communication_monitor.traffic_source import find_source
 from lightning_sgd.functional.distributed.flat_buffers import consensus_distance
 from lightning_sgd.functional.distributed.traffic import Traffic, blocked_share
+from lightning_sgd.study._power_sgd import _PowerSGD
 
 NUM_STEPS, NUM_PARAMS = 14, 4 * 8 + 8 + 8 + 1
 
@@ -202,6 +207,63 @@ def test_counts_are_complete_where_no_look_was_affordable(tmp_path):
     size = 4 * (NUM_PARAMS + 2)
     row = f"| 0 | 14 | {14 * size / 1e6:.4g} | {size / 1e3:.4g} | 2 |"
     assert row in table
+
+
+def own_hook(state, bucket):
+    return default_hooks.fp16_compress_hook(state, bucket)
+
+
+def power_sgd_state():
+    return powerSGD_hook.PowerSGDState(None, 1, start_powerSGD_iter=2)
+
+
+HOOKS = {
+    "all-reduce": (default_hooks.allreduce_hook, lambda: None),
+    "float16": (default_hooks.fp16_compress_hook, lambda: None),
+    "PowerSGD": (powerSGD_hook.powerSGD_hook, power_sgd_state),
+    "unknown": (own_hook, lambda: None),
+}
+
+
+@pytest.mark.ranks
+@pytest.mark.parametrize("name", [*HOOKS, "of the study"])
+def test_the_bytes_of_a_communication_hook_are_those_that_it_reduces(tmp_path, name):
+    class Counts(Callback):
+        def on_train_start(self, trainer, pl_module):
+            if name in HOOKS:
+                hook, state = HOOKS[name]
+                trainer.strategy.model.register_comm_hook(state(), hook)
+            self.source, self.reduced, all_reduce = find_source(trainer), 0, dist.all_reduce
+
+            def counted(tensor, **kwargs):
+                self.reduced += tensor.nbytes  # on two ranks, a ring sends as much
+                return all_reduce(tensor, **kwargs)
+
+            patch.setattr(dist, "all_reduce", counted)
+
+        def on_after_backward(self, *_):
+            self.source.after_backward()
+
+    def work(rank):
+        module, counts = Regression(sgd), Counts()
+        module.net = torch.nn.Sequential(
+            torch.nn.Linear(4, 32), torch.nn.Linear(32, 32), torch.nn.Linear(32, 1)
+        )
+        strategy = DDPStrategy() if name in HOOKS else _PowerSGD()
+        settings = {"callbacks": [counts], "use_distributed_sampler": False}
+        try:
+            trainer(tmp_path, devices=2, strategy=strategy, **settings).fit(module, loader(2))
+        finally:
+            patch.undo()
+        return counts.source.read().num_bytes, counts.reduced
+
+    patch = pytest.MonkeyPatch()
+    uncompressed = NUM_STEPS * 4 * (5 * 32 + 33 * 32 + 33)
+    for outcome in run_as_torchrun(work, 2, tmp_path):
+        assert not outcome.error
+        counted, reduced = outcome.result
+        assert math.isnan(counted) if name == "unknown" else counted == reduced
+        assert reduced == uncompressed if name == "all-reduce" else 0 < reduced <= uncompressed / 2
 
 
 def test_what_a_strategy_hides_is_said(tmp_path):
