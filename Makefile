@@ -16,7 +16,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr $(CORES) + 1)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo elastic finetune tables check test test-rest test-all test-cpu test-devices test-standalone test-gpu matrix fuzz fuzz-noise lint docs oldest ecosystem bench netlab netlab-transformer bench-elastic examples defaults study reproduce build installs clean
+.PHONY: help demo elastic finetune tables check test test-rest test-all test-cpu test-devices test-standalone test-gpu matrix fuzz fuzz-noise lint docs oldest ecosystem bench netlab netlab-text netlab-transformer bench-elastic examples defaults study reproduce build installs clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -173,6 +173,9 @@ bench: $(VENV)/.dev ## Benchmark every method beside its peers; those on Fashion
 netlab: $(VENV)/.dev ## Compare strategies on hosts with slow links, in network namespaces (Linux, root), half an hour
 	$(BIN)/python -m benchmarks.netlab
 	$(BIN)/python -m benchmarks.netlab.model
+
+netlab-text: $(VENV)/.dev ## Measure a language model's time to DDP's loss on 2 hosts with slow links (Linux, root), 20 minutes
+	$(BIN)/python -m benchmarks.netlab.time_to_loss
 
 netlab-transformer: $(VENV)/.dev ## Train a transformer on 2 hosts of 2 ranks at 100 Mbit/s (Linux, root), a quarter of an hour
 	$(BIN)/python -m benchmarks.netlab.transformer

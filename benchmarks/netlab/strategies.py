@@ -34,12 +34,10 @@ def post_local_sgd() -> Strategy:
 
 
 def ours(name: str, **settings: Any) -> Callable[[], Strategy]:
-    """Return a strategy of the package that leaves SIGTERM to the launcher."""
+    """Return a function that builds a strategy of the package."""
 
     def make() -> Strategy:
-        strategy: Strategy = getattr(lightning_sgd, name)(
-            **settings, sigterm_every_n_batches=0, timeout=TIMEOUT
-        )
+        strategy: Strategy = getattr(lightning_sgd, name)(**settings, timeout=TIMEOUT)
         return strategy
 
     make.__name__ = name

@@ -75,7 +75,7 @@ def test_every_host_is_limited(network):
     ]
     assert lab.limits(None) == []
     # What is larger than the bucket, tbf cuts into single packets, and the table would show what these cost.
-    assert network.SEGMENT < 65536
+    assert any(command[-2:] == ["gso_max_size", "32768"] for command in lab.commands())
 
 
 def test_every_host_runs_a_node_of_torchrun(network):

@@ -4,38 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import torch.distributed as dist
 from lightning.pytorch.strategies import DDPStrategy, Strategy
-from torch.distributed.algorithms.ddp_comm_hooks import post_localSGD_hook, powerSGD_hook
+from torch.distributed.algorithms.ddp_comm_hooks import post_localSGD_hook
 from torch.distributed.algorithms.model_averaging.hierarchical_model_averager import (
     HierarchicalModelAverager,
 )
 from torch.nn.parallel import DistributedDataParallel
-from torch.optim import SGD
 
 from benchmarks.netlab.strategies import TIMEOUT, ddp, ours
+from lightning_sgd.study._power_sgd import _PowerSGD
 
 from .workload import RANKS_PER_HOST
-
-POWER_SGD_RANK = 4
-
-
-class PowerSGD(DDPStrategy):
-    """DDP with torch's PowerSGD hook, which Lightning registers on GPUs only."""
-
-    def __init__(self) -> None:
-        # One bucket: the hook chains collectives in callbacks, whose order across buckets can differ between ranks.
-        super().__init__(timeout=TIMEOUT, bucket_cap_mb=1024)
-
-    def configure_ddp(self) -> None:
-        """Compress from the earliest step that error feedback allows."""
-        super().configure_ddp()
-        assert isinstance(self.model, DistributedDataParallel)
-        state = powerSGD_hook.PowerSGDState(None, POWER_SGD_RANK, start_powerSGD_iter=2)
-        self.model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
 
 
 class Hierarchical(DDPStrategy):
@@ -94,13 +76,11 @@ CONTENDERS = {
     "local_int4": Contender("Local SGD, int4", _by_host("LocalSGDStrategy", compression="int4")),
     "overlap_int4": Contender(
         "Overlap-Local-SGD, int4",
-        # A delayed plain average. The default pullback to a stale anchor would undo much of a long round.
-        _by_host(
-            "OverlapLocalSGDStrategy", compression="int4", outer_optimizer=partial(SGD, lr=1.0)
-        ),
+        # The default pullback to a stale anchor would undo much of a long round.
+        _by_host("OverlapLocalSGDStrategy", compression="int4", outer_optimizer="delayed_average"),
     ),
     "hierarchical": Contender("HierarchicalModelAverager", Hierarchical),
-    "powersgd": Contender(f"DDP with PowerSGD, rank {POWER_SGD_RANK}", lambda _: PowerSGD()),
+    "powersgd": Contender("DDP with PowerSGD, rank 4", lambda _: _PowerSGD()),
     # Its steps take longest, and it needs the fewest.
     "ddp": Contender("DDP", lambda _: ddp(), 2),
 }
