@@ -70,17 +70,17 @@ class BFloat16(DDPStrategy):
 
 @dataclass(frozen=True)
 class Contender:
-    """A strategy, and the best of three peak learning rates in a simulation of its run."""
+    """A strategy, and its best peak learning rate from 0.007 to 0.02 in a simulation of its run."""
 
     make: Callable[[], Strategy]
     lr: float
 
 
 CONTENDERS = {
-    "DDP": Contender(DDPStrategy, 0.007),
-    "DDP with bfloat16 gradients": Contender(BFloat16, 0.007),
-    "DDP with PowerSGD": Contender(_PowerSGD, 0.007),
-    "Local SGD": Contender(partial(LocalSGDStrategy, period=4, compression="int4"), 0.01),
+    "DDP": Contender(DDPStrategy, 0.01),
+    "DDP with bfloat16 gradients": Contender(BFloat16, 0.01),
+    "DDP with PowerSGD": Contender(_PowerSGD, 0.01),
+    "Local SGD": Contender(partial(LocalSGDStrategy, period=4, compression="int4"), 0.014),
     "Overlap-Local-SGD": Contender(
         partial(
             OverlapLocalSGDStrategy,
@@ -89,7 +89,7 @@ CONTENDERS = {
             fragments=4,
             compression="int4",
         ),
-        0.01,
+        0.014,
     ),
 }
 

@@ -1,0 +1,33 @@
+# Loss against bytes on four ranks, on the language model. Learning rates were tuned in a simulation of these runs.
+config: ../workloads/text.yaml
+validation_metric: val/loss
+test_metric: test/loss
+columns: {test accuracy: test/accuracy}
+overrides:
+  optimizer.lr: 0.02
+  trainer.devices: 4
+  trainer.max_steps: 2048
+  trainer.val_check_interval: 2048
+  lr_scheduler.num_steps: 2048
+methods:
+  DDP:
+    overrides: {trainer.strategy: ddp_fork}
+  DDP with PowerSGD:
+    control: DDP
+    overrides:
+      trainer.strategy:
+        class_path: lightning_sgd.study._power_sgd._PowerSGD
+        init_args: {start_method: fork}
+  Local SGD:
+    control: DDP
+    overrides:
+      trainer.strategy:
+        class_path: LocalSGDStrategy
+        init_args: {period: 4, compression: int4, start_method: fork}
+      optimizer.lr: 0.028
+  Overlap-Local-SGD:
+    control: DDP
+    overrides:
+      trainer.strategy:
+        class_path: OverlapLocalSGDStrategy
+        init_args: {outer_optimizer: delayed_average, period: 4, fragments: 4, compression: int4, start_method: fork}
