@@ -174,7 +174,7 @@ netlab: $(VENV)/.dev ## Compare strategies on hosts with slow links, in network 
 	$(BIN)/python -m benchmarks.netlab
 	$(BIN)/python -m benchmarks.netlab.model
 
-netlab-text: $(VENV)/.dev ## Measure a language model's time to DDP's loss on 2 hosts with slow links (Linux, root), 20 minutes
+netlab-text: $(VENV)/.dev ## Measure a language model's time to DDP's loss on 2 hosts with slow links (Linux, root), a quarter of an hour
 	$(BIN)/python -m benchmarks.netlab.time_to_loss
 
 netlab-transformer: $(VENV)/.dev ## Train a transformer on 2 hosts of 2 ranks at 100 Mbit/s (Linux, root), a quarter of an hour

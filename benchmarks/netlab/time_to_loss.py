@@ -47,7 +47,7 @@ GROWTH, MAX_SCHEDULES = 1.25, 4
 BURST = 8
 """Kilobytes. The lab's default would let a whole compressed exchange pass at once."""
 UNSHAPED = "unshaped"
-RATES = {"100mbit": "100 Mbit/s", "1gbit": "1 Gbit/s", UNSHAPED: "no limit"}
+RATES = {"100mbit": "100 Mbit/s", "1gbit": "1 Gbit/s", UNSHAPED: "unlimited rate"}
 
 
 def _bfloat16_hook(_: None, bucket: GradBucket) -> Future[torch.Tensor]:

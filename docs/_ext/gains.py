@@ -23,6 +23,11 @@ STRATEGIES = {
     "Gossip-PGA with drift correction": "gossip_pga",
     "Stochastic-Sign with feedback": "stochastic_sign",
 }
+TEXT_STRATEGIES = {
+    "Local SGD": "[Local SGD, period 4, int4](methods/local_sgd.md#language-models)",
+    "Overlap-Local-SGD": "[Overlap-Local-SGD, delayed average, int4](methods/overlap_local_sgd.md)",
+    "DDP with PowerSGD": "[torch's PowerSGD hook, rank 4](evidence.md#strategies-on-text)",
+}
 
 
 class Results:
@@ -43,6 +48,12 @@ class Results:
         runs = self.studies[study]["runs"]
         control = next((run["control"] for run in runs if run["method"] == method), None)
         return "–" if control is None else _signed(self(study, gain(method, control)))
+
+    def on_text(self, method: str) -> tuple[str, str]:
+        """Format a strategy's bytes and test loss on the language model, relative to DDP."""
+        fewer = of_study("DDP", "bytes_per_step") / of_study(method, "bytes_per_step")
+        excess = self("text_strategies", gain(method, "DDP") / of_study("DDP"))
+        return f"{self('text_strategies', fewer):.0f}× fewer bytes", f"{excess:.1%} higher loss"
 
     def step_time(self, study: str, method: str, control: str) -> str:
         """Format the time of a step relative to the control."""
@@ -107,6 +118,9 @@ def _strategies(results: Results) -> Iterator[list[str]]:
             *(_link(method, key), "DDP", results.points("strategies", method), "–", "–"),
             f"{results('strategies', fewer):.2g}× fewer bytes; {skewed} on skewed data",
         ]
+    for method, link in TEXT_STRATEGIES.items():
+        points = _signed(results("text_strategies", gain(method, "DDP", "test accuracy")))
+        yield [link, "DDP", "–", "–", points, "; ".join(results.on_text(method))]
 
 
 def _byzantine(results: Results) -> list[str]:

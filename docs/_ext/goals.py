@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
 HEADER = ("Goal", "Add", "Gain", "Cost")
 LABELS, NETWORK, BACKDOORS, RARE_CASES, NO_SCHEDULE = HEADLINES = (
     "Find wrong labels",
-    "Train over a slow network",
+    "Train a transformer over a slow network",
     "Screen a classifier for backdoors",
     "Learn rare cases that have no label",
     "Train without a schedule",
@@ -96,9 +97,26 @@ def _network(folder: Path, results: Results) -> Iterator[list[str]]:
     def loses(method: str) -> str:
         return results.points("strategies", method).removeprefix("−")
 
+    def sooner(rate: str, peer: str) -> str:
+        return f"{seconds[peer, rate] / seconds['Local SGD', rate]:.1f}×"
+
+    runs = json.loads((folder / "netlab_text.json").read_text(encoding="utf-8"))["runs"]
+    seconds = {(x["contender"], x["rate"]): x["seconds"] for x in runs if x.get("is_final")}
+    hooks = sooner("100mbit", "DDP with PowerSGD")
+    bytes_saved, loss = results.on_text("Local SGD")
     yield [
         NETWORK,
-        "[`LocalSGDStrategy`](methods/local_sgd.md)",
+        "[`LocalSGDStrategy`](methods/local_sgd.md#language-models), period 4, int4",
+        (
+            f"A small transformer reaches DDP's loss [{sooner('100mbit', 'DDP')} sooner](network_lab.md) on two "
+            f"hosts at 100 Mbit/s ({sooner('1gbit', 'DDP')} at 1 Gbit/s), and {hooks} sooner than with PowerSGD; "
+            f"{bytes_saved}"
+        ),
+        f"{loss} at equal steps, on four ranks",
+    ]
+    yield [
+        "The same, for an MLP",
+        "[`LocalSGDStrategy`](methods/local_sgd.md), at its defaults",
         f"{fewer('Local SGD')}, on four ranks",
         f"{loses('Local SGD')} points of accuracy; {loses('Local SGD, skewed')} on skewed data",
     ]
@@ -108,13 +126,6 @@ def _network(folder: Path, results: Results) -> Iterator[list[str]]:
         "[`drift_correction=True`](methods/local_sgd.md#skewed-data)",
         fewer(corrected),
         f"{loses(f'{corrected}, skewed')} points; 8 bytes of memory per parameter",
-    ]
-    (ratio,) = column(folder / "compression.md", "× fewer than DDP", "Local SGD, int4")
-    yield [
-        "The same, in a long run of an MLP",
-        "[DiLoCo with int4](clusters.md#accuracy)",
-        f"{ratio}× fewer bytes, at DDP's accuracy after 1,600 steps",
-        f"{loses('DiLoCo')} points after 384 steps, even uncompressed; [far worse on text](evidence.md#summary)",
     ]
 
 

@@ -85,12 +85,6 @@ def _kind(method: Method) -> str:
     return "strategy" if "strategy" in kinds else kinds[0]
 
 
-def netlab_200mbit() -> str:
-    """Select the rows of one link speed from the lab's table."""
-    header, rule, *rows = (DOCS / "results/netlab.md").read_text(encoding="utf-8").splitlines()
-    return "\n".join([header, rule, *(row for row in rows if row.startswith("| 200mbit |"))])
-
-
 def headlines() -> str:
     """Make the README's table of gains, with links that start from there."""
     rows = (row[1:] for row in goals.rows(DOCS / "results") if row[0] in goals.HEADLINES)
@@ -288,7 +282,6 @@ GENERATED: Mapping[str, Callable[[], str]] = {
     "goals": lambda: table(goals.HEADER, goals.rows(DOCS / "results")),
     "headlines": headlines,
     "metric_keys": metric_keys,
-    "netlab_200mbit": netlab_200mbit,
     "overview": overview,
     "sharding": lambda: by_plugin(_tested(), SHARDING),
     "strategies": lambda: by_plugin(_tested(), PAIRS),

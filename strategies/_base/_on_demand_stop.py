@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from threading import Event, Lock
+from contextlib import suppress
+from datetime import timedelta
+from threading import Lock
 from typing import TYPE_CHECKING, Any
 
+import torch.distributed as dist
 from torch.distributed.distributed_c10d import PrefixStore
 
 from lightning_sgd.strategies._base.preemption import Note, SharedStop
@@ -16,15 +19,16 @@ if TYPE_CHECKING:
 
     from lightning_sgd.strategies._comm.collectives import Collectives
 
-_POLL_SECONDS = 0.1
+_STOP, _CLOSE = "stop", "close"
+_LONGEST_WAIT = timedelta(days=20)  # in milliseconds, it must fit into 32 bits
 
 
 class _OnDemandStop(SharedStop):
     """Lets ranks drift apart freely; after a signal, slower ranks catch up with the fastest, and all react there.
 
-    A signaled rank requests a stop in the store, which a thread on every rank polls. Each thread then pauses its rank
-    before the next batch, until all know the latest of these batches. It takes a thread, because the rank itself may
-    be blocked in a round that the signaled rank has yet to reach.
+    A signaled rank requests a stop in the store, where a thread of every rank awaits that. Each thread then pauses its
+    rank before the next batch, until all know the latest of these batches. It takes a thread, because the rank itself
+    may be blocked in a round that the signaled rank has yet to reach.
     """
 
     def __init__(self, trainer: Trainer, exchange: Collectives, every_n_batches: int) -> None:
@@ -32,26 +36,28 @@ class _OnDemandStop(SharedStop):
         store: Any = exchange.store  # torch's stubs lack `clone`
         # The store outlives a run; all ranks have had as many before this one.
         run = store.add(f"lightning_sgd/stop/runs/{exchange.rank}", 1)
-        # A connection of its own, so that no request of the training waits for the reply to a poll.
-        self._store = PrefixStore(f"lightning_sgd/stop/{run}", store.clone())
-        self._lock, self._batch, self._num_requests, self._is_closed = Lock(), 0, 0, False
+        # The thread needs a connection of its own: one that waits serves no other request.
+        self._store, self._own_store = (
+            PrefixStore(f"lightning_sgd/stop/{run}", each) for each in (store, store.clone())
+        )
+        self._lock, self._batch, self._num_requests = Lock(), 0, 0
         self._watch()
 
     def _watch(self) -> None:
         """Await the next request; training continues after SLURM's signal, and may get another."""
         self._num_requests += 1
-        self._key, self._wake = str(self._num_requests), Event()
+        self._key = str(self._num_requests)
         self._stop_before: int | None = None  # this rank's proposal, then the agreed batch
         self._thread = ThreadedWork(self._agree, after=[])
 
     def _agree(self) -> None:
-        while not self._wake.wait(_POLL_SECONDS) and not self._store.check([self._key]):
-            pass
-        with self._lock:
-            if self._is_closed:
-                return
-            proposal = self._stop_before = self._stop_before or self._batch + 1
-        self._stop_before = self.exchange._largest(proposal)
+        while not self._own_store.check([self._key]):
+            with suppress(dist.DistStoreError):  # the timeout
+                self._own_store.wait([self._key], _LONGEST_WAIT)
+        if self._own_store.get(self._key).decode() == _STOP:
+            with self._lock:
+                proposal = self._stop_before = self._stop_before or self._batch + 1
+            self._stop_before = self.exchange._largest(proposal)
 
     def check(self) -> None:
         """React to signals before the agreed batch; Lightning calls this before every batch."""
@@ -67,8 +73,7 @@ class _OnDemandStop(SharedStop):
         step = self.trainer.global_step
         with self.exchange._timed(Purpose.STATE, step):
             if is_first:
-                self._store.set(self._key, "")
-                self._wake.set()
+                self._store.set(self._key, _STOP)
             self._thread.wait()
         if self._batch == self._stop_before:
             # Also a barrier: slower ranks need this one for its background exchanges, and for the store.
@@ -82,8 +87,8 @@ class _OnDemandStop(SharedStop):
         super().finish()
 
     def remove(self) -> None:
-        """End the thread, and restore Lightning's handlers and hook."""
-        self._is_closed = True
-        self._wake.set()
+        """End the threads of all ranks, and restore Lightning's handlers and hook; the run has ended or failed."""
+        with suppress(dist.DistError):  # the thread has then failed too
+            self._store.set(self._key, _CLOSE)
         self._thread._join(ABORT_SECONDS)
         super().remove()

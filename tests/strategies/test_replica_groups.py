@@ -351,10 +351,14 @@ class Happens(Callback):
 @pytest.mark.drill
 @pytest.mark.ranks
 @pytest.mark.parametrize("module", [Whole, Sharded])
-def test_sigterm_to_one_rank_stops_all_after_the_same_step(module, tmp_path):
+# By default the other replica may be ahead, by up to two rounds of two steps.
+@pytest.mark.parametrize(("every", "steps"), [(1, [6]), (None, [5, 6, 7, 8])], ids=["1", "default"])
+def test_sigterm_to_one_rank_stops_all_after_the_same_step(module, every, steps, tmp_path):
     def work(rank):
         signals = Happens(3, lambda _: os.kill(os.getpid(), signal.SIGTERM))
-        strategy = of_two(OverlapLocalSGDStrategy)(compression="int4", timeout=HANG_TIMEOUT)
+        strategy = of_two(OverlapLocalSGDStrategy)(
+            compression="int4", timeout=HANG_TIMEOUT, sigterm_every_n_batches=every
+        )
         run = trainer(
             tmp_path,
             devices=4,
@@ -368,7 +372,7 @@ def test_sigterm_to_one_rank_stops_all_after_the_same_step(module, tmp_path):
         torch.distributed.barrier()
         return run.global_step
 
-    assert on_ranks(tmp_path, 4, work) == [6] * 4
+    assert on_ranks(tmp_path, 4, work) in [[step] * 4 for step in steps]
 
 
 def raises(trainer):
