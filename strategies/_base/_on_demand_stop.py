@@ -34,8 +34,8 @@ class _OnDemandStop(SharedStop):
     def __init__(self, trainer: Trainer, exchange: Collectives, every_n_batches: int) -> None:
         super().__init__(trainer, exchange, every_n_batches)
         store: Any = exchange.store  # torch's stubs lack `clone`
-        # The store outlives a run; all ranks have had as many before this one.
-        run = store.add(f"lightning_sgd/stop/runs/{exchange.rank}", 1)
+        # The store outlives a run, and under torchrun even a process that died before it came here.
+        (run,) = max(exchange.gather_numbers([store.add("lightning_sgd/stop/runs", 1)]))
         # The thread needs a connection of its own: one that waits serves no other request.
         self._store, self._own_store = (
             PrefixStore(f"lightning_sgd/stop/{run}", each) for each in (store, store.clone())

@@ -255,7 +255,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         if self.make_outer is not None:
             step = f"after each exchange {describe_outer_step(self.make_outer)}"
             if self.outer_optimizer == "delayed_average":
-                step = "applied one exchange later"
+                step = "with a delay"
             return f"{begin}averaged every {self.period} steps{parts}{waits}, {step}"
         effective = effective_step(self.pullback, self.anchor_momentum)
         steps = "compensated" if self.lr_compensation else f"effectively scaled by {effective:.2f}"

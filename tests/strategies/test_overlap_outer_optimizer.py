@@ -118,7 +118,7 @@ def test_every_step_is_that_of_plain_loops(tmp_path, name, make, num_ranks, frag
 
 def test_the_delayed_average_is_named_in_messages():
     strategy = overlap(period=4, outer_optimizer="delayed_average")
-    assert strategy.describe() == "averaged every 4 steps, applied one exchange later"
+    assert strategy.describe() == "averaged every 4 steps, with a delay"
     with pytest.raises(ValueError, match="average, delayed_average, nesterov, adam, got 'delayed'"):
         overlap(outer_optimizer="delayed")
 
