@@ -171,7 +171,7 @@ class SharedStop:
             signal.default_int_handler(number, frame)
         self._notes[Note.INTERRUPT] = True
         rank_zero_info(
-            "Ctrl-C: all ranks stop together after this batch; press it again to stop at once."
+            "Ctrl-C: all ranks will stop after the same batch; press it again to stop at once."
         )
 
     def _on_requeue(self, number: int, frame: Any) -> None:

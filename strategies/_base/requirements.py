@@ -44,7 +44,7 @@ RUN_ONE_BATCH = "Run one batch through the module in its constructor, under `tor
 
 
 def expect_waiting_times(timeout: timedelta, sigterm_every_n_batches: int | None) -> None:
-    """Raise unless the timeout is positive, and the interval a non-negative integer."""
+    """Raise unless the timeout is positive, and the interval a non-negative integer or ``None``."""
     remedy = "For example, pass datetime.timedelta(minutes=30)."
     is_long = isinstance(timeout, timedelta) and timeout > timedelta(0)
     expect(is_long, "timeout", "a timedelta above 0", timeout, remedy)

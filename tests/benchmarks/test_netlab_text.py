@@ -48,7 +48,7 @@ def test_the_table_has_only_final_runs(lab):
 @pytest.mark.full_matrix
 def test_every_hook_is_active_on_a_cpu(lab, root, tmp_path):
     if reason := lab.why_not():
-        pytest.skip(reason)
+        pytest.skip(reason)  # network namespaces need Linux, root and iproute2
     options = ["--steps", "32", "--rates", "100mbit", "--output", str(tmp_path)]
     subprocess.run([sys.executable, "-m", MODULE, *options], cwd=root, check=True)
     runs = json.loads((tmp_path / "netlab_text.json").read_text())["runs"]
