@@ -147,7 +147,7 @@ EXPECTED: Mapping[str, tuple[Expected, ...]] = {
         mean(0.55, 0.95, "accuracies", of="processes", num_processes=4),  # they race
     ),
     "stochastic_sign_workers": (
-        mean(0.72, 0.85, "accuracy", method="stochastic signs", num_attackers=0),
+        mean(0.65, 0.78, "accuracy", method="stochastic signs", num_attackers=0),
         mean(0.85, 0.94, "accuracy", method="+ vote feedback", num_attackers=0),
         mean(0.05, 0.45, "accuracy", method="plain signs", num_attackers=0),
     ),

@@ -40,9 +40,19 @@ def transient(method: str) -> Query:
     return over(fmean, "mean_model", 9, method=method, num_ranks=50)
 
 
-def vote(method: str, num_attackers: int = 0) -> Query:
+def vote(method: str, num_attackers: int = 0, partition: str = "one label") -> Query:
     """Find the mean test accuracy at the authors' learning rate."""
-    return over(fmean, "accuracy", method=method, num_attackers=num_attackers, lr=0.001)
+    setting = {"partition": partition, "num_attackers": num_attackers}
+    return over(fmean, "accuracy", of=None, method=method, lr=0.001, **setting)
+
+
+def _attacked(num: int, partition: str = "one label", method: str = "stochastic signs") -> Query:
+    """Find the change in test accuracy that ``num`` attackers cause, in points."""
+    return 100 * (vote(method, num, partition) - vote(method, 0, partition))
+
+
+def _private(epsilon: float, protected: str = "sample") -> Query:
+    return over(fmean, "accuracy", epsilon=epsilon, protected=protected)
 
 
 def _worst_case(rule: str) -> Query:
@@ -309,13 +319,41 @@ CLAIMS = (
         "stochastic_sign_workers",
         (
             Finding(
-                "test accuracy {:.1%} with 4 Byzantine and 31 honest workers of one label each",
-                vote("stochastic signs", 4),
-                low=0.7,
-                otherwise="vote margins are small, so a few attackers can flip them",
+                "test accuracy {:+.1f} points with 1 attacker and 31 honest workers of one label each",
+                _attacked(1),
+                low=-10,
+                otherwise="one attacker flips the narrow votes of non-IID workers",
             ),
-            Finding("{:.1%} with error feedback", vote("+ vote feedback", 4)),
-            Finding("{:.1%} with weighted votes", vote("+ coordinate weights", 4)),
+            Finding("{:+.1f} with 2", _attacked(2), low=-10, otherwise="two ruin training"),
+            Finding("{:+.1f} with 4", _attacked(4), low=-10, otherwise="so do four"),
+            Finding(
+                "{:+.1f} with 4 on IID data",
+                _attacked(4, "IID"),
+                low=-10,
+                otherwise="four are too many on IID data",
+            ),
+            Finding("where plain signs get {:+.1f}", _attacked(4, "IID", "plain signs")),
+        ),
+    ),
+    Claim(
+        "stochastic_sign",
+        "Differentially private signs train a network, with an accuracy that grows with ε.",
+        "stochastic_sign_workers",
+        (
+            Finding(
+                "test accuracy {:+.1f} points at ε = 5 vs. 0.2 per step, for each sample",
+                100 * (_private(5.0) - _private(0.2)),
+                low=10,
+                otherwise="accuracy does not grow with ε",
+            ),
+            Finding(
+                "{:.1%} at the authors' ε = 0.2",
+                _private(0.2),
+                low=0.5,
+                otherwise="near chance at a small ε, on only 1,000 images",
+            ),
+            Finding("{:.1%} at ε = 5 for all data of a worker", _private(5.0, "worker")),
+            Finding("{:.1%} without privacy", over(fmean, "accuracy", lr=0.01, epsilon=None)),
         ),
     ),
     Claim(

@@ -55,12 +55,15 @@ def warn_of_few_voters(vote_weights: str, num_ranks: int) -> None:
         )
 
 
-def _warn_of_failed_weights(vote_weights: str, decay: float) -> None:
+def _warn_of_failed_weights(vote_weights: str) -> None:
     """Warn of the weights that failed in ``examples/reproductions``."""
-    if vote_weights != "equal" and decay < 1:
+    if vote_weights != "equal":
+        when = (
+            "with attackers on IID" if vote_weights == "worker" else "without attackers on non-IID"
+        )
         warn_outside_intended_use(
-            f"`vote_weights` = '{vote_weights}' ruined training on non-IID data without any attacker, at "
-            "`vote_decay` = 0.6. Use 'equal', or compare the two on your data."
+            f"`vote_weights` = '{vote_weights}' was less accurate than equal votes {when} data in our experiments, "
+            "at `vote_decay` = 0.6 and 1. Use 'equal', or compare the two on your data."
         )
 
 

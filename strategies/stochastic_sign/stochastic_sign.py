@@ -245,7 +245,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             # A scheduler sets the number of micro-batches only when an epoch starts.
             if not (self._micro_batches_vote and per_rank == 1 and accumulates(self._trainer)):
                 warn_of_few_voters(self.vote_weights, self.num_ranks * per_rank)
-            _warn_of_failed_weights(self.vote_weights, self.vote_decay)
+            _warn_of_failed_weights(self.vote_weights)
         for replica in self.replicas:
             refuse_momentum(self.compressor, replica.optimizer)
             if self.is_global_zero:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+import json
+from statistics import fmean
 
 import numpy as np
 import pytest
@@ -155,7 +156,7 @@ class MicroBatchVoter(Voter):
 
 @pytest.mark.filterwarnings("ignore:.*training_step` returned `None`")
 @pytest.mark.filterwarnings("ignore:Gradients of ranks .0. are not finite after step 3")
-@pytest.mark.filterwarnings("ignore:`vote_weights` = .* ruined")
+@pytest.mark.filterwarnings("ignore:`vote_weights` = .* less accurate")
 @pytest.mark.parametrize("decay", [0.5, 1.0])
 @pytest.mark.parametrize("weighting", ["worker", "coordinate"])
 def test_micro_batches_follow_the_server_and_resume(tmp_path, weighting, decay):
@@ -181,7 +182,7 @@ def test_micro_batches_follow_the_server_and_resume(tmp_path, weighting, decay):
 @pytest.mark.ranks
 @pytest.mark.filterwarnings("ignore:.*training_step` returned `None`")
 @pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning")
-@pytest.mark.filterwarnings("ignore:`vote_weights` = .* ruined")
+@pytest.mark.filterwarnings("ignore:`vote_weights` = .* less accurate")
 @pytest.mark.parametrize(("weighting", "decay"), [("worker", 0.6), ("coordinate", 0.5)])
 def test_three_ranks_follow_the_server_and_resume_bitwise(tmp_path, weighting, decay):
     def fit(name, **settings):
@@ -235,16 +236,28 @@ def test_scheduled_micro_batches_are_not_counted_as_one_worker(tmp_path, recwarn
     strategy = StochasticSignStrategy(workers="micro_batch", vote_weights="worker", vote_decay=1.0)
     callbacks = [GradientAccumulationScheduler({0: 3})]
     trainer(tmp_path, strategy=strategy, callbacks=callbacks, max_epochs=1).fit(Voter(), batches())
-    assert not [each for each in recwarn if "vote_weights" in str(each.message)]
+    assert not [each for each in recwarn if "at least 3 workers" in str(each.message)]
 
 
 @pytest.mark.parametrize("decay", [0.6, 1.0])
 @pytest.mark.parametrize("weighting", ["worker", "coordinate"])
-def test_weights_that_decay_warn(tmp_path, weighting, decay):
+def test_weights_warn_of_what_the_published_runs_show(root, tmp_path, weighting, decay):
+    runs = json.loads((root / "docs/results/stochastic_sign_workers.json").read_text())
+
+    def lost(partition, num_attackers):
+        def accuracy(method):
+            wanted = {"method": method, "partition": partition, "num_attackers": num_attackers}
+            return fmean(x["accuracy"] for x in runs if wanted.items() <= x["setting"].items())
+
+        weighted = f"+ {weighting} weights" + ", decay 1" * (decay == 1)
+        return accuracy("stochastic signs") - accuracy(weighted) > 0.01
+
+    assert lost("IID", 4)
+    when = "without attackers on non-IID" if lost("one label", 0) else "with attackers on IID"
     settings = {"workers": "micro_batch", "vote_weights": weighting, "vote_decay": decay}
     strategy = StochasticSignStrategy(**settings)
     running = trainer(tmp_path, strategy=strategy, accumulate_grad_batches=3, max_epochs=1)
-    with pytest.warns(UserWarning, match="ruined training") if decay < 1 else nullcontext():
+    with pytest.warns(UserWarning, match=f"less accurate than equal votes {when}"):
         running.fit(Voter(), batches())
 
 
