@@ -81,7 +81,7 @@ class VoteWeights:
             self._update(self._values, agreement, self._has_voted & (total[-1] > 0))
 
     def forget_coordinates(self) -> None:
-        """Restart weights per coordinate, whose shards have moved; they remember only a few steps anyway."""
+        """Restart weights per coordinate, whose shards have moved."""
         if self.weighting == "coordinate":
             self._values = None
 
