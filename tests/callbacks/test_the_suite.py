@@ -17,7 +17,8 @@ from support import callback_checks as checks
 from support import callback_interruptions as interruptions
 from support.callback_checks import Subject
 from support.steady_monitor import SteadyMonitor
-from torch.multiprocessing import ProcessRaisedException
+from support.waiting import PROCESS_SECONDS
+from torch.multiprocessing import ProcessContext, ProcessRaisedException
 
 from lightning_sgd._inputs.validation import warn_no_effect
 from lightning_sgd._run.preflight import HEADING
@@ -426,6 +427,23 @@ def test_a_deadlock_is_caught(monitor, tmp_path):
     # A collective on one rank alone would keep the others waiting for ever.
     with pytest.raises(ProcessRaisedException, match=r"(?i)timed? ?out|closed by peer"):
         checks.check_two_ranks(subject(monitor), tmp_path, timeout=3)
+
+
+@pytest.mark.ranks
+@pytest.mark.drill
+@pytest.mark.parametrize("where", ["inside", "outside"])
+def test_the_first_failure_is_reported_when_both_ranks_have_exited(where, tmp_path, monkeypatch):
+    join, exit_codes = ProcessContext.join, []
+
+    def join_late(context):
+        for process in context.processes:
+            process.join(PROCESS_SECONDS)
+            exit_codes.append(process.exitcode)
+        return join(context)
+
+    monkeypatch.setattr(ProcessContext, "join", join_late)
+    CHECKS[f"check_failure_{where}_on_one_of_two_ranks"](subject(SteadyMonitor), tmp_path)
+    assert exit_codes == [0, 1]
 
 
 def test_every_check_catches_something():

@@ -8,9 +8,11 @@ import pickle
 import tempfile
 import weakref
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
+import torch.multiprocessing as mp
 from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -52,7 +54,7 @@ def check_failure_inside(subject, folder):
 def check_failure_inside_on_one_of_two_ranks(subject, folder, timeout=HANG_SECONDS):
     """The other rank does not wait for ever, and the message arrives."""
     training = Training(folder, failing(subject.make(), 0.5, rank=1), ranks=2, timeout=timeout)
-    with pytest.raises(Exception, match=FAILURE):
+    with _reporting_first_failure(), pytest.raises(Exception, match=FAILURE):
         training.run()
 
 
@@ -83,8 +85,29 @@ def check_failure_outside_on_one_of_two_ranks(subject, folder, timeout=HANG_SECO
     """The other rank does not wait for ever, and the message arrives."""
     module = Classifier(failing_step=3, failing_rank=1)
     training = Training(folder, subject.make(), module=module, ranks=2, timeout=timeout)
-    with pytest.raises(Exception, match="the training step failed"):
+    with _reporting_first_failure(), pytest.raises(Exception, match="the training step failed"):
         training.run()
+
+
+def _reporting_first_failure():
+    """Let only the first rank that fails raise its error.
+
+    Its peer then fails with a closed connection. If both have exited before the launcher is scheduled again,
+    ``torch.multiprocessing`` reports the lower rank, whichever failed first.
+    """
+    start, first = mp.start_processes, mp.get_context("fork").Lock()
+
+    def run(rank, function, *args):
+        try:
+            function(rank, *args)
+        except Exception:
+            if first.acquire(block=False):
+                raise
+
+    def launch(function, args, **settings):
+        return start(run, (function, *args), **settings)
+
+    return mock.patch.object(mp, "start_processes", launch)
 
 
 class Interruption(TorchDispatchMode):
