@@ -443,7 +443,7 @@ def test_the_first_failure_is_reported_when_both_ranks_have_exited(where, tmp_pa
 
     monkeypatch.setattr(ProcessContext, "join", join_late)
     CHECKS[f"check_failure_{where}_on_one_of_two_ranks"](subject(SteadyMonitor), tmp_path)
-    assert exit_codes == [0, 1]
+    assert exit_codes == [0, 1]  # rank 0 failed later, so its error is dropped
 
 
 def test_every_check_catches_something():
