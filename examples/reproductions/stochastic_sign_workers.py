@@ -30,6 +30,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_sgd import DPSign, StochasticSignStrategy
 from lightning_sgd._inputs.validation import InputError
+from lightning_sgd._system.processes import START_METHOD
 from lightning_sgd.strategies.stochastic_sign.compressors import ProtectedUnit
 from lightning_sgd.study import idx
 
@@ -159,7 +160,7 @@ def train(folder: str | None, setting: Setting) -> Run:
     if setting.protected and setting.epsilon:
         options["compressor"] = DPSign(setting.epsilon, DELTA, CLIP, unit=UNITS[setting.protected])
     if setting.protected == "sample":
-        options |= {"workers": "both", "start_method": "fork", "sigterm_every_n_batches": 0}
+        options |= {"workers": "both", "start_method": START_METHOD, "sigterm_every_n_batches": 0}
         num_ranks, num_batches = setting.num_workers, setting.num_images
     strategy = StochasticSignStrategy(**options)
     Trainer(
