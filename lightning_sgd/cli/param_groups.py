@@ -52,17 +52,27 @@ class ParamGroupsMixin(OptimizerHookMixin):
         """Build the optimizer from groups; LightningCLI passes it what ``parameters()`` of the model returns."""
         groups = config_value(self, "param_groups", instantiated=True) or []
         decays = config_value(self, "decay_norms_and_biases", instantiated=True)
-        if not groups and decays:
-            super()._attach_optimizer(subcommand)
-            return
         model = self.model
+        # Only `blocks` of MLBFGS needs names; elsewhere they would change what checkpoints hold.
+        blocks = config_value(self, "optimizer.init_args.blocks", instantiated=True)
+        needs_names = any(map(_lists_names, [blocks, *(group.get("blocks") for group in groups)]))
+        if not groups and decays:
+            with Patches() as patches:
+                if needs_names:
+                    patches.replace(model, "parameters", model.named_parameters)
+                super()._attach_optimizer(subcommand)
+            return
         made = param_groups(model, groups, decay_norms_and_biases=decays)
+        names = {param: name for name, param in model.named_parameters()}
         asked = []
 
         def parameters() -> list[dict[str, Any]]:
             asked.append(True)
             # Copies, because torch writes into what it gets.
-            return [dict(group) for group in made]
+            return [
+                group | {"params": [(names[p], p) if needs_names else p for p in group["params"]]}
+                for group in made
+            ]
 
         with Patches() as patches:
             patches.replace(model, "parameters", parameters)
@@ -89,6 +99,14 @@ class ParamGroupsMixin(OptimizerHookMixin):
         # Lightning asks for the code behind the attribute, and pickling for its name.
         told = update_wrapper(partial(_tell_and_configure, sentence, configure), configure)
         Patches().replace(model, "configure_optimizers", MethodType(told, model))  # for good
+
+
+def _lists_names(blocks: object) -> bool:
+    """Return whether a setting is lists of strings."""
+    lists = (
+        [block for block in blocks if isinstance(block, list)] if isinstance(blocks, list) else []
+    )
+    return any(isinstance(name, str) for block in lists for name in block)
 
 
 def _check_settings(optimizer: Optimizer, groups: list[dict[str, Any]]) -> None:

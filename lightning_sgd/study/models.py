@@ -71,6 +71,18 @@ class MLP(Classifier):
         super().__init__(net, loss_scale)
 
 
+class _NormalizedMLP(Classifier):
+    """Three batch-normalized hidden layers of 64 units, as in the paper on the low-rank bias but smaller."""
+
+    def __init__(self) -> None:
+        hidden = (
+            layer
+            for a, b in pairwise((NUM_PIXELS, 64, 64, 64))
+            for layer in (nn.Linear(a, b, bias=False), nn.BatchNorm1d(b), nn.ReLU())
+        )
+        super().__init__(nn.Sequential(nn.Flatten(), *hidden, nn.Linear(64, NUM_CLASSES)))
+
+
 @check_arguments
 class CNN(Classifier):
     """Two strided convolutions and a hidden linear layer, each batch-normalized, for 28×28 images of ten classes.

@@ -210,3 +210,27 @@ def test_the_page_shows_what_its_lines_do(build, root, tmp_path, caplog):
     caplog.set_level(logging.INFO, "lightning.pytorch.utilities.rank_zero")
     cli.model.configure_optimizers()
     assert caplog.messages[-1] == " ".join(told.split())
+
+
+@pytest.mark.parametrize(
+    ("option", "expected"),
+    [
+        (
+            "--optimizer.blocks=[[net.3.weight, net.3.bias]]",
+            [["net.1.weight", "net.1.bias", "net.3.weight", "net.3.bias"]],
+        ),
+        (
+            "--param_groups=[{params: net.3, blocks: [[net.3.weight]]}]",
+            [["net.1.weight", "net.1.bias"], ["net.3.weight", "net.3.bias"]],
+        ),
+        ("--optimizer.blocks=layer", [[]]),
+    ],
+)
+def test_an_optimizer_gets_names_only_if_its_blocks_list_them(build, option, expected):
+    quiet = ["--trainer.enable_checkpointing=false", "--trainer.limit_val_batches=0"]
+    cli = build("--optimizer=lightning_sgd.MLBFGS", option, "--trainer.max_steps=2", *quiet)
+    model = cli.model
+    cli.trainer.fit(model, cli.datamodule)
+    (optimizer,) = cli.trainer.optimizers
+    assert sorted(group.get("param_names", []) for group in optimizer.param_groups) == expected
+    assert all(isinstance(param, torch.Tensor) for param in model.parameters())

@@ -1,0 +1,50 @@
+"""Callbacks that log further columns of the built-in studies."""
+
+from __future__ import annotations
+
+import re
+from itertools import pairwise
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+import torch
+from lightning.pytorch import Callback, LightningModule, Trainer
+from torch.nn.functional import cross_entropy
+
+_COUNTERS = Path("/proc/self/io")
+
+
+class _TrainingFit(Callback):
+    """Log ``train/loss`` and ``train/accuracy`` of the final weights on a small training set, to show convergence."""
+
+    def on_test_epoch_end(self, trainer: Any, pl_module: LightningModule) -> None:
+        """Evaluate the whole set as one batch."""
+        dataset = trainer.datamodule.train_set
+        logits, labels = pl_module(dataset.images), dataset.labels
+        accuracy = 100 * (logits.argmax(-1) == labels).float().mean()
+        self.log_dict({"train/loss": cross_entropy(logits, labels), "train/accuracy": accuracy})
+
+
+class _BytesWritten(Callback):
+    """Log ``bytes_written``: what the process writes in the median step, sockets included. Linux only.
+
+    Unlike a strategy's own count, it includes the collectives of callbacks and the headers of messages.
+    """
+
+    def __init__(self) -> None:
+        self._totals: list[int] = []
+
+    def on_train_batch_start(self, *_: Any) -> None:
+        """Read the kernel's counter."""
+        if _COUNTERS.exists():
+            counters = _COUNTERS.read_text(encoding="utf-8")
+            self._totals += map(int, re.findall(r"wchar:\s*(\d+)", counters))
+
+    def on_validation_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Take the median, which ignores the steps that validate or write logs."""
+        if len(self._totals) > 1:
+            written = median(after - before for before, after in pairwise(self._totals))
+            pl_module.log(
+                "bytes_written", torch.tensor(written, dtype=torch.float64), sync_dist=True
+            )
