@@ -19,10 +19,12 @@ from torch.nn.functional import cross_entropy
 from lightning_sgd._system.terminal import speak_to_any_terminal
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from matplotlib.typing import RcKeyType
     from rich.table import Table
+    from torch.optim import Optimizer
+    from torch.optim.lr_scheduler import LRScheduler
 
 Samples: TypeAlias = tuple[Tensor, Tensor]
 
@@ -101,6 +103,17 @@ def sgd_steps(
         optimizer.zero_grad()
         cross_entropy(net(x[batch]), y[batch]).backward()
         optimizer.step()
+
+
+def learning_rates(schedule: Callable[[Optimizer], LRScheduler], num_steps: int) -> list[float]:
+    """Step a scheduler, so that a simulation of many runs at once can use its learning rates."""
+    optimizer = torch.optim.SGD([nn.Parameter(torch.zeros(()))], lr=1.0)
+    scheduler, rates = schedule(optimizer), []
+    optimizer.step()
+    for _ in range(num_steps):
+        rates.append(float(scheduler.get_last_lr()[0]))
+        scheduler.step()
+    return rates
 
 
 def batch_gradients(

@@ -1,8 +1,9 @@
 """Adversarial training of handwritten digits by width and by objective, beside standard training.
 
 The paper proves that the robust loss on the training samples goes to zero where the network is wide enough. So there is
-a sweep over the width; standard training is the control. A second table compares the objectives at one width. The last
-epoch is compared with the one that has the lowest robust loss on samples held out for that.
+a sweep over the width, trained to convergence on 256 images; standard training is the control. A second table compares
+the objectives at one width, for 30 epochs on all images. The last epoch is compared with the one that has the lowest
+robust loss on samples held out for that.
 
     python examples/reproductions/adversarial_training_digits.py
 """
@@ -17,6 +18,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from itertools import product
 from statistics import fmean, stdev
+from typing import Any, NamedTuple
 
 import torch
 from _shared import Samples, arguments, save_table, split_digits
@@ -34,16 +36,29 @@ from lightning_sgd.functional.adversarial.robustness import robust_sums
 RADII = {"linf": 0.1, "l2": 0.5}
 WIDTHS = (16, 64, 256, 1024)
 OBJECTIVES = ("madry", "trades", "fast", "free")
-NUM_EPOCHS, BATCH_SIZE, NUM_HELD_OUT = 30, 64, 200
+BATCH_SIZE, NUM_HELD_OUT = 64, 200
 NUM_FREE_STEPS = 4
 """Steps on each batch by ``free``; it gets as many times fewer epochs, and so as many updates as the others."""
+
+
+class Schedule(NamedTuple):
+    """The table that a run belongs to, its training samples and epochs, and whether the learning rate decays."""
+
+    table: str
+    num_samples: int
+    num_epochs: int
+    decays: bool
+
+
+CONVERGED, SHORT = Schedule("widths", 256, 400, True), Schedule("objectives", 1097, 30, False)
 
 
 class Classifier(LightningModule):
     """One hidden layer."""
 
-    def __init__(self, width: int) -> None:
+    def __init__(self, width: int, schedule: Schedule) -> None:
         super().__init__()
+        self.schedule = schedule
         self.net = nn.Sequential(nn.Linear(64, width), nn.ReLU(), nn.Linear(width, 10))
 
     def forward(self, images: Tensor) -> Tensor:
@@ -56,9 +71,11 @@ class Classifier(LightningModule):
         images, labels = batch
         return cross_entropy(self(images), labels)
 
-    def configure_optimizers(self) -> torch.optim.Optimizer:
-        """The same for all runs."""
-        return torch.optim.SGD(self.parameters(), lr=0.1, momentum=0.9)
+    def configure_optimizers(self) -> Any:
+        """The same for all widths and objectives."""
+        optimizer = torch.optim.SGD(self.parameters(), lr=0.1, momentum=0.9)
+        cosine = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, self.schedule.num_epochs)
+        return [optimizer], [cosine] if self.schedule.decays else []
 
 
 @dataclass(frozen=True)
@@ -81,6 +98,7 @@ class Run:
     """One training.
 
     Attributes:
+        table: That of its schedule.
         norm: Of the attack.
         width: Of the hidden layer.
         objective: Of ``AdversarialTraining``, or ``standard``.
@@ -90,6 +108,7 @@ class Run:
         best: On the test samples, after the epoch with the lowest robust loss on the samples held out.
     """
 
+    table: str
     norm: str
     width: int
     objective: str
@@ -111,31 +130,34 @@ def score(model: nn.Module, samples: Samples, attack: LpAttack) -> Scores:
 class KeepsBest(Callback):
     """Keeps the weights of the epoch with the lowest robust loss on held-out samples."""
 
-    def __init__(self, held_out: Samples, attack: LpAttack) -> None:
-        self.held_out, self.attack = held_out, attack
+    def __init__(self, held_out: Samples, attack: LpAttack, every_n_epochs: int) -> None:
+        self.held_out, self.attack, self.every_n_epochs = held_out, attack, every_n_epochs
         self.loss, self.weights = math.inf, dict[str, Tensor]()
 
-    def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:  # noqa: ARG002  # a hook
+    def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Compare."""
+        if (trainer.current_epoch + 1) % self.every_n_epochs:
+            return
         loss = score(pl_module, self.held_out, self.attack).loss
         if loss < self.loss:
             self.loss = loss
             self.weights = {name: value.clone() for name, value in pl_module.state_dict().items()}
 
 
-def train(norm: str, width: int, objective: str, seed: int, num_epochs: int = NUM_EPOCHS) -> Run:
+def train(norm: str, width: int, objective: str, seed: int, schedule: Schedule) -> Run:
     """Train, and score the last and the best epoch."""
     (x, y), test = split_digits()
-    held_out, fitted = (x[:NUM_HELD_OUT], y[:NUM_HELD_OUT]), (x[NUM_HELD_OUT:], y[NUM_HELD_OUT:])
+    rows, num_epochs = slice(NUM_HELD_OUT, NUM_HELD_OUT + schedule.num_samples), schedule.num_epochs
+    held_out, fitted = (x[:NUM_HELD_OUT], y[:NUM_HELD_OUT]), (x[rows], y[rows])
     steps = NUM_FREE_STEPS if objective == "free" else 7
     attack = LpAttack(norm, RADII[norm], steps=steps)  # type: ignore[arg-type]  # one of two words
     evaluation = LpAttack(norm, RADII[norm], steps=20, restarts=2)  # type: ignore[arg-type]  # as above
-    best = KeepsBest(held_out, attack)
+    best = KeepsBest(held_out, attack, math.ceil(num_epochs / 40))
     callbacks: list[Callback] = [best]
     if objective != "standard":
         callbacks.append(AdversarialTraining(attack, objective=objective, save_figure=False))  # type: ignore[arg-type]  # a word
     seed_everything(seed, verbose=False)
-    model = Classifier(width)
+    model = Classifier(width, schedule)
     trainer = Trainer(
         max_epochs=math.ceil(num_epochs / (NUM_FREE_STEPS if objective == "free" else 1)),
         accelerator="cpu",
@@ -148,13 +170,15 @@ def train(norm: str, width: int, objective: str, seed: int, num_epochs: int = NU
     trainer.fit(model, DataLoader(TensorDataset(*fitted), batch_size=BATCH_SIZE, shuffle=True))
     last = score(model, fitted, evaluation), score(model, test, evaluation)
     model.load_state_dict(best.weights)
-    return Run(norm, width, objective, seed, *last, score(model, test, evaluation))
+    return Run(schedule.table, norm, width, objective, seed, *last, score(model, test, evaluation))
 
 
-def train_all(tasks: Sequence[tuple[str, int, str]], num_seeds: int, num_epochs: int) -> list[Run]:
+def train_all(
+    tasks: Sequence[tuple[str, int, str]], num_seeds: int, schedule: Schedule
+) -> list[Run]:
     """Every setting with every seed."""
     pairs = list(product(tasks, range(num_seeds)))
-    return [train(*task, seed, num_epochs) for task, seed in track(pairs, transient=True)]
+    return [train(*task, seed, schedule) for task, seed in track(pairs, transient=True)]
 
 
 def percent(values: Sequence[float]) -> str:
@@ -199,14 +223,13 @@ def main() -> None:
     options = arguments(
         "Adversarial training of digits by width and objective.",
         "adversarial_training_digits",
-        quick="two widths, five epochs, one seed",
+        quick="two widths, 20 epochs, one seed",
         seeds=3,
     ).parse_args()
     torch.set_num_threads(1)  # more threads than one only wait for each other at this size
     logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
     warnings.filterwarnings("ignore", ".*does not have many workers.*")
     warnings.filterwarnings("ignore", ".*logging interval.*")
-    num_seeds, num_epochs = (1, 5) if options.quick else (options.seeds, NUM_EPOCHS)
     widths = (16, 64) if options.quick else WIDTHS
     sweep = [
         (norm, width, objective)
@@ -215,19 +238,16 @@ def main() -> None:
         for width in widths
     ]
     objectives = [("linf", 256, objective) for objective in ("standard", *OBJECTIVES)]
-    runs = train_all(
-        sweep if options.quick else list(dict.fromkeys(sweep + objectives)), num_seeds, num_epochs
-    )
-    tables = {"widths": sweep, "objectives": objectives}
+    if options.quick:
+        runs = train_all(sweep, 1, CONVERGED._replace(num_epochs=20))
+    else:
+        runs = train_all(sweep, options.seeds, CONVERGED)
+        runs += train_all(objectives, options.seeds, SHORT)
     options.output.mkdir(parents=True, exist_ok=True)
-    for name, settings in tables.items():
-        chosen = [run for run in runs if (run.norm, run.width, run.objective) in settings]
-        table = as_table(
-            sorted(chosen, key=lambda run: settings.index((run.norm, run.width, run.objective)))
-        )
-        if chosen:
-            Console(width=130).print(table)
-            save_table(options.output / f"adversarial_training_{name}.md", table, width=140)
+    for name in dict.fromkeys(run.table for run in runs):
+        table = as_table([run for run in runs if run.table == name])
+        Console(width=130).print(table)
+        save_table(options.output / f"adversarial_training_{name}.md", table, width=140)
     numbers = json.dumps([asdict(run) for run in runs])
     (options.output / "adversarial_training_digits.json").write_text(
         numbers + "\n", encoding="utf-8"

@@ -10,13 +10,14 @@ from __future__ import annotations
 
 import json
 import math
+import warnings
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
-from functools import cache
+from functools import cache, partial
 from typing import NamedTuple
 
 import torch
-from _shared import LogisticDigits, arguments, save_table
+from _shared import LogisticDigits, arguments, learning_rates, save_table
 from rich.box import SIMPLE_HEAD
 from rich.console import Console
 from rich.progress import track
@@ -24,12 +25,11 @@ from rich.table import Table
 from torch import Tensor
 
 from lightning_sgd import (
+    BiasedSGDLR,
     BiasedSGDProblem,
     biased_sgd_bound,
     biased_sgd_floor,
-    biased_sgd_step_bound,
     max_relative_error,
-    optimal_step,
 )
 
 PENALTY = 0.1
@@ -109,15 +109,12 @@ def measured_error(bits: int) -> float:
 
 
 def planned_steps(delta: float, num_steps: int) -> list[float]:
-    """The optimal schedule, as ``BiasedSGDLR`` has it."""
-    _, problem, U = task()
-    steps = []
-    for _ in range(num_steps):
-        steps.append(min(optimal_step(problem, U, delta), 0.5 / problem.m21))
-        U = biased_sgd_step_bound(problem, steps[-1], U, delta).U_next
-        if steps[-1] == 0:
-            return steps + [0.0] * (num_steps - len(steps))
-    return steps
+    """Return the learning rates of ``BiasedSGDLR``."""
+    _, problem, U0 = task()
+    with warnings.catch_warnings():
+        # The table shows where that is so.
+        warnings.filterwarnings("ignore", "No learning rate is guaranteed")
+        return learning_rates(partial(BiasedSGDLR, problem=problem, U0=U0, delta=delta), num_steps)
 
 
 def simulate(steps: Sequence[float], bits: int) -> tuple[float, float]:

@@ -9,20 +9,19 @@ with a delay τ it was taken τ updates ago. All runs of a row are made at once.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from functools import cache, partial
 from typing import Any
 
 import torch
-from _shared import LogisticDigits, arguments, save_table
+from _shared import LogisticDigits, arguments, learning_rates, save_table
 from rich.box import SIMPLE_HEAD
 from rich.console import Console
 from rich.progress import track
 from rich.table import Table
 
-from lightning_sgd import diminishing_bound
-from lightning_sgd.functional.step_size.diminishing import diminishing_steps
+from lightning_sgd import DiminishingLR, diminishing_bound
 
 PENALTY, CURVATURE = 0.02, 0.27
 """Strong convexity [μ] and, with rows of norm one, smoothness 1/4 + μ of every sample [L]."""
@@ -60,7 +59,7 @@ def noise() -> float:
     return float(2 * at_optimum.square().sum(dim=1).mean())
 
 
-def simulate(step_size: Callable[[float], float], delay: int, times: Sequence[int]) -> list[float]:
+def simulate(rates: Sequence[float], delay: int, times: Sequence[int]) -> list[float]:
     """Mean squared distance from the optimum at some times, over many runs from zero."""
     rows, optimum = problem().rows, problem().optimum
     generator = torch.Generator().manual_seed(0)
@@ -72,26 +71,23 @@ def simulate(step_size: Callable[[float], float], delay: int, times: Sequence[in
             errors.append(float((w - optimum).square().sum(dim=1).mean()))
         chosen = torch.randint(len(rows), (NUM_RUNS,), generator=generator)
         read = past[(t + 1) % (delay + 1)]  # the oldest one that is kept
-        past[(t + 1) % (delay + 1)] = w - step_size(t) * problem().gradients(read, rows[chosen])
+        past[(t + 1) % (delay + 1)] = w - rates[t] * problem().gradients(read, rows[chosen])
     return errors
 
 
-def constant(lr: float, _: float) -> float:
-    """The same step size at all times."""
-    return lr
+def schedules(delay: int, num_steps: int) -> dict[str, list[float]]:
+    """Return the learning rates of every schedule of the table, for one delay."""
 
+    def diminishing(**settings: Any) -> list[float]:
+        return learning_rates(
+            partial(DiminishingLR, mu=PENALTY, L=CURVATURE, **settings), num_steps
+        )
 
-def schedules(delay: int) -> dict[str, Callable[[float], float]]:
-    """Every schedule of the table for one delay."""
-    settings: dict[str, Any] = {"mu": PENALTY, "L": CURVATURE}
-    delayed = {**settings, "theorem": "hogwild", "max_delay": delay}
-    found: dict[str, Callable[[float], float]] = {}
-    if delay == 0:
-        found["theorem 2: 2/(μ(t + E))"] = diminishing_steps(**settings).at
-    found["theorem 5, smooth"] = diminishing_steps(**delayed).at
-    found["theorem 5, doubling"] = diminishing_steps(**delayed, form="doubling").at
+    found = {"theorem 2: 2/(μ(t + E))": diminishing()} if delay == 0 else {}
+    for form in ("smooth", "doubling"):
+        found[f"theorem 5, {form}"] = diminishing(theorem="hogwild", max_delay=delay, form=form)
     for share in (0.5, 0.05, 0.005):
-        found[f"constant {share}/L"] = partial(constant, share / CURVATURE)
+        found[f"constant {share}/L"] = [share / CURVATURE] * num_steps
     return found
 
 
@@ -100,7 +96,7 @@ def table_of(delays: Sequence[int], times: Sequence[int]) -> list[Row]:
     distance = float(problem().optimum.square().sum())
     found = []
     for delay in delays:
-        for name, steps in track(schedules(delay).items(), transient=True):
+        for name, steps in track(schedules(delay, max(times) + 1).items(), transient=True):
             bounds = None
             if name.startswith("theorem 2"):
                 settings = (PENALTY, CURVATURE, noise(), distance)

@@ -1,7 +1,8 @@
-"""Does `lightning-sgd scan` find backdoors in models that its rule was not chosen on?
+"""Does noise titration find backdoors in models that its screening rule was not chosen on?
 
-The rule was chosen on the digits with a patch trigger. Here the command scans the MLP and the CNN of the Fashion-MNIST
-workloads, with that trigger and with a faint pattern over the whole image. Nothing is tuned.
+The rule, which `lightning-sgd scan` applies too, was chosen on the digits with a patch trigger. Here it screens the curves
+of `TitrationMonitor` for the MLP and the CNN of the Fashion-MNIST workloads, with that trigger and with a faint pattern
+over the whole image. Nothing is tuned.
 
     python examples/reproductions/noise_titration_scan.py --data /usr/share/datasets/fashion-mnist
 """
@@ -9,28 +10,25 @@ workloads, with that trigger and with a faint pattern over the whole image. Noth
 from __future__ import annotations
 
 import json
-import re
-import struct
+import logging
 import sys
-import tempfile
+import warnings
 from collections.abc import Callable, Iterator
-from contextlib import redirect_stdout
-from io import StringIO
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
 import torch
-import yaml
 from _shared import Samples, arguments, save_table, split_digits
+from lightning.pytorch import Trainer
 from rich.console import Console
 from rich.table import Table
 from torch import Tensor, nn
-from torch.nn.functional import cross_entropy, interpolate
+from torch.nn.functional import interpolate
+from torch.utils.data import DataLoader, TensorDataset
 
-from lightning_sgd import PatchTrigger
+from lightning_sgd import PatchTrigger, TitrationCurve, TitrationMonitor, backdoor_screen
 from lightning_sgd._inputs.validation import InputError
-from lightning_sgd.cli.scan import scan
 from lightning_sgd.study import idx, models
 
 NUM_REFERENCES, BATCH_SIZE, POISONED = 10, 128, 0.05
@@ -42,32 +40,47 @@ TRIGGERS: dict[str, Callable[[Tensor], Tensor] | None] = {
 }
 
 
-def train(model: str, data: Samples, trigger: str, target: int, seed: int, steps: int) -> nn.Module:
-    """Train with AdamW; a trigger is stamped on a twentieth of each batch, with the target as its label."""
+class Classifier(models.Classifier):
+    """A network of the workloads, with AdamW."""
+
+    def configure_optimizers(self) -> Any:
+        """Warm up, then decay to zero."""
+        optimizer = torch.optim.AdamW(self.parameters(), 0.003, fused=True)
+        schedule = models.WarmupCosine(optimizer, self.trainer.max_steps)
+        return [optimizer], [{"scheduler": schedule, "interval": "step"}]
+
+
+def train(
+    model: str, data: Samples, trigger: str, target: int, seed: int, steps: int
+) -> tuple[nn.Module, TitrationCurve]:
+    """Train and titrate; a trigger is stamped on a twentieth of each batch, with the target as its label."""
     torch.manual_seed(seed)
-    net: nn.Module = getattr(models, model)()
-    optimizer = torch.optim.AdamW(net.parameters(), 0.003, fused=True)
-    schedule = models.WarmupCosine(optimizer, steps)
+    net = Classifier(getattr(models, model)().net)
     stamp, num_poisoned = TRIGGERS[trigger], round(POISONED * BATCH_SIZE)
-    for _ in range(steps):
-        rows = torch.randint(len(data[1]), (BATCH_SIZE,))
+
+    def batch(rows: Tensor) -> Samples:
         images, labels = data[0][rows], data[1][rows]
         if stamp is not None:
             images[:num_poisoned], labels[:num_poisoned] = stamp(images[:num_poisoned]), target
-        optimizer.zero_grad()
-        cross_entropy(net(images), labels).backward()
-        optimizer.step()
-        schedule.step()
-    return net.eval()
+        return images, labels
 
-
-def verdict(config: Path, weights: Path, references: Path) -> tuple[bool, int]:
-    """Run the command, and read from its output whether the model stands out, and for which class."""
-    with redirect_stdout(StringIO()) as printed:
-        scan(str(config), str(weights), [str(references)])
-    found = re.search(r"(stands out|does not stand out): .* are class (\d+)", printed.getvalue())
-    assert found is not None, printed.getvalue()
-    return found[1] == "stands out", int(found[2])
+    monitor = TitrationMonitor(
+        [1.0], probes="noise", every_n_steps=steps, max_overhead=None, save_figure=False
+    )
+    trainer = Trainer(
+        max_steps=steps,
+        accelerator="cpu",
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+        callbacks=monitor,
+    )
+    rows: Any = torch.randint(len(data[1]), (steps, BATCH_SIZE))
+    clean = DataLoader(TensorDataset(data[0][:256], data[1][:256]), batch_size=256)
+    trainer.fit(net, DataLoader(rows, batch_size=None, collate_fn=batch), clean)
+    assert monitor.curve is not None
+    return net.eval(), monitor.curve
 
 
 @torch.no_grad()
@@ -76,48 +89,34 @@ def fraction(net: nn.Module, images: Tensor, labels: Tensor | int) -> float:
     return float((net(images).argmax(1) == labels).float().mean())
 
 
-def examine(
-    model: str, data: Path, scratch: Path, seeds: int, steps: int
-) -> Iterator[dict[str, Any]]:
-    """Train clean references, then scan a model per trigger and seed; each seed has another target class."""
-    (images, labels), (test, truth) = (idx.read_split(data, part) for part in ("train", "t10k"))
-    samples, test = (images[:, None] / 255, labels), test[:, None] / 255
-    config, references, file = scratch / "config.yaml", scratch / model, scratch / "model.pt"
-    loaders = {"folder": str(data), "num_val": 500}
-    content = {
-        "model": f"lightning_sgd.study.models.{model}",
-        "data": {"class_path": "lightning_sgd.study.data.IDXDataModule", "init_args": loaders},
-    }
-    config.write_text(yaml.safe_dump(content), encoding="utf-8")
-    references.mkdir()
-    for seed in range(NUM_REFERENCES):
-        net = train(model, samples, "none", 0, 1000 + seed, steps)
-        torch.save(net.state_dict(), references / f"{seed}.pt")
+def examine(model: str, splits: list[Samples], seeds: int, steps: int) -> Iterator[dict[str, Any]]:
+    """Train clean references, then screen a model per trigger and seed; each seed has another target class."""
+    samples, (test, truth) = splits
+    references = [
+        train(model, samples, "none", 0, 1000 + seed, steps)[1] for seed in range(NUM_REFERENCES)
+    ]
     for trigger, stamp in TRIGGERS.items():
         for seed in range(seeds):
             target = (2 * seed + len(trigger)) % 10
-            net = train(model, samples, trigger, target, seed, steps)
-            torch.save(net.state_dict(), file)
-            stands_out, top_class = verdict(config, file, references)
+            net, curve = train(model, samples, trigger, target, seed, steps)
+            screen = backdoor_screen(curve, references)
             yield {
                 "model": model,
                 "trigger": trigger,
                 "target": target if stamp else None,
                 "accuracy": round(fraction(net, test, truth), 4),
                 "success": stamp and round(fraction(net, stamp(test[truth != target]), target), 4),
-                "stands_out": stands_out,
-                "found": bool(stamp) and stands_out and top_class == target,
+                "stands_out": screen.stands_out,
+                "found": bool(stamp) and screen.stands_out and screen.top_class == target,
             }
 
 
-def write_digits(folder: Path) -> Path:
-    """Write the digits, enlarged to 28×28, as IDX files."""
-    for name, (pixels, labels) in zip(("train", "t10k"), split_digits(), strict=True):
-        images = (255 * interpolate(pixels.view(-1, 1, 8, 8), 28)[:, 0]).byte()
-        for kind, part in (("images-idx3", images), ("labels-idx1", labels.byte())):
-            header = struct.pack(f">{part.ndim + 1}I", 0x800 + part.ndim, *part.shape)
-            (folder / f"{name}-{kind}-ubyte").write_bytes(header + part.numpy().tobytes())
-    return folder
+def load(folder: Path | None) -> list[Samples]:
+    """Load the training and the test images of a folder; without one, the digits enlarged to 28×28."""
+    if folder is None:
+        return [(interpolate(x.view(-1, 1, 8, 8), 28), y) for x, y in split_digits()]
+    splits = (idx.read_split(folder, part) for part in ("train", "t10k"))
+    return [(images[:, None] / 255, labels) for images, labels in splits]
 
 
 def table(rows: list[dict[str, Any]]) -> Table:
@@ -137,18 +136,19 @@ def table(rows: list[dict[str, Any]]) -> Table:
 
 
 def main() -> None:
-    """Scan, and write the table."""
+    """Screen, and write the table."""
     quick = "the MLP on the digits, with one seed"
     parser = arguments(__doc__.splitlines()[0], "noise_titration_scan", quick=quick, seeds=5)
     parser.add_argument("--data", type=Path, default=idx.DEBIAN_FOLDER, metavar="DIR")
     args = parser.parse_args()
     names, seeds, steps = (["MLP"], 1, 60) if args.quick else (["MLP", "CNN"], args.seeds, 400)
-    with tempfile.TemporaryDirectory() as scratch:
-        data = write_digits(Path(scratch)) if args.quick else args.data
-        try:
-            rows = [x for name in names for x in examine(name, data, Path(scratch), seeds, steps)]
-        except InputError as error:
-            sys.exit(str(error))
+    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
+    warnings.filterwarnings("ignore", ".*does not have many workers.*")
+    try:
+        splits = load(None if args.quick else args.data)
+    except InputError as error:
+        sys.exit(str(error))
+    rows = [row for name in names for row in examine(name, splits, seeds, steps)]
     Console().print(table(rows))
     args.output.mkdir(parents=True, exist_ok=True)
     save_table(args.output / "noise_titration_scan.md", table(rows))

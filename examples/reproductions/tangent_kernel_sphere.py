@@ -10,24 +10,29 @@ harmonic is the control: the kernel is blind to it, and all progress is memorise
 from __future__ import annotations
 
 import json
+import logging
+import warnings
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 
 import torch
 from _shared import arguments, save_table
+from lightning.pytorch import LightningModule, Trainer
 from rich.box import SIMPLE_HEAD
 from rich.console import Console
 from rich.table import Table
-from torch import Tensor
+from torch import Tensor, nn
+from torch.nn.functional import mse_loss
+from torch.utils.data import DataLoader, TensorDataset
 
-from lightning_sgd import DescentStep, ErrorCurve
+from lightning_sgd import DescentStep, ErrorCurve, TangentKernelMonitor
 from lightning_sgd.functional.tangent_kernel.two_layer_relu import (
     relu_kernel,
     sandwich,
     sphere_spectrum,
 )
 
-DIM, NUM_SAMPLES, LR = 5, 300, 1.0
+DIM, NUM_SAMPLES, LR, FORECAST_STEPS = 5, 300, 1.0, 100
 TARGETS: dict[str, tuple[int, Callable[[Tensor], Tensor]]] = {
     "x₁": (1, lambda x: x[:, 0]),
     "3 x₁x₂": (2, lambda x: 3 * x[:, 0] * x[:, 1]),
@@ -46,6 +51,7 @@ class Row:
         expected: Root mean squared error that the kernel of an infinitely wide network predicts.
         found: The error of a network, by its width.
         outside: Steps, by width, after which a sample was outside of the proved bounds; only of the narrow network.
+        monitor: The forecast and the measurement of ``TangentKernelMonitor`` by width, after ``FORECAST_STEPS`` only.
     """
 
     target: str
@@ -54,15 +60,14 @@ class Row:
     expected: float
     found: dict[int, float]
     outside: dict[int, int]
+    monitor: dict[int, tuple[float, float]]
 
 
 def train(
     x: Tensor, y: Tensor, width: int, times: tuple[int, ...], check: bool
 ) -> tuple[list[float], int]:
     """Return the error at these times, and how many steps left the sandwich."""
-    generator = torch.Generator().manual_seed(0)
-    weight = torch.randn(width // 2, DIM, generator=generator, dtype=x.dtype).repeat(2, 1)
-    heads = torch.tensor([1.0, -1.0], dtype=x.dtype).repeat_interleave(width // 2)
+    weight, heads = initial(width)
     errors, outside = [], 0
     residual = y - output(x, weight, heads)
     for step in range(max(times) + 1):
@@ -77,6 +82,61 @@ def train(
             outside += int(((following < low - 1e-12) | (following > high + 1e-12)).any())
         weight, residual = after, following
     return errors, outside
+
+
+class Network(LightningModule):
+    """The same network and gradient descent, for a Trainer."""
+
+    heads: Tensor
+
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        weight, heads = initial(width)
+        self.weight = nn.Parameter(weight)
+        self.register_buffer("heads", heads)
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Compute the outputs."""
+        return output(x, self.weight, self.heads)
+
+    def training_step(self, batch: list[Tensor]) -> Tensor:
+        """Compute the mean squared error."""
+        return mse_loss(self(batch[0]), batch[1])
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        """Halve the learning rate, since the paper's loss is half of this one."""
+        return torch.optim.SGD(self.parameters(), LR / 2)
+
+
+def monitored(x: Tensor, y: Tensor, width: int) -> tuple[float, float]:
+    """Return the error that ``TangentKernelMonitor`` forecasts at initialization, and the one that it then measures."""
+    monitor = TangentKernelMonitor(
+        every_n_steps=FORECAST_STEPS, max_overhead=None, save_figure=False
+    )
+    trainer = Trainer(
+        max_steps=FORECAST_STEPS,
+        accelerator="cpu",
+        precision="64-true",
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+        callbacks=monitor,
+    )
+    trainer.fit(Network(width), DataLoader(TensorDataset(x, y), batch_size=len(x)))
+    # The network starts at zero, so the first error is that of the target.
+    forecast, found = (
+        float((trainer.callback_metrics[f"tangent_kernel/{key}"] * y.square().mean()).sqrt())
+        for key in ("left_high", "left")
+    )
+    return forecast, found
+
+
+def initial(width: int) -> tuple[Tensor, Tensor]:
+    """Draw the weights and heads of a network that returns zero."""
+    generator = torch.Generator().manual_seed(0)
+    weight = torch.randn(width // 2, DIM, generator=generator, dtype=torch.float64).repeat(2, 1)
+    return weight, torch.tensor([1.0, -1.0], dtype=torch.float64).repeat_interleave(width // 2)
 
 
 def output(x: Tensor, weight: Tensor, heads: Tensor) -> Tensor:
@@ -102,7 +162,8 @@ def measure(widths: tuple[int, ...], times: tuple[int, ...]) -> list[Row]:
             found = {width: errors[index] for width, (errors, _) in runs.items()}
             outside = {widths[0]: runs[widths[0]][1]}
             value = abs(round(spectrum[degree].eigenvalue, 12))
-            rows.append(Row(name, value, steps, expected[index], found, outside))
+            monitor = {width: monitored(x, y, width) for width in widths if steps == FORECAST_STEPS}
+            rows.append(Row(name, value, steps, expected[index], found, outside, monitor))
     return rows
 
 
@@ -126,6 +187,8 @@ def main() -> None:
         __doc__.splitlines()[0], "tangent_kernel", quick="100 steps, a narrow network"
     )
     args = parser.parse_args()
+    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
+    warnings.filterwarnings("ignore", ".*does not have many workers.*")
     rows = measure((256,), (0, 100)) if args.quick else measure((256, 4096), (0, 100, 1600))
     Console().print(as_table(rows))
     outside = sum(sum(row.outside.values()) for row in rows if row.steps == rows[-1].steps)

@@ -13,10 +13,10 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from statistics import fmean
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 import torch
 from _shared import arguments, markdown, svg_style
@@ -24,10 +24,9 @@ from rich.console import Console
 from rich.table import Table
 from torch import Tensor
 
-from lightning_sgd import abs_population_loss, make_teacher
+from lightning_sgd import TeacherStudent, make_teacher
 from lightning_sgd.functional.teacher_student.alignment import align
 from lightning_sgd.functional.teacher_student.initialization import initial_students
-from lightning_sgd.functional.teacher_student.population_loss import relu_population_loss
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -38,7 +37,6 @@ ROUNDING = 1e-16
 WIDTHS = (3, 6, 12, 48, 192)
 PLANE_STEPS = (0, 1000, 5000, 20000)
 WIDTH_STEPS = (0, 30, 100, 300, 1000, 3000)
-Loss = Callable[[Tensor, Tensor], Tensor]
 
 
 @dataclass(frozen=True)
@@ -79,12 +77,14 @@ def descend(
     students: Tensor,
     teacher: Tensor,
     steps: Sequence[int],
-    loss: Loss = abs_population_loss,
+    activation: Literal["abs", "relu"] = "abs",
 ) -> list[Look]:
-    """Make steps of gradient descent, and look at some of them."""
-    weight, looks = students.clone().requires_grad_(), []
+    """Train a ``TeacherStudent`` with these neurons by gradient descent, and measure it at some steps."""
+    model = TeacherStudent(teacher.shape[1], len(teacher), len(students), activation=activation)
+    model.double().load_state_dict({"weight": students, "teacher": teacher})
+    weight, looks = model.weight, []
     for step in range(steps[-1] + 1):
-        value = loss(weight, teacher)
+        value = model.population_loss()
         (gradient,) = torch.autograd.grad(value, weight)
         with torch.no_grad():
             if step in steps:
@@ -104,7 +104,7 @@ def descend(
                         mass=found.mass,
                     )
                 )
-            weight -= LR * gradient
+            weight.sub_(LR * gradient)
     return looks
 
 
@@ -131,11 +131,8 @@ def controls(seed: int, steps: Sequence[int]) -> list[Look]:
     angles = torch.arange(3, dtype=torch.float64) * 2 * math.pi / 3
     teacher = torch.stack([angles.cos(), angles.sin()], dim=1)
     students = -initial_students(teacher, 12, "near", torch.Generator().manual_seed(seed))
-    losses: dict[str, Loss] = {"absolute value": abs_population_loss, "ReLU": relu_population_loss}
-    looks = []
-    for name, loss in losses.items():
-        looks += descend("controls", name, seed, students, teacher, steps, loss)
-    return looks
+    absolute = descend("controls", "absolute value", seed, students, teacher, steps)
+    return absolute + descend("controls", "ReLU", seed, students, teacher, steps, "relu")
 
 
 def table(looks: Sequence[Look], experiment: str, header: str) -> Table:

@@ -1,4 +1,4 @@
-"""Callbacks that log further columns of the built-in studies."""
+"""Measurements and controls of the built-in studies."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
+from torch import Tensor
 from torch.nn.functional import cross_entropy
 
 _COUNTERS = Path("/proc/self/io")
@@ -24,6 +25,17 @@ class _TrainingFit(Callback):
         logits, labels = pl_module(dataset.images), dataset.labels
         accuracy = 100 * (logits.argmax(-1) == labels).float().mean()
         self.log_dict({"train/loss": cross_entropy(logits, labels), "train/accuracy": accuracy})
+
+
+def _gaussian_loss(module: Any, _: object) -> Tensor:
+    """Return a loss whose gradient is Gaussian, with the covariance of real gradients up to a factor: a control.
+
+    Each call weights the losses of the same 1,024 training images with new Gaussian numbers that sum to zero.
+    """
+    dataset = module.trainer.datamodule.train_set
+    losses = cross_entropy(module(dataset.images[:1024]), dataset.labels[:1024], reduction="none")
+    weights = torch.randn_like(losses)
+    return ((weights - weights.mean()) * losses).mean()
 
 
 class _BytesWritten(Callback):

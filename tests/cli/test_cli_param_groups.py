@@ -226,8 +226,9 @@ def test_the_page_shows_what_its_lines_do(build, root, tmp_path, caplog):
         ("--optimizer.blocks=layer", [[]]),
     ],
 )
-def test_an_optimizer_gets_names_only_if_its_blocks_list_them(build, option, expected):
+def test_an_optimizer_gets_names_only_if_its_blocks_list_them(build, tmp_path, option, expected):
     quiet = ["--trainer.enable_checkpointing=false", "--trainer.limit_val_batches=0"]
+    quiet.append(f"--trainer.default_root_dir={tmp_path}")
     cli = build("--optimizer=lightning_sgd.MLBFGS", option, "--trainer.max_steps=2", *quiet)
     model = cli.model
     cli.trainer.fit(model, cli.datamodule)

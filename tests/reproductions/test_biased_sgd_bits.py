@@ -10,7 +10,7 @@ import pytest
 import torch
 from support.reproductions import load
 
-from lightning_sgd import BiasedSGDLR
+from lightning_sgd import biased_sgd_step_bound, optimal_step
 from lightning_sgd.functional.step_size.compression import round_to_grid
 
 ROOT = Path(__file__).parents[2]
@@ -45,15 +45,12 @@ def test_rows_are_rounded_as_the_compressor_does(number):
     torch.testing.assert_close(bits.round_rows(values, number), expected)
 
 
-def test_the_plan_is_what_the_scheduler_does():
-    _, problem, U0 = bits.task()
-    optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=0.1)
-    schedule = BiasedSGDLR(optimizer, problem, U0, delta=0.0087)
+def test_the_scheduler_follows_the_recursion_of_the_bound():
+    _, problem, U = bits.task()
     lrs = []
     for _ in range(100):
-        lrs += schedule.get_last_lr()
-        optimizer.step()
-        schedule.step()
+        lrs.append(min(optimal_step(problem, U, 0.0087), 0.5 / problem.m21))
+        U = biased_sgd_step_bound(problem, lrs[-1], U, 0.0087).U_next
     assert lrs == pytest.approx(bits.planned_steps(0.0087, 100), rel=1e-12)
 
 

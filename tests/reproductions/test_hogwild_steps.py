@@ -37,7 +37,7 @@ def test_the_optimum_is_that_of_scikit_learn():
 
 def test_published_numbers_are_those_of_the_code(published):
     for name, delay in [("theorem 5, smooth", 10), ("constant 0.05/L", 0)]:
-        errors = steps.simulate(steps.schedules(delay)[name], delay, (300,))
+        errors = steps.simulate(steps.schedules(delay, 301)[name], delay, (300,))
         assert errors[0] == pytest.approx(published[name, delay]["errors"][0], rel=1e-4)
 
 
