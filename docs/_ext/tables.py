@@ -28,6 +28,7 @@ from lightning_sgd.catalogue import CATALOGUE, GROUPS, Group, Method, find, plug
 sys.path.insert(0, str(Path(__file__).parent))  # the tests load this file by its path
 import gains
 import goals
+import papers
 
 DOCS = Path(__file__).resolve().parents[1]
 INCLUDE = re.compile(r"^(<!-- include: (\S+) -->\n).*?^(<!-- /include -->)", re.M | re.S)
@@ -226,16 +227,24 @@ def _is_explained(declared: str, keys: Iterable[str]) -> bool:
 
 
 def claims(results: Path) -> str:
-    """Make the table of the papers' claims from the results of the reproductions."""
+    """Make the table of the claims that are no paper's headline, from the results of the reproductions."""
     missing = (
         f"- [{method.title}](methods/{key}.md): {reason}."
         for key, reason in WITHOUT_CLAIM.items()
         if (method := find(key))
     )
-    table = claims_table(CLAIMS, results, card="experiments/{}.md")
+    headlines = [row.claim for row in papers.HEADLINES]
+    others = [claim for claim in CLAIMS if claim not in headlines]
+    table = claims_table(others, results, card="experiments/{}.md")
     return "\n".join(
         [table.summary(), "", table.as_markdown(), "Not in the table:", "", *missing, ""]
     )
+
+
+def verdicts(results: Path) -> str:
+    """Make the table with one row per paper."""
+    table = papers.table(results)
+    return f"{table.summary()}\n\n{table.as_markdown()}"
 
 
 def api() -> str:
@@ -283,6 +292,7 @@ GENERATED: Mapping[str, Callable[[], str]] = {
     "headlines": headlines,
     "metric_keys": metric_keys,
     "overview": overview,
+    "papers": lambda: verdicts(DOCS / "results"),
     "sharding": lambda: by_plugin(_tested(), SHARDING),
     "strategies": lambda: by_plugin(_tested(), PAIRS),
     **{f"source/{method.key}": partial(source_links, method) for method in CATALOGUE},

@@ -3,7 +3,7 @@
 A query has 20 documents of 20 uniform features. Relevance is a noisy utility, cut into five grades. The utility is
 either a random cubic polynomial, which favors networks, or a sum of random decision rules, which favors trees.
 
-Each ranker tries four settings on seed 0, where validation NDCG@10 chooses. The other seeds draw new utilities and data.
+Each ranker tries four settings on seed 0, chosen by validation NDCG@10. Other seeds draw new utilities and data.
 
     pip install lightgbm
     python examples/reproductions/grownet_ranking.py --output docs/results

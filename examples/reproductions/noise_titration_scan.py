@@ -1,8 +1,8 @@
 """Does noise titration find backdoors in models that its screening rule was not chosen on?
 
-The rule, which `lightning-sgd scan` applies too, was chosen on the digits with a patch trigger. Here it screens the curves
-of `TitrationMonitor` for the MLP and the CNN of the Fashion-MNIST workloads, with that trigger and with a faint pattern
-over the whole image. Nothing is tuned.
+The rule, which `lightning-sgd scan` applies too, was chosen on the digits with a patch trigger. Here it screens the
+curves of `TitrationMonitor` for the MLP and the CNN of the Fashion-MNIST workloads, with that trigger and with a faint
+pattern over the whole image. Nothing is tuned.
 
     python examples/reproductions/noise_titration_scan.py --data /usr/share/datasets/fashion-mnist
 """

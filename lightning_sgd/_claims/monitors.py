@@ -56,6 +56,16 @@ def distance(num_neurons: str) -> Query:
     return Query(compute)
 
 
+def forecast_error(num_neurons: str) -> Query:
+    """Find how far a network of this width is from the monitor's forecast, at most over the targets."""
+
+    def compute(rows: list[dict[str, Any]]) -> float:
+        pairs = (row["monitor"][num_neurons] for row in rows if row["monitor"])
+        return max(abs(float(forecast - found)) for forecast, found in pairs)
+
+    return Query(compute)
+
+
 def kernel_error(steps: int) -> Query:
     """Find the ratio of the error to the initial kernel's prediction."""
     setting: dict[str, Any] = {"training": "mean squared error", "steps": steps}
@@ -69,16 +79,16 @@ CLAIMS = (
         "study_rank",
         (
             Finding(
-                "effective rank {:+.1f} at batch size 16 vs. 128",
-                rank_change("Batch size 128, same samples"),
+                "effective rank {:+.1f} at batch size 16 vs. 64",
+                rank_change("Batch size 64, same epochs"),
                 high=-5,
-                otherwise="batch size has no effect",
+                otherwise="smaller batches do not lower it at equal epochs",
             ),
             Finding(
                 "{:+.1f} with four times the learning rate",
                 rank_change("Quarter of the learning rate"),
                 high=-5,
-                otherwise="the learning rate does not matter",
+                otherwise="the learning rate has a small effect",
             ),
             Finding(
                 "{:+.1f} with weight decay",
@@ -87,10 +97,10 @@ CLAIMS = (
                 otherwise="weight decay has no effect",
             ),
             Finding(
-                "{:+.1f} at batch size 16 vs. 128 for the same number of steps",
-                rank_change("Batch size 128, same steps"),
+                "{:+.1f} at batch size 16 vs. 64 for the same number of steps",
+                rank_change("Batch size 64, same steps"),
                 high=-5,
-                otherwise="small batches only add steps per epoch",
+                otherwise="smaller batches do not lower it at equal steps",
             ),
         ),
     ),
@@ -112,19 +122,20 @@ CLAIMS = (
     Claim(
         "tail_index",
         "Gradient noise is heavy-tailed: its tail index is far below 2.",
-        "tail_index_digits",
+        "study_gradient_noise",
         (
             Finding(
-                "tail index at most {:.2f}",
-                over(max, "pooled"),
+                "tail index {:.2f}",
+                of_study("Batch size 256", "pooled index"),
                 high=1.5,
                 otherwise="the tail index is close to 2",
             ),
             Finding(
-                "at least {:.2f} for Gaussian noise of the same covariance",
-                over(min, "control"),
+                "{:.2f} for Gaussian noise of the same covariance",
+                of_study("Gaussian noise", "pooled index"),
                 low=1.8,
                 otherwise="Gaussian noise has the same index",
+                is_control=True,
             ),
         ),
     ),
@@ -162,7 +173,27 @@ CLAIMS = (
     ),
     Claim(
         "gradient_gaussianity",
-        "Early in training, gradient noise is Gaussian at batch sizes of 256 and above.",
+        "Early in training, random projections of gradient noise are Gaussian at batch size 256.",
+        "study_gradient_noise",
+        (
+            Finding(
+                "smallest p-value {:.2f}",
+                of_study("Batch size 256", "p-value", min),
+                low=0.01,
+                otherwise="normality is rejected",
+            ),
+            Finding(
+                "largest {:.3f} at batch size 4",
+                of_study("Batch size 4", "p-value", max),
+                high=0.01,
+                otherwise="the test does not reject small batches either",
+                is_control=True,
+            ),
+        ),
+    ),
+    Claim(
+        "gradient_gaussianity",
+        "From batch size 256 on, early gradient noise is Gaussian in every direction (tested on the digits).",
         "gradient_gaussianity_digits",
         (
             Finding(
@@ -277,7 +308,7 @@ CLAIMS = (
     ),
     Claim(
         "noise_titration",
-        "Input noise reveals backdoors in networks that the screening rule was not chosen on.",
+        "A network's response to input noise reveals a backdoor and its target class.",
         "noise_titration_scan",
         (
             Finding(
@@ -302,7 +333,7 @@ CLAIMS = (
     ),
     Claim(
         "noise_titration",
-        "A network's response to input noise reveals a backdoor and its target class.",
+        "Input noise reveals backdoors (tested on the digits, where the screening rule was chosen).",
         "noise_titration_digits",
         (
             Finding(
@@ -331,6 +362,12 @@ CLAIMS = (
                 otherwise="the deviation is large",
             ),
             Finding("{:.3f} for a narrow one", distance("256")),
+            Finding(
+                "{:.4f} from the forecast of `TangentKernelMonitor`",
+                forecast_error("4096"),
+                high=0.01,
+                otherwise="the monitor's forecast is inaccurate",
+            ),
         ),
     ),
     Claim(

@@ -18,6 +18,24 @@ def _objective(method: str, schedule: str = "linear decay") -> Query:
     return tuned(min, fmean, "objective", method=method, schedule=schedule)
 
 
+def _sooner(method: str) -> tuple[Finding, ...]:
+    """Expect a method to reach a study's target before Nesterov SGD, and to end as accurate."""
+    return (
+        Finding(
+            "{:.2f} times fewer steps to the target accuracy than tuned Nesterov SGD",
+            speedup(method, "SGD"),
+            low=1.1,
+            otherwise="Nesterov SGD is as fast",
+        ),
+        Finding(
+            "test accuracy {:+.1f} points",
+            gain(method, "SGD"),
+            low=-0.5,
+            otherwise="it ends less accurate",
+        ),
+    )
+
+
 CLAIMS = (
     Claim(
         "mass",
@@ -61,22 +79,15 @@ CLAIMS = (
     ),
     Claim(
         "mass",
-        "MaSS trains networks faster than SGD and Nesterov SGD.",
+        "MaSS trains networks in fewer steps than Nesterov SGD.",
+        "study_cnn_tuning",
+        _sooner("MaSS"),
+    ),
+    Claim(
+        "mass",
+        "MaSS trains networks faster than Nesterov SGD (tested on an MLP).",
         "study_mlp",
-        (
-            Finding(
-                "{:.2f} times fewer steps to the target accuracy than tuned Nesterov SGD",
-                speedup("MaSS", "SGD"),
-                low=1.1,
-                otherwise="Nesterov SGD is as fast",
-            ),
-            Finding(
-                "test accuracy {:+.1f} points",
-                gain("MaSS", "SGD"),
-                low=-0.5,
-                otherwise="it ends less accurate",
-            ),
-        ),
+        _sooner("MaSS"),
     ),
     Claim(
         "mass",
@@ -122,6 +133,7 @@ CLAIMS = (
                 spread("AdamW"),
                 low=5,
                 otherwise="AdamW is as robust",
+                is_control=True,
             ),
         ),
     ),
@@ -166,15 +178,14 @@ CLAIMS = (
     Claim(
         "novograd",
         "NovoGrad trains transformers as well as AdamW, with half the optimizer state.",
-        "study_text",
+        "study_text_tuning",
         (
             Finding(
-                "test loss {:+.3f} vs. AdamW",
-                gain("NovoGrad", "AdamW", "test loss"),
+                "test loss {:+.3f} vs. AdamW, both with three arguments tuned",
+                gain("NovoGrad", "AdamW"),
                 high=0.02,
                 otherwise="AdamW is better",
             ),
-            Finding("{:+.3f} vs. Nesterov SGD", gain("NovoGrad", "SGD", "test loss")),
         ),
     ),
     Claim(
@@ -214,22 +225,15 @@ CLAIMS = (
                 / tuned(min, median, "loss", method="Adam"),
                 high=0.95,
                 otherwise="Adam is better",
+                is_control=True,
             ),
         ),
     ),
     Claim(
         "ml_bfgs",
         "mL-BFGS trains networks in fewer steps than SGD.",
-        "study_mlp",
-        (
-            Finding(
-                "{:.2f} times fewer steps to the target accuracy than tuned Nesterov SGD",
-                speedup("mL-BFGS", "SGD"),
-                low=1.1,
-                otherwise="SGD is at least as fast",
-            ),
-            Finding("test accuracy {:+.1f} points", gain("mL-BFGS", "SGD")),
-        ),
+        "study_cnn_tuning",
+        _sooner("mL-BFGS, authors' settings, tuned"),
     ),
     Claim(
         "ml_bfgs",
@@ -277,6 +281,7 @@ CLAIMS = (
                 _objective("SignProx") / _objective("sign of the subgradient"),
                 high=0.9,
                 otherwise="signs do as well without the proximal operators",
+                is_control=True,
             ),
         ),
     ),
@@ -291,6 +296,7 @@ CLAIMS = (
                 low=0.5,
                 otherwise="tuned SGD is at least as good",
             ),
+            Finding("{:+.1f} with both at the authors' 0.1", gain("TRSGD at 0.1", "SGD at 0.1")),
         ),
     ),
     Claim(

@@ -20,11 +20,6 @@ COMPENSATED = "Overlap, γ × 1.45"
 """Overlap-Local-SGD with the learning rate that compensates for the pullback."""
 
 
-def local(method: str, dealt: str) -> Query:
-    """Find a loss of the eight ranks."""
-    return over(fmean, "loss", of="digits", method=method, dealt=dealt)
-
-
 def overlap(method: str, shards: str, period: int, field: str = "loss") -> Query:
     """Find a mean over the seeds."""
     return over(fmean, field, method=method, shards=shards, period=period)
@@ -73,18 +68,17 @@ CLAIMS = (
     Claim(
         "local_sgd",
         "Averaging models every few steps matches averaging gradients at every step.",
-        "local_sgd_digits",
+        "overlap_local_sgd_ranks",
         (
             Finding(
                 "loss {:.2f} times that of parallel SGD when averaging every 8 steps",
-                local("Local SGD, H = 8", "evenly dealt") / local("parallel SGD", "evenly dealt"),
+                overlap("Local SGD", "alike", 8) / overlap("Local SGD", "alike", 1),
                 high=1.05,
                 otherwise="parallel SGD is better",
             ),
             Finding(
                 "{:.2f} times with data partitioned by label",
-                local("Local SGD, H = 8", "sorted by label")
-                / local("parallel SGD", "sorted by label"),
+                overlap("Local SGD", "sorted", 8) / overlap("Local SGD", "sorted", 1),
                 high=1.05,
                 otherwise="parallel SGD is better on non-IID data",
             ),
@@ -105,14 +99,21 @@ CLAIMS = (
     ),
     Claim(
         "local_sgd",
-        "An outer optimizer with momentum is better than plain averaging (DiLoCo, Douillard et al., 2023).",
+        "With an outer optimizer, rare averaging matches DDP and beats plain averaging (DiLoCo).",
         "study_strategies",
         (
             Finding(
-                "test accuracy {:+.1f} points vs. plain averaging with the same period, both tuned",
+                "test accuracy {:+.1f} points vs. DDP",
+                gain("DiLoCo", "DDP"),
+                low=-0.5,
+                otherwise="DDP is more accurate",
+            ),
+            Finding(
+                "{:+.1f} vs. plain averaging with the same period, both tuned",
                 gain("DiLoCo", "Local SGD every 32 steps"),
                 low=0.5,
                 otherwise="plain averaging is as good",
+                is_control=True,
             ),
             Finding(
                 "{:+.1f} points on skewed data",
@@ -127,7 +128,7 @@ CLAIMS = (
     Claim(
         "overlap_local_sgd",
         "Overlapping communication with computation costs no accuracy.",
-        "overlap_local_sgd_digits",
+        "overlap_local_sgd_ranks",
         (
             Finding(
                 "loss {:.2f} times that of Local SGD",
@@ -159,6 +160,19 @@ CLAIMS = (
                 overlap(COMPENSATED, "sorted", 24) / overlap("CoCoD-SGD", "sorted", 24),
                 high=0.95,
                 otherwise="CoCoD-SGD is as good",
+            ),
+        ),
+    ),
+    Claim(
+        "overlap_local_sgd",
+        "Overlap costs no accuracy with long periods either (tested on simulated ranks).",
+        "overlap_local_sgd_digits",
+        (
+            Finding(
+                "loss {:.2f} times that of Local SGD with a period of 24",
+                overlap(COMPENSATED, "alike", 24) / overlap("Local SGD", "alike", 24),
+                high=1.05,
+                otherwise="Local SGD is better",
             ),
         ),
     ),
@@ -197,6 +211,7 @@ CLAIMS = (
                 ring("before", "Gossip-PGA, H = 6") / ring("before", "gossip"),
                 high=0.9,
                 otherwise="a ring of four ranks stays close without global averaging",
+                is_control=True,
             ),
         ),
     ),

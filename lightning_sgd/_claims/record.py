@@ -127,6 +127,7 @@ class Finding:
         low: Lower end of the band.
         high: Upper end of the band.
         otherwise: What a number outside of the band means.
+        is_control: Whether such a number means that a control does as well, which refutes the claim.
     """
 
     text: str
@@ -134,6 +135,7 @@ class Finding:
     low: float = -math.inf
     high: float = math.inf
     otherwise: str = ""
+    is_control: bool = False
 
     @property
     def has_band(self) -> bool:
@@ -177,7 +179,7 @@ class Claim:
     def judge(self, values: Sequence[float]) -> Judgement:
         """Compare the numbers with their bands.
 
-        All in their bands: reproduced. The first outside: not reproduced. Only others outside: partly.
+        All in their bands: reproduced. The first or a control outside: not reproduced. Only others outside: partly.
         """
         pairs = list(zip(self.findings, values, strict=True))
         # Written so that NaN is outside.
@@ -185,7 +187,8 @@ class Claim:
         first = next(x for x in self.findings if x.has_band)
         verdict: Verdict = "reproduced"
         if missed:
-            verdict = "not reproduced" if first in missed else "partly"
+            is_refuted = first in missed or any(x.is_control for x in missed)
+            verdict = "not reproduced" if is_refuted else "partly"
         found = "; ".join(x.text.format(value) for x, value in pairs).replace("%", " %")
         return Judgement(verdict, found, "; ".join(x.otherwise for x in missed))
 

@@ -9,9 +9,16 @@ from lightning_sgd._claims.record import Claim, Finding, Query, gain, of_study, 
 CONSTANT = ("0.5/L", "0.05/L", "0.005/L")
 
 
-def robust(field: str, objective: str, width: int, part: str = "test") -> Query:
+def robust(
+    field: str, objective: str, width: int, part: str = "test", table: str = "widths"
+) -> Query:
     """Find a mean under the attack of the norm l∞."""
-    return over(fmean, part, field, norm="linf", objective=objective, width=width)
+    return over(fmean, part, field, table=table, norm="linf", objective=objective, width=width)
+
+
+def ndcg(utility: str, method: str) -> Query:
+    """Find a ranker's mean test NDCG@10."""
+    return over(fmean, "test", utility=utility, method=method, is_trial=False)
 
 
 def ablation(data: str, field: str, variant: str) -> Query:
@@ -61,6 +68,7 @@ CLAIMS = (
                 gain("Tail averaging", "SGD"),
                 low=1,
                 otherwise="learning rate decay is as good",
+                is_control=True,
             ),
         ),
     ),
@@ -134,6 +142,32 @@ CLAIMS = (
     ),
     Claim(
         "priority_sampling",
+        "Prioritization trains faster than shuffling, and scales linearly with the number of workers.",
+        "study_priority_scaling",
+        (
+            Finding(
+                "{:.1f} times fewer steps to the target accuracy on 4 ranks than on one",
+                speedup("Priority, 4 ranks", "Priority, 1 rank"),
+                low=3.2,
+                otherwise="4 ranks are below 80 % of a linear speedup",
+            ),
+            Finding(
+                "{:.1f} times on 2 ranks",
+                speedup("Priority, 2 ranks", "Priority, 1 rank"),
+                low=1.6,
+                otherwise="2 ranks are below 80 % of a linear speedup",
+            ),
+            Finding(
+                "{:.2f} times fewer than shuffling on 4 ranks",
+                speedup("Priority, 4 ranks", "Shuffling, 4 ranks"),
+                low=1.1,
+                otherwise="shuffling is as fast",
+                is_control=True,
+            ),
+        ),
+    ),
+    Claim(
+        "priority_sampling",
         "Priority sampling trains up to 1.6 times faster.",
         "study_priority_sampling",
         (
@@ -172,11 +206,15 @@ CLAIMS = (
         (
             Finding(
                 "robust test accuracy {:.1%}",
-                robust("robust", "madry", 256),
+                robust("robust", "madry", 256, table="objectives"),
             ),
             Finding(
                 "{:+.1f} points vs. standard training",
-                100 * (robust("robust", "madry", 256) - robust("robust", "standard", 256)),
+                100
+                * (
+                    robust("robust", "madry", 256, table="objectives")
+                    - robust("robust", "standard", 256, table="objectives")
+                ),
                 low=10,
                 otherwise="standard training is as robust",
             ),
@@ -188,16 +226,23 @@ CLAIMS = (
         "adversarial_training_digits",
         (
             Finding(
-                "{:.2f} times the loss at 64 times the width",
+                "robust training loss {:.3f} at width 1024",
+                robust("loss", "madry", 1024, "train"),
+                high=0.05,
+                otherwise="the loss is not near zero",
+            ),
+            Finding(
+                "{:.2f} after standard training",
+                robust("loss", "standard", 1024, "train"),
+                low=0.1,
+                otherwise="standard training is as robust",
+                is_control=True,
+            ),
+            Finding(
+                "{:.2f} times that at width 16",
                 robust("loss", "madry", 1024, "train") / robust("loss", "madry", 16, "train"),
                 high=0.5,
                 otherwise="width does not help",
-            ),
-            Finding(
-                "down to {:.3f}",
-                robust("loss", "madry", 1024, "train"),
-                high=0.05,
-                otherwise="the loss is not near zero after 30 epochs",
             ),
         ),
     ),
@@ -228,7 +273,21 @@ CLAIMS = (
     ),
     Claim(
         "grownet",
-        "GrowNet is better than gradient-boosted trees.",
+        "GrowNet ranks better than gradient-boosted trees.",
+        "grownet_ranking",
+        tuple(
+            Finding(
+                f"NDCG@10 {{:+.3f}} vs. LambdaRank on synthetic {utility} data",
+                ndcg(utility, "GrowNet") - ndcg(utility, "LambdaRank"),
+                low=0.005,
+                otherwise=f"LambdaRank is at least as good on {utility} data",
+            )
+            for utility in ("polynomial", "rules")
+        ),
+    ),
+    Claim(
+        "grownet",
+        "GrowNet classifies and regresses better than gradient-boosted trees.",
         "grownet_ablation",
         (
             Finding(

@@ -33,6 +33,8 @@ STUDY = "study_"
 QUICK_STUDY = "study_digits"
 SCRIPTS_WITH_DATA = ("noise_titration_scan", "stochastic_sign_workers")
 """Scripts that read Fashion-MNIST, except in their quick form."""
+_PEERS = {"grownet_ranking": "lightgbm"}
+"""Libraries that scripts compare with, except in their quick form."""
 
 
 def reproduce(
@@ -62,7 +64,7 @@ def reproduce(
         raise UsageError(f"cannot write to '{folder}' ({error.strerror}): set `--output`") from None
     scripts = experiments_of(claims, quick)
     try:
-        possible = scripts if quick else _with_data(scripts, folder, data)
+        possible = scripts if quick else _with_peers(_with_data(scripts, folder, data), folder)
         failed = _run_missing(possible, folder, quick, jobs, data)
     except KeyboardInterrupt:
         sys.stderr.write(f"Stopped. Results so far are in {folder}; the same command resumes.\n")
@@ -109,6 +111,15 @@ def _with_data(scripts: Sequence[str], folder: Path, data: Path | None) -> Seque
         sys.stderr.write(f"{PROG}: skipping {', '.join(needy)}. {error}\n")
         return [script for script in scripts if script not in needy]
     return scripts
+
+
+def _with_peers(scripts: Sequence[str], folder: Path) -> list[str]:
+    """Leave out the unfinished experiments whose control is not installed, and say so."""
+    missing = {x: _PEERS[x] for x in scripts if x in _PEERS and find_spec(_PEERS[x]) is None}
+    for script, library in missing.items():
+        if _fault(script, folder, quick=False):
+            sys.stderr.write(f"{PROG}: skipping {script}, which needs `pip install {library}`.\n")
+    return [script for script in scripts if script not in missing]
 
 
 def _check_libraries(quick: bool) -> None:

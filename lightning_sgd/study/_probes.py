@@ -9,7 +9,7 @@ from statistics import median
 from typing import Any
 
 import torch
-from lightning.pytorch import Callback, LightningModule, Trainer
+from lightning.pytorch import Callback, LightningModule
 from torch import Tensor
 from torch.nn.functional import cross_entropy
 
@@ -53,10 +53,8 @@ class _BytesWritten(Callback):
             counters = _COUNTERS.read_text(encoding="utf-8")
             self._totals += map(int, re.findall(r"wchar:\s*(\d+)", counters))
 
-    def on_validation_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+    def on_validation_epoch_end(self, *_: Any) -> None:
         """Take the median, which ignores the steps that validate or write logs."""
         if len(self._totals) > 1:
             written = median(after - before for before, after in pairwise(self._totals))
-            pl_module.log(
-                "bytes_written", torch.tensor(written, dtype=torch.float64), sync_dist=True
-            )
+            self.log("bytes_written", torch.tensor(written, dtype=torch.float64), sync_dist=True)

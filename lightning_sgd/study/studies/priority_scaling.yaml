@@ -15,11 +15,11 @@ target: 84
 columns: {bytes written per step: bytes_written}
 methods:
   Shuffling, 1 rank:
-    tune: {optimizer.lr: [0.005, 0.01, 0.02]}
+    tune: {optimizer.lr: [0.005, 0.01, 0.02, 0.04]}
   Priority, 1 rank:
     control: Shuffling, 1 rank
     overrides: {trainer.callbacks+: PrioritySampling}
-    tune: {optimizer.lr: [0.005, 0.01, 0.02]}
+    tune: {optimizer.lr: [0.005, 0.01, 0.02, 0.04]}
   Shuffling, 2 ranks:
     overrides: &two
       trainer.strategy: ddp_fork
@@ -27,11 +27,11 @@ methods:
       trainer.max_steps: 1200
       trainer.val_check_interval: 50
       trainer.limit_val_batches: 4
-    tune: {optimizer.lr: [0.01, 0.02, 0.04]}
+    tune: {optimizer.lr: [0.01, 0.02, 0.04, 0.08]}
   Priority, 2 ranks:
     control: Shuffling, 2 ranks
     overrides: {<<: *two, trainer.callbacks+: PrioritySampling}
-    tune: {optimizer.lr: [0.01, 0.02, 0.04]}
+    tune: {optimizer.lr: [0.01, 0.02, 0.04, 0.08]}
   Shuffling, 4 ranks:
     overrides: &four
       trainer.strategy: ddp_fork
@@ -39,8 +39,8 @@ methods:
       trainer.max_steps: 600
       trainer.val_check_interval: 25
       trainer.limit_val_batches: 2
-    tune: {optimizer.lr: [0.02, 0.04, 0.08]}
+    tune: {optimizer.lr: [0.02, 0.04, 0.08, 0.16]}
   Priority, 4 ranks:
     control: Shuffling, 4 ranks
     overrides: {<<: *four, trainer.callbacks+: PrioritySampling}
-    tune: {optimizer.lr: [0.02, 0.04, 0.08]}
+    tune: {optimizer.lr: [0.02, 0.04, 0.08, 0.16]}
