@@ -6,8 +6,6 @@ import re
 
 import pytest
 
-from lightning_sgd._claims import CLAIMS
-from lightning_sgd._claims.tables import claims_table
 from lightning_sgd.catalogue import plugins
 
 
@@ -73,9 +71,9 @@ def test_the_changelog_is_short_and_has_this_version(root):
     assert len(text.split()) <= 700
 
 
-def test_the_readme_counts_the_claims(pages, root):
-    counts = re.findall(r"\d+", claims_table(CLAIMS, root / "docs/results").summary())
-    sentence = re.search(r"Of \d+ claims[^.]*", pages[root / "README.md"])[0]
+def test_the_readme_counts_the_papers(pages, tables, root):
+    counts = re.findall(r"\d+", tables.papers.table(root / "docs/results").summary())
+    sentence = re.search(r"Of \d+ papers[^.]*", pages[root / "README.md"])[0]
     assert re.findall(r"\d+", sentence) == counts
 
 

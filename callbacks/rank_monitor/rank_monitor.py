@@ -58,9 +58,8 @@ SIZES = Sizes(full=16, smallest=4, final=16)
 class RankMonitor(Monitor):
     r"""Log how the rank of weight matrices falls during training.
 
-    Mini-batch SGD with weight decay moves weight matrices towards low rank, the more so the smaller the batch and the
-    larger learning rate and decay. For each matrix, the singular values :math:`\sigma_1 \ge \sigma_2 \ge \dots`
-    give
+    Mini-batch SGD with weight decay moves weight matrices towards low rank, the more so the larger learning rate and
+    decay. For each matrix, the singular values :math:`\sigma_1 \ge \sigma_2 \ge \dots` give
 
     .. math::
         \mathrm{rank}_\tau = \#\{i : \sigma_i / \|W\|_F > \tau\}, \quad

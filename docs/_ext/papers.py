@@ -64,6 +64,13 @@ def command(script: str) -> str:
     return f"python examples/reproductions/{script}.py"
 
 
+def cited(authors: str) -> str:
+    """Shorten a list of full names as a citation does."""
+    listed, others, _ = authors.partition(" et al")
+    names = [name.split()[-1] for name in listed.split(", ")]
+    return f"{names[0]} et al." if others or len(names) > 2 else " and ".join(names)
+
+
 def table(folder: Path) -> Verdicts:
     """Judge each paper by the results in a folder."""
     rows = []
@@ -71,13 +78,8 @@ def table(folder: Path) -> Verdicts:
         claim, method = row.claim, find(row.method)
         assert method is not None, row.method
         content = json.loads(result_file(folder, claim.script).read_text(encoding="utf-8"))
-        names = [
-            name.split()[-1] for name in method.paper.authors.removesuffix(" et al.").split(", ")
-        ]
-        several = len(names) > 2 or method.paper.authors.endswith("et al.")
-        authors = f"{names[0]} et al." if several else " and ".join(names)
         cells = (
-            f"[{authors}, {method.paper.year}]({method.paper.url})",
+            f"[{cited(method.paper.authors)}, {method.paper.year}]({method.paper.url})",
             claim.text,
             f"[`{row.plugin}`](methods/{claim.method}.md)<br>`{command(claim.script)}`",
             row.ours(content),
@@ -138,13 +140,13 @@ HEADLINES = (
         *("mass", "MaSS trains networks in fewer steps", "MaSS"),
         Cell("{:.0f} steps to 89%; ends at {:.1f}%", *_race("MaSS")),
         Cell("Nesterov SGD: {:.0f} steps; {:.1f}%", *_race("SGD")),
-        "CAUSE",
+        "Its acceleration is proved for least squares that the model fits exactly; two epochs are far from that.",
     ),
     Headline(
         *("novograd", "NovoGrad trains transformers", "NovoGrad"),
         Cell("Test loss {:.3f}", of_study("NovoGrad")),
         Cell("AdamW: {:.3f}", of_study("AdamW")),
-        "One learning rate per layer suits embeddings of rare tokens badly, and the run has only 800 steps.",
+        "One second moment per layer serves the embeddings of rare tokens badly, and the run has only 800 steps.",
     ),
     Headline(
         *("ml_bfgs", "mL-BFGS trains networks in fewer steps", "MLBFGS"),
@@ -170,7 +172,7 @@ HEADLINES = (
             of_study("TRSGD at 0.1"),
         ),
         Cell("SGD: {:.1f}%; {:.1f}%", of_study("SGD"), of_study("SGD at 0.1")),
-        "CAUSE",
+        "TRSGD's mean learning rate is 0.29 times the nominal one. SGD at such a rate gains as much.",
     ),
     Headline(
         *("tail_averaging", "At a constant learning rate", "TailAveraging"),
@@ -196,7 +198,7 @@ HEADLINES = (
         *("priority_sampling", "Prioritization trains faster", "PrioritySampling"),
         Cell("{:.0f}, {:.0f} and {:.0f} steps to 84% on 1, 2 and 4 ranks", *_by_ranks("Priority")),
         Cell("Shuffling: {:.0f}, {:.0f} and {:.0f}", *_by_ranks("Shuffling")),
-        "CAUSE",
+        "The scaling is linear, but that of shuffling is too. The data is balanced, and the authors' priority rule is unknown.",
     ),
     Headline(
         *("adversarial_training", "A sufficiently wide network", "AdversarialTraining"),
@@ -216,7 +218,7 @@ HEADLINES = (
             "LightGBM's LambdaRank: {:.3f}; {:.3f}",
             *(ndcg(utility, "LambdaRank") for utility in ("polynomial", "rules")),
         ),
-        "CAUSE",
+        "The data decides: networks approximate sharp thresholds badly from 8,000 documents.",
     ),
     Headline(
         *("weight_rescaling", "Rescaling weights", "WeightRescaling"),
@@ -282,7 +284,7 @@ HEADLINES = (
             *map(_rank, ("Batch size 64, same epochs", "Batch size 64, same steps")),
             *map(_rank, ("Quarter of the learning rate", "No weight decay")),
         ),
-        "Only the batch size fails. The paper's bound is vacuous at this width, and gradient noise adds small singular values.",
+        "Smaller batches do not lower the rank. The paper's bound is vacuous here, and gradient noise adds small singular values.",
     ),
     Headline(
         *("tail_index", "Gradient noise is heavy-tailed", "TailIndexMonitor"),

@@ -89,6 +89,7 @@ EXPECTED: Mapping[str, tuple[Expected, ...]] = {
             2.5,
         ),
     ),
+    "grownet_ranking": (mean(0.89, 0.93, "test", method="GrowNet"),),
     "weight_rescaling_digits": (
         mean(0.999, 1.001, "norm", method="unit"),
         mean(0.6, 0.9, "accuracy", method="unit"),
@@ -195,6 +196,7 @@ EXPECTED: Mapping[str, tuple[Expected, ...]] = {
     "tangent_kernel_sphere": (
         mean(0.163, 0.17, "expected", target="3 x₁x₂", steps=100),
         mean(0.155, 0.175, "found", "256", target="3 x₁x₂", steps=100),
+        mean(0.155, 0.175, "monitor", "256", target="3 x₁x₂", steps=100),
     ),
     "tangent_kernel_digits": (
         Expected("measured / predicted error after 50 steps", kernel_error(50), 0.97, 1.01),

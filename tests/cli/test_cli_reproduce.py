@@ -14,7 +14,7 @@ import pytest
 from support.waiting import HANG_SECONDS
 
 from lightning_sgd.cli import reproduce
-from lightning_sgd.functional.step_size import diminishing
+from lightning_sgd.lr_schedulers import diminishing
 
 pytestmark = [
     pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork"),
@@ -58,12 +58,13 @@ def finished():
 
 
 @pytest.mark.ranks
-def test_the_table_of_published_results(status, script, root, capsys):
-    script("teacher_student")
-    assert status("TeacherAlignmentMonitor") == 0
-    row = next(
-        x for x in (root / "docs/reproductions.md").read_text().splitlines() if "`teacher_" in x
-    )
+def test_the_table_of_published_results(status, script, root, capsys, monkeypatch):
+    script("mass_rates")
+    claims = [claim for claim in reproduce.CLAIMS if claim.script == "mass_rates"]
+    monkeypatch.setattr(reproduce, "CLAIMS", claims[:1])
+    assert status("MaSS") == 0
+    lines = (root / "docs/reproductions.md").read_text().splitlines()
+    row = next(line for line in lines if "`mass_rates`" in line)
     found = row.split("|")[3].partition(" (`")[0].strip()
     for file in ("claims.md", "claims.html"):
         assert found in (FOLDER / file).read_text()
@@ -84,6 +85,16 @@ def test_experiments_without_their_data_are_skipped_aloud(status, monkeypatch, c
     assert "skipping study_small_batches. The Fashion-MNIST folder 'nowhere'" in printed.err
     assert "2 no verdict" in printed.out
     assert status("TRSGD", "--data", "elsewhere") == 2
+
+
+def test_an_experiment_without_its_control_is_skipped_aloud(status, root, monkeypatch, capsys):
+    monkeypatch.setitem(reproduce._PEERS, "grownet_ranking", "no_such_library")
+    FOLDER.mkdir(parents=True)
+    shutil.copy(root / "docs/results/grownet_ablation.json", FOLDER)
+    assert status("grownet") == 0
+    printed = capsys.readouterr()
+    assert "skipping grownet_ranking, which needs `pip install no_such_library`" in printed.err
+    assert "1 no verdict" in printed.out
 
 
 @pytest.mark.ranks

@@ -22,11 +22,12 @@ def saved(root):
     return json.loads((root / "docs/results/adversarial_training_digits.json").read_text())
 
 
-def mean(saved, norm, width, objective, part, quantity):
+def mean(saved, norm, width, objective, part, quantity, table="widths"):
     found = [
         run[part][quantity]
         for run in saved
-        if (run["norm"], run["width"], run["objective"]) == (norm, width, objective)
+        if (run["table"], run["norm"], run["width"], run["objective"])
+        == (table, norm, width, objective)
     ]
     assert len(found) == 3, "three seeds"
     return fmean(found)
@@ -34,7 +35,8 @@ def mean(saved, norm, width, objective, part, quantity):
 
 def test_adversarial_training_makes_robust(saved):
     ours, control = (
-        mean(saved, "linf", 256, objective, "test", "robust") for objective in ("madry", "standard")
+        mean(saved, "linf", 256, objective, "test", "robust", "objectives")
+        for objective in ("madry", "standard")
     )
     assert ours > control + 0.25
 
@@ -44,11 +46,12 @@ def test_the_robust_training_loss_falls_with_the_width(saved, norm):
     losses = [mean(saved, norm, width, "madry", "train", "loss") for width in (16, 64, 256, 1024)]
     assert losses == sorted(losses, reverse=True)
     assert losses[3] < losses[1] / 2
+    assert mean(saved, norm, 1024, "madry", "train", "robust") == 1
 
 
 def test_the_results_page_says_how_far_apart_the_images_are(root, digits):
     (x, y), _ = digits.split_digits()
-    x, y = x[digits.NUM_HELD_OUT :], y[digits.NUM_HELD_OUT :]
+    x, y = (part[digits.NUM_HELD_OUT :][: digits.CONVERGED.num_samples] for part in (x, y))
     card = " ".join((root / "docs/experiments/adversarial_training.md").read_text().split())
     assert f"the closest two are {separation_margin(x):.2f} apart" in card
     assert f"different classes are {separation_margin(x, y):.2f} apart" in card
@@ -56,6 +59,7 @@ def test_the_results_page_says_how_far_apart_the_images_are(root, digits):
 
 def test_it_does_so_in_small(digits):
     ours, control = (
-        digits.train("linf", 64, way, 0, num_epochs=10) for way in ("madry", "standard")
+        digits.train("linf", 64, way, 0, digits.SHORT._replace(num_epochs=10))
+        for way in ("madry", "standard")
     )
     assert ours.test.robust > control.test.robust + 0.1

@@ -82,6 +82,13 @@ def test_where_the_theory_gives_up_a_small_constant_step_wins(published, number)
     assert control["error"] < 0.3 * planned["error"]
 
 
+@pytest.mark.parametrize("number", [8, 4])
+def test_the_scheduler_gives_the_published_headline(published, number):
+    rates = bits.planned_steps(bits.measured_error(number), bits.NUM_STEPS)
+    error, _ = bits.simulate(rates, number)
+    assert error == pytest.approx(published[number, "planned"]["error"], rel=0.01)
+
+
 def test_published_numbers_are_those_of_the_code(published):
     steps = bits.planned_steps(bits.measured_error(4), 50)
     assert not any(steps)

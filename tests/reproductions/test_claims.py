@@ -69,7 +69,8 @@ def test_wrong_numbers_change_the_verdict(claim):
     for i in banded:
         for wrong in outside(claim.findings[i]):
             judgement = claim.judge([*right[:i], wrong, *right[i + 1 :]])
-            assert judgement.verdict == ("not reproduced" if i == banded[0] else "partly")
+            refutes = i == banded[0] or claim.findings[i].is_control
+            assert judgement.verdict == ("not reproduced" if refutes else "partly")
             assert judgement.reason == claim.findings[i].otherwise != ""
 
 
@@ -90,6 +91,12 @@ def test_wrong_numbers_change_the_verdict(claim):
 )
 def test_numbers_by_hand(query, expected):
     assert query(RUNS) == pytest.approx(expected)
+
+
+def test_a_claim_that_its_control_matches_is_not_reproduced():
+    (claim,) = (claim for claim in claims.CLAIMS if "heavy-tailed:" in claim.text)
+    assert claim.judge([1.0, 2.0]).verdict == "reproduced"
+    assert claim.judge([1.0, 1.0]).verdict == "not reproduced"
 
 
 def test_a_missing_run_is_no_number():

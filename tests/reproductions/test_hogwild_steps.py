@@ -41,6 +41,12 @@ def test_published_numbers_are_those_of_the_code(published):
         assert errors[0] == pytest.approx(published[name, delay]["errors"][0], rel=1e-4)
 
 
+def test_the_scheduler_gives_the_published_headline(published):
+    name = "theorem 2: 2/(μ(t + E))"
+    errors = steps.simulate(steps.schedules(0, 30_001)[name], 0, steps.TIMES)
+    assert errors == pytest.approx(published[name, 0]["errors"], rel=1e-4)
+
+
 def test_what_the_card_claims(published):
     serial = published["theorem 2: 2/(μ(t + E))", 0]
     assert all(e < b for e, b in zip(serial["errors"], serial["bounds"], strict=True))

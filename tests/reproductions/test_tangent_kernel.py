@@ -23,6 +23,12 @@ def test_low_degrees_are_learned_first_and_wide_networks_follow_the_kernel(root)
         assert row["outside"] == {"256": 0}
 
 
+def test_the_monitor_measures_the_error_of_gradient_descent_by_hand(root):
+    for row in (row for row in rows_of(root, "sphere") if row["steps"] == 100):
+        for width, found in row["found"].items():
+            assert abs(row["monitor"][width][1] - found) < 1e-6
+
+
 def test_the_controls_stay_between_the_bounds_and_networks_do_better(root):
     for row in rows_of(root, "digits"):
         if row["training"] == "control: last layer alone":

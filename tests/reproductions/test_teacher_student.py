@@ -6,11 +6,20 @@ import json
 import math
 
 import pytest
+from support.reproductions import load
 
 
 @pytest.fixture(scope="module")
 def looks(root):
     return json.loads((root / "docs/results/teacher_student.json").read_text())
+
+
+def test_the_module_gives_the_published_losses(looks):
+    published = [look for look in looks if (look["experiment"], look["seed"]) == ("plane", 0)]
+    found = load("teacher_student").plane(0, (0, 1000, 5000))
+    assert [look.loss for look in found] == pytest.approx(
+        [x["loss"] for x in published[:3]], rel=1e-4
+    )
 
 
 def test_the_loss_falls_at_least_like_one_over_the_number_of_steps(looks):
