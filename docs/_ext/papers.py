@@ -198,7 +198,7 @@ HEADLINES = (
         *("priority_sampling", "Prioritization trains faster", "PrioritySampling"),
         Cell("{:.0f}, {:.0f} and {:.0f} steps to 84% on 1, 2 and 4 ranks", *_by_ranks("Priority")),
         Cell("Shuffling: {:.0f}, {:.0f} and {:.0f}", *_by_ranks("Shuffling")),
-        "The scaling is linear, but that of shuffling is too. The data is balanced, and the authors' priority rule is unknown.",
+        "Scaling is linear, but so is that of shuffling. The data is balanced, and the authors' rule is unknown.",
     ),
     Headline(
         *("adversarial_training", "A sufficiently wide network", "AdversarialTraining"),
@@ -273,7 +273,7 @@ HEADLINES = (
         *("byzantine", "Filtered SGD tolerates a Byzantine fraction", "ByzantineStrategy"),
         Cell("{:.1f}% without an attack; {:.1f}% under the worst", *_attacked("Non-IID filter")),
         Cell("Mean: {:.1f}%; {:.1f}%", *_attacked("Non-IID mean")),
-        "With Dirichlet(0.1) data, honest workers look like outliers. The theorem's error grows with heterogeneity too.",
+        "On Dirichlet(0.1) data, honest workers look like outliers. The theorem's bound grows with heterogeneity.",
     ),
     Headline(
         *("rank_collapse", "Smaller batches, higher", "RankMonitor"),
@@ -284,7 +284,7 @@ HEADLINES = (
             *map(_rank, ("Batch size 64, same epochs", "Batch size 64, same steps")),
             *map(_rank, ("Quarter of the learning rate", "No weight decay")),
         ),
-        "Smaller batches do not lower the rank. The paper's bound is vacuous here, and gradient noise adds small singular values.",
+        "Smaller batches do not lower the rank: their noise adds small singular values, and the bound is vacuous.",
     ),
     Headline(
         *("tail_index", "Gradient noise is heavy-tailed", "TailIndexMonitor"),
