@@ -58,7 +58,7 @@ def train(
     net = Classifier(getattr(models, model)().net)
     stamp, num_poisoned = TRIGGERS[trigger], round(POISONED * BATCH_SIZE)
 
-    def batch(rows: Tensor) -> Samples:
+    def batch(rows: Any) -> Samples:
         images, labels = data[0][rows], data[1][rows]
         if stamp is not None:
             images[:num_poisoned], labels[:num_poisoned] = stamp(images[:num_poisoned]), target

@@ -9,31 +9,37 @@ from statistics import median
 from typing import Any
 
 import torch
-from lightning.pytorch import Callback, LightningModule
+from lightning.pytorch import Callback, LightningModule, Trainer
 from torch import Tensor
 from torch.nn.functional import cross_entropy
 
 _COUNTERS = Path("/proc/self/io")
 
 
+def _predict(module: Any, rows: slice) -> tuple[Tensor, Tensor]:
+    """Return the logits and labels of some training images of an ``IDXDataModule``."""
+    dataset = module.trainer.datamodule.train_set
+    return module(dataset.images[rows].to(module.device)), dataset.labels[rows].to(module.device)
+
+
 class _TrainingFit(Callback):
     """Log ``train/loss`` and ``train/accuracy`` of the final weights on a small training set, to show convergence."""
 
-    def on_test_epoch_end(self, trainer: Any, pl_module: LightningModule) -> None:
+    def on_test_epoch_end(self, _: Trainer, pl_module: LightningModule) -> None:
         """Evaluate the whole set as one batch."""
-        dataset = trainer.datamodule.train_set
-        logits, labels = pl_module(dataset.images), dataset.labels
+        logits, labels = _predict(pl_module, slice(None))
         accuracy = 100 * (logits.argmax(-1) == labels).float().mean()
-        self.log_dict({"train/loss": cross_entropy(logits, labels), "train/accuracy": accuracy})
+        pl_module.log_dict(
+            {"train/loss": cross_entropy(logits, labels), "train/accuracy": accuracy}
+        )
 
 
-def _gaussian_loss(module: Any, _: object) -> Tensor:
+def _gaussian_loss(module: LightningModule, _: object) -> Tensor:
     """Return a loss whose gradient is Gaussian, with the covariance of real gradients up to a factor: a control.
 
     Each call weights the losses of the same 1,024 training images with new Gaussian numbers that sum to zero.
     """
-    dataset = module.trainer.datamodule.train_set
-    losses = cross_entropy(module(dataset.images[:1024]), dataset.labels[:1024], reduction="none")
+    losses = cross_entropy(*_predict(module, slice(1024)), reduction="none")
     weights = torch.randn_like(losses)
     return ((weights - weights.mean()) * losses).mean()
 
@@ -53,8 +59,8 @@ class _BytesWritten(Callback):
             counters = _COUNTERS.read_text(encoding="utf-8")
             self._totals += map(int, re.findall(r"wchar:\s*(\d+)", counters))
 
-    def on_validation_epoch_end(self, *_: Any) -> None:
+    def on_validation_epoch_end(self, _: Trainer, pl_module: LightningModule) -> None:
         """Take the median, which ignores the steps that validate or write logs."""
         if len(self._totals) > 1:
             written = median(after - before for before, after in pairwise(self._totals))
-            self.log("bytes_written", torch.tensor(written, dtype=torch.float64), sync_dist=True)
+            pl_module.log("bytes_written", float(written), sync_dist=True)
