@@ -193,7 +193,7 @@ CLAIMS = (
     ),
     Claim(
         "gradient_gaussianity",
-        "From batch size 256 on, early gradient noise is Gaussian in every direction (tested on the digits).",
+        "From batch size 256 on, early gradient noise is Gaussian (tested on the digits).",
         "gradient_gaussianity_digits",
         (
             Finding(

@@ -162,6 +162,7 @@ def _execute(job: Job, scratch: str) -> None:
     first, *rest = job.arguments
     if first == "-m":
         sys.argv = rest
+        sys.modules.pop(rest[0], None)  # runpy warns if the parent had imported it
         runpy.run_module(rest[0], run_name="__main__", alter_sys=True)
     else:
         sys.argv = [first, *rest]

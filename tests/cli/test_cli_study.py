@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import json
 import signal
 import sys
@@ -214,3 +215,12 @@ def test_ctrl_c_while_a_run_starts_is_not_lost(command, write, monkeypatch):
     finally:
         signal.signal(signal.SIGINT, handler)
     assert not list(Path("runs").rglob("result.json"))
+
+
+@pytest.mark.ranks
+def test_a_job_may_be_a_module_that_the_parent_has_imported(tmp_path):
+    importlib.import_module("json.tool")
+    job = jobs.Job("tool", ["-m", "json.tool", "--help"], tmp_path / "log.txt")
+    (outcome,) = (each for outcomes in jobs.run_jobs([job], 1) for each in outcomes)
+    assert not outcome.problem
+    assert "RuntimeWarning" not in job.log.read_text(encoding="utf-8")
