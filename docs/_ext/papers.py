@@ -146,7 +146,7 @@ HEADLINES = (
         *("novograd", "NovoGrad trains transformers", "NovoGrad"),
         Cell("Test loss {:.3f}", of_study("NovoGrad")),
         Cell("AdamW: {:.3f}", of_study("AdamW")),
-        "One second moment per layer serves the embeddings of rare tokens badly, and the run has only 800 steps.",
+        "A layer-wise second moment cannot adapt to the embeddings of rare tokens, and the run has 800 steps.",
     ),
     Headline(
         *("ml_bfgs", "mL-BFGS trains networks in fewer steps", "MLBFGS"),
@@ -218,7 +218,7 @@ HEADLINES = (
             "LightGBM's LambdaRank: {:.3f}; {:.3f}",
             *(ndcg(utility, "LambdaRank") for utility in ("polynomial", "rules")),
         ),
-        "The data decides: networks approximate sharp thresholds badly from 8,000 documents.",
+        "Networks approximate the rules' discontinuities poorly with 8,000 training documents.",
     ),
     Headline(
         *("weight_rescaling", "Rescaling weights", "WeightRescaling"),
@@ -248,7 +248,7 @@ HEADLINES = (
         *("overlap_local_sgd", "Overlapping communication", "OverlapLocalSGDStrategy"),
         Cell("Loss {:.3f} with period 2; {:.3f} on non-IID data", *_losses(COMPENSATED, 2)),
         Cell("Local SGD: {:.3f}; {:.3f}", *_losses("Local SGD", 2)),
-        "The pullback removes only part of the drift on non-IID data.",
+        "The pull towards the anchor model removes only part of the drift on non-IID data.",
     ),
     Headline(
         *("gossip_pga", "Ranks stay closer together", "GossipPGAStrategy"),
@@ -307,7 +307,7 @@ HEADLINES = (
             *(over(fmean, "found", trigger=trigger) for trigger in ("patch", "blended")),
         ),
         Cell("Flags {:.0%} of clean models", over(fmean, "stands_out", trigger="none")),
-        "Noise rarely forms a white patch. It finds such triggers on the 8 × 8 digits, below.",
+        "Noise rarely forms a white patch. Such triggers are detected on the 8 × 8 digits, below.",
     ),
     Headline(
         *("tangent_kernel", "The error of a wide network", "TangentKernelMonitor"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial, update_wrapper
 from types import MethodType
 from typing import TYPE_CHECKING, Any
@@ -56,23 +57,24 @@ class ParamGroupsMixin(OptimizerHookMixin):
         # Only `blocks` of MLBFGS needs names; elsewhere they would change what checkpoints hold.
         blocks = config_value(self, "optimizer.init_args.blocks", instantiated=True)
         needs_names = any(map(_lists_names, [blocks, *(group.get("blocks") for group in groups)]))
+        names = {param: name for name, param in model.named_parameters()}
+
+        def named(params: Iterable[nn.Parameter]) -> list[Any]:
+            return [(names[param], param) if needs_names else param for param in params]
+
         if not groups and decays:
             with Patches() as patches:
-                if needs_names:
-                    patches.replace(model, "parameters", model.named_parameters)
+                if needs_names:  # the model may override `parameters` to withhold some
+                    patches.replace(model, "parameters", partial(iter, named(model.parameters())))
                 super()._attach_optimizer(subcommand)
             return
         made = param_groups(model, groups, decay_norms_and_biases=decays)
-        names = {param: name for name, param in model.named_parameters()}
         asked = []
 
         def parameters() -> list[dict[str, Any]]:
             asked.append(True)
             # Copies, because torch writes into what it gets.
-            return [
-                group | {"params": [(names[p], p) if needs_names else p for p in group["params"]]}
-                for group in made
-            ]
+            return [group | {"params": named(group["params"])} for group in made]
 
         with Patches() as patches:
             patches.replace(model, "parameters", parameters)

@@ -235,3 +235,13 @@ def test_an_optimizer_gets_names_only_if_its_blocks_list_them(build, tmp_path, o
     (optimizer,) = cli.trainer.optimizers
     assert sorted(group.get("param_names", []) for group in optimizer.param_groups) == expected
     assert all(isinstance(param, torch.Tensor) for param in model.parameters())
+
+
+def test_names_do_not_add_parameters_that_the_model_withholds(build):
+    class OnlyHead(DigitsClassifier):
+        def parameters(self, recurse=True):
+            return self.net[3].parameters(recurse)
+
+    options = "--optimizer=lightning_sgd.MLBFGS", "--optimizer.blocks=[[net.3.weight]]"
+    (group,) = build(*options, model=OnlyHead).model.configure_optimizers().param_groups
+    assert group["param_names"] == ["net.3.weight", "net.3.bias"]
