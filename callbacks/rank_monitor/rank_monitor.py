@@ -41,7 +41,8 @@ from lightning_sgd.functional.spectra.spectral_stats import (
 from lightning_sgd.functional.spectra.weight_matrices import (
     LoRAUpdate,
     WeightMatrix,
-    find_weight_matrices,
+    _find_matrices,
+    _without_unreadable,
     without_frozen,
 )
 
@@ -221,13 +222,7 @@ class RankMonitor(Monitor):
         super().on_fit_start(trainer, pl_module)
         refuse_flattened_model(pl_module, "RankMonitor")
         self._is_sharded = any(map(is_sharded, pl_module.parameters()))
-        self._selected = find_weight_matrices(
-            pl_module,
-            include=self.include,
-            exclude=self.exclude,
-            min_side=self.min_side,
-            lora_updates=True,
-        )
+        self._selected = _find_matrices(pl_module, self.include, self.exclude, self.min_side)
         self.matrices = self._wanted()
         patterns = {"include": self.include, "exclude": self.exclude}
         given = "".join(f", `{k}`={v!r}" for k, v in patterns.items() if v is not None)
@@ -305,7 +300,16 @@ class RankMonitor(Monitor):
         return self._record(trainer, table, chosen, full=False)
 
     def _wanted(self) -> list[WeightMatrix]:
-        return list(self._selected) if self.include_frozen else without_frozen(self._selected)
+        return self._readable(
+            self._selected if self.include_frozen else without_frozen(self._selected)
+        )
+
+    def _readable(self, matrices: list[WeightMatrix]) -> list[WeightMatrix]:
+        """Return those that can be read, and forget the others."""
+        kept = _without_unreadable(matrices)
+        dropped = {each.name for each in matrices} - {each.name for each in kept}
+        self._selected = [each for each in self._selected if each.name not in dropped]
+        return kept
 
     def _restored_matrices(self, pl_module: LightningModule) -> list[WeightMatrix]:
         """Return the matrices of a restored history; empty if there is none, or it belongs to another model."""
@@ -316,7 +320,7 @@ class RankMonitor(Monitor):
                 warnings.simplefilter(
                     "ignore", NoEffectWarning
                 )  # said below; these are not the user's patterns
-                factors = find_weight_matrices(pl_module, include=missing, min_side=1)
+                factors = _find_matrices(pl_module, missing, None, 1, lora_updates=False)
             known |= {matrix.name: matrix for matrix in factors}
         if not known.keys() >= set(self._names):
             warn_outside_intended_use(
@@ -337,7 +341,7 @@ class RankMonitor(Monitor):
         free_gathered_weights(pl_module)
         tracked = set(self._names)
         new = [each for each in self._selected if each.name not in tracked and each.is_trainable]
-        if new:
+        if new := self._readable(new):
             self._track([*self.matrices, *new])
         if self.bound is not None:
             for matrix in new:

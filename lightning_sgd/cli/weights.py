@@ -17,6 +17,7 @@ from torch.serialization import get_unsafe_globals_in_checkpoint, safe_globals
 
 from lightning_sgd._system.files import Archive
 from lightning_sgd._system.terminal import Name, console, printable, spell
+from lightning_sgd.cli._applied_weights import AppliedWeights, Weight
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.pretrained import (
     SAFETENSORS,
@@ -109,20 +110,23 @@ def inspect(file: str) -> None:
     """
     files = find_weight_files(Path(file))
     checkpoint, config = _read_shards(files), read_adapter_config(files[0])
-    weights, out = weights_in(checkpoint), console()
-    pairs = list(pair_factors({name: weight.shape for name, weight in _dense_weights(weights)}))
+    stored, out = weights_in(checkpoint), console()
+    applied = AppliedWeights(stored)
+    weights, skipped = applied.weights, _skipped(applied)
+    pairs = list(pair_factors({name: weight.shape for name, weight in weights.items()}))
     counts = {pair: _count_experts(pair, config) for pair in pairs if min(pair.shape) > 0}
     measured: list[Measured] = []
     with out.status("Measuring") as status:
-        for matrix in _measure(weights, counts):
+        # Tensors in safetensors files never share memory, and the address of a freed one is reused.
+        for matrix in _measure(weights, counts, may_be_tied=not isinstance(stored, SafeTensors)):
             measured.append(matrix)
             status.update(f"Measured {len(measured)} matrices")
     if not measured:
-        raise UsageError(_unknown_stacks(counts) or _nothing_found(file, checkpoint))
+        raise UsageError(_unknown_stacks(counts) or _nothing_found(file, checkpoint, skipped))
     out.print(_table(measured))
     summary = _describe(file, checkpoint, len(measured))
     caveats = describe_nonzero_start(config.get("init_lora_weights")), _unknown_stacks(counts)
-    lines = summary, _adapters(measured), *caveats, _dead(measured), _quantized(weights)
+    lines = summary, _adapters(measured), *caveats, _dead(measured, bool(skipped)), *skipped
     for line in filter(None, lines):
         out.print(spell(printable(line), out.encoding), markup=False, highlight=False)
     legend = Table.grid(padding=(0, 2, 0, 0))
@@ -155,16 +159,23 @@ def _unknown_stacks(counts: Mapping[FactorPair, int]) -> str:
     return f"Adapters of stacked experts skipped: {num}; {remedy}." if num else ""
 
 
-def _measure(weights: Mapping[Any, Any], counts: Mapping[FactorPair, int]) -> Iterator[Measured]:
-    """Measure one matrix at a time, each LoRA adapter as its update B·A."""
+def _measure(
+    weights: Mapping[str, Weight], counts: Mapping[FactorPair, int], may_be_tied: bool
+) -> Iterator[Measured]:
+    """Measure one matrix at a time and each once, a LoRA adapter as its update B·A."""
     for pair in (part for whole, count in counts.items() for part in whole.split(count)):
-        core = product_core(*pair.select(weights[pair.left], weights[pair.right]))
+        core = product_core(*pair.select(weights[pair.left].read(), weights[pair.right].read()))
         yield Measured(pair.name, pair.shape, singular_values([core])[0].double(), True)
     factors = {name for pair in counts for name in (pair.left, pair.right)}
-    for name, matrix in _matrices(weights):
-        if name not in factors:
+    seen: set[tuple[object, ...]] = set()
+    for name, weight in weights.items():
+        if name in factors or (may_be_tied and (weight.addresses, weight.shape) in seen):
+            continue
+        seen.add((weight.addresses, weight.shape))
+        for label, matrix in _matrices(name, weight.read()):
             rows, columns = matrix.shape
-            yield Measured(name, (rows, columns), singular_values([matrix])[0].double())
+            if min(rows, columns) >= MIN_SIDE:
+                yield Measured(label, (rows, columns), singular_values([matrix])[0].double())
 
 
 def read_checkpoint(file: Path) -> object:
@@ -213,29 +224,12 @@ def _refuse_compressed(file: Path) -> None:
             )
 
 
-def _matrices(weights: Mapping[Any, object]) -> Iterator[tuple[str, Tensor]]:
-    """Yield each weight matrix once, convolutions as output channels by all else."""
-    seen: set[tuple[int, torch.Size]] = set()
-    for name, weight in _dense_weights(weights):
-        place = (weight.data_ptr(), weight.shape)
-        matrix = weight.detach().flatten(1)
-        if place in seen or min(matrix.shape) < MIN_SIDE:
-            continue
-        # Tensors in safetensors files never share memory, and the address of a freed one is reused.
-        if not isinstance(weights, SafeTensors):
-            seen.add(place)
-        if name.endswith("in_proj_weight"):
-            for letter, part in zip("qkv", matrix.tensor_split(3), strict=True):
-                yield f"{name}.{letter}", part
-        else:
-            parts = as_matrices(name, weight.detach())
-            yield from (part for part in parts if min(part[1].shape) >= MIN_SIDE)
-
-
-def _dense_weights(weights: Mapping[Any, object]) -> Iterator[tuple[str, Tensor]]:
-    for name, weight in weights.items():
-        if isinstance(weight, Tensor) and weight.ndim >= 2 and _is_dense(weight):
-            yield str(name), weight
+def _matrices(name: str, weight: Tensor) -> list[tuple[str, Tensor]]:
+    """Return the matrices of a weight, a convolution as output channels by all else."""
+    if name.endswith("in_proj_weight"):
+        parts = zip("qkv", weight.flatten(1).tensor_split(3), strict=True)
+        return [(f"{name}.{letter}", part) for letter, part in parts]
+    return as_matrices(name, weight)
 
 
 def weights_in(checkpoint: object) -> Mapping[Any, object]:
@@ -246,25 +240,28 @@ def weights_in(checkpoint: object) -> Mapping[Any, object]:
     return next((weights for weights in inner if isinstance(weights, Mapping)), checkpoint)
 
 
-def _is_dense(weight: Tensor) -> bool:
-    """Return whether every element has memory of its own: a hostile file may name more than a machine has."""
-    is_plain = weight.layout == torch.strided and weight.device.type == "cpu"
-    if not (is_plain and _is_unquantized(weight)):
-        return False
-    return weight.numel() * weight.element_size() <= weight.untyped_storage().nbytes()
-
-
-def _is_unquantized(weight: Tensor) -> bool:
-    return weight.is_floating_point() and weight.element_size() > 1
-
-
-def _quantized(weights: Mapping[Any, object]) -> str:
-    num = sum(
-        isinstance(weight, Tensor) and not (_is_unquantized(weight) or weight.is_complex())
-        for name, weight in weights.items()
-        if str(name).endswith("weight")
-    )
-    return f"Quantized weights skipped: {num}. Dequantize the model to measure them." if num else ""
+def _skipped(applied: AppliedWeights) -> list[str]:
+    """Return a sentence on each kind of weight that was not measured as its layer applies it."""
+    kinds = {
+        "Quantized weights skipped": (applied.quantized, "Dequantize the model to measure {}."),
+        "Parametrized weights skipped": (
+            applied.parametrized,
+            "Apply `WeightRank` to the model to measure {}.",
+        ),
+        "Sparse, complex or meta tensors skipped": (
+            applied.unsupported,
+            "Save them real and dense to measure {}.",
+        ),
+        "Weights measured without their custom mask": (
+            applied.masked,
+            "If the layer applies it, multiply it into {}.",
+        ),
+    }
+    return [
+        f"{kind}: {len(names)}. " + remedy.format(names[0] + " and the others" * (len(names) > 1))
+        for kind, (names, remedy) in kinds.items()
+        if names
+    ]
 
 
 def _adapters(measured: list[Measured]) -> str:
@@ -279,13 +276,13 @@ def _adapters(measured: list[Measured]) -> str:
     return f"LoRA adapters use {_number(100 * used, 0)}% of their rank (effective rank of B·A / r)."
 
 
-def _nothing_found(file: str, checkpoint: object) -> str:
+def _nothing_found(file: str, checkpoint: object, skipped: list[str]) -> str:
     if isinstance(checkpoint, Unread):
         return (
             f"'{file}' holds a whole model, whose code is not run: save its `state_dict()` instead"
         )
-    if _quantized(weights_in(checkpoint)):
-        return f"'{file}' holds only quantized weights: dequantize the model first"
+    if skipped:
+        return f"'{file}' holds no weight matrix that can be measured. {' '.join(skipped)}"
     return f"'{file}' holds no weight matrix with {MIN_SIDE} or more rows and columns: is it the state of an optimizer?"
 
 
@@ -342,7 +339,7 @@ def _describe(file: str, checkpoint: object, num_matrices: int) -> str:
     return f"{text}."
 
 
-def _dead(measured: list[Measured]) -> str:
+def _dead(measured: list[Measured], has_skipped: bool) -> str:
     sizes = torch.tensor([matrix.typical for matrix in measured])
     alive = sizes[torch.isfinite(sizes) & (sizes > 0)]
     limit = VANISHED * float(alive.median()) if len(alive) else 0.0
@@ -352,4 +349,4 @@ def _dead(measured: list[Measured]) -> str:
             dead.append(f"{matrix.name} (not finite)")
         elif size <= limit:
             dead.append(f"{matrix.name} ({'all zeros' if size == 0 else 'vanished'})")
-    return f"Dead: {', '.join(dead)}." if dead else "No matrix is dead."
+    return f"Dead: {', '.join(dead)}." if dead else f"No {'measured ' * has_skipped}matrix is dead."

@@ -11,9 +11,14 @@ from torch import Tensor, nn
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd.functional.precision import accumulation_dtype
+from lightning_sgd.functional.spectra._quantization import dequantize
 from lightning_sgd.functional.spectra.experts import as_matrices
 from lightning_sgd.functional.spectra.spectral_stats import Measure, SpectralMeasures, StatsMethod
-from lightning_sgd.functional.spectra.weight_matrices import find_weight_matrices, without_frozen
+from lightning_sgd.functional.spectra.weight_matrices import (
+    _find_matrices,
+    _without_unreadable,
+    without_frozen,
+)
 from lightning_sgd.metrics._base import FullPrecisionMetric
 
 if TYPE_CHECKING:
@@ -27,7 +32,7 @@ class WeightRank(FullPrecisionMetric):
     Each update adds the measures of the weights as they are; the result is the average over updates and, where ranks
     hold different weights, over ranks. The mean over matrices leaves out those that are zero or not finite, because a
     dead layer says nothing about the rank of the others. They still have their own entries, 0 and NaN.
-    A LoRA adapter counts as one matrix, its update B·A.
+    A LoRA adapter counts as one matrix, its update B·A. A weight that cannot be read is skipped with a warning.
 
     Args:
         measures: Which measures to take, see :func:`~lightning_sgd.spectral_stats`.
@@ -132,8 +137,8 @@ class WeightRank(FullPrecisionMetric):
         self, weights: nn.Module | Tensor | Mapping[str, Tensor]
     ) -> tuple[tuple[str, ...], Iterator[Tensor]]:
         if isinstance(weights, nn.Module):
-            found = find_weight_matrices(weights, **self.choice, lora_updates=True)
-            found = found if self.include_frozen else without_frozen(found)
+            found = _find_matrices(weights, **self.choice)
+            found = _without_unreadable(found if self.include_frozen else without_frozen(found))
             return tuple(each.name for each in found), (each.read_compact() for each in found)
         if isinstance(weights, Tensor):
             weights = {"weight": weights}
@@ -141,7 +146,9 @@ class WeightRank(FullPrecisionMetric):
             remedy = "Leave biases out."
             expect(weight.ndim >= 2, "weights", "matrices", Words(f"a vector, `{name}`"), remedy)
         matrices = dict(pair for name, x in weights.items() for pair in as_matrices(name, x))
-        return tuple(matrices), iter(matrices.values())
+        return tuple(matrices), (
+            dequantize(x) if x.is_floating_point() else x for x in matrices.values()
+        )
 
     def compute(self) -> dict[str, Tensor]:
         """Compute the mean of each measure over the matrices, and ``<measure>/<name>`` for each matrix."""

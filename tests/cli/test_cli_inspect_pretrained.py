@@ -65,7 +65,7 @@ def test_adapters_are_measured_as_their_updates(tmp_path, inspect, safe):
 
 def test_tensors_are_read_one_at_a_time_in_layer_order(tmp_path, inspect, monkeypatch):
     weights = {f"h.{index}.weight": torch.eye(4).bfloat16() for index in range(12)}
-    quantized = {"q.weight": torch.eye(4).to(torch.float8_e4m3fn)}
+    quantized = {"q.weight": torch.eye(4).to(torch.int8)}
     save_file(weights | quantized, tmp_path / "model.safetensors")
     read, storages = SafeTensors.__getitem__, []
 

@@ -24,9 +24,16 @@ from lightning_sgd._inputs.validation import (
     warn_no_effect,
     warn_outside_intended_use,
 )
-from lightning_sgd._tensors.shards import full_tensor
+from lightning_sgd._tensors.shards import full_tensor, local_part
 from lightning_sgd.functional.layers import is_transposed_linear
+from lightning_sgd.functional.spectra._quantization import (
+    SCALE,
+    dequantize,
+    is_quantized,
+    is_weight_scale,
+)
 from lightning_sgd.functional.spectra.experts import expert_suffixes, read_expert
+from lightning_sgd.functional.spectra.gram import normalize
 from lightning_sgd.functional.spectra.lora import (
     FACTOR,
     FactorPair,
@@ -95,18 +102,22 @@ class WeightMatrix:
         """Read the current values, as a detached tensor that shares memory with the parameter if possible.
 
         A weight that is computed from others is computed as in evaluation mode, so that reading it advances no power
-        iteration. Gradients, buffers, random states and modes stay unchanged. A sharded weight is gathered: a
-        collective operation that all its ranks must call.
+        iteration. Gradients, buffers, random states and modes stay unchanged. A float8 weight is converted to float32,
+        with its scale. A sharded weight is gathered: a collective operation that all its ranks must call.
         """
         with torch.no_grad():
-            weight = _effective_weight(self.module, self.weight)
+            weight = _effective_weight(self.module, self.weight).detach()
+            scales = _scales(self.module) if is_quantized(weight) else {}
             if self.is_expert:
-                return read_expert(weight.detach(), self.block)
-            weight = full_tensor(weight.detach())
+                return dequantize(read_expert(weight, self.block), scales)
+            weight = dequantize(full_tensor(weight), scales)
             # The unfolding of the authors' code for convolutions. The operator on the input grid has far more singular
             # values.
             rows = weight.mT if self.is_transposed else weight.flatten(1)
             return rows.tensor_split(self.num_blocks)[self.block]
+
+    def _parameters(self) -> Iterator[nn.Parameter]:
+        return iter(_sources(self.module).get(self.weight, {}).values())
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +150,8 @@ class LoRAUpdate(WeightMatrix):
         return self._scaling() * product_core(*self._read_factors())
 
     def _read_factors(self) -> tuple[Tensor, Tensor]:
-        return self.factors.select(*(full_tensor(param.detach()) for param in self._parameters()))
+        factors = (dequantize(full_tensor(param.detach())) for param in self._parameters())
+        return self.factors.select(*factors)
 
     def _parameters(self) -> Iterator[nn.Parameter]:
         return map(self.module.get_parameter, (self.factors.left, self.factors.right))
@@ -154,6 +166,38 @@ class LoRAUpdate(WeightMatrix):
 def without_frozen(matrices: Sequence[WeightMatrix]) -> list[WeightMatrix]:
     """Return the trainable matrices, or all of them if none is trainable."""
     return [matrix for matrix in matrices if matrix.is_trainable] or list(matrices)
+
+
+def _without_unreadable(matrices: Sequence[WeightMatrix]) -> list[WeightMatrix]:
+    """Warn of the matrices that cannot be read, and return the others; a collective if they are sharded."""
+    failures = {each.name: error for each in matrices if (error := _try_reading(each))}
+    _warn_skipped(failures)
+    return [each for each in matrices if each.name not in failures]
+
+
+def _try_reading(matrix: WeightMatrix) -> Exception | None:
+    try:
+        if not all(map(_is_plain, matrix._parameters())):
+            normalize(matrix.read_compact(), torch.float32)[1].item()
+    except Exception as error:  # a tensor subclass may raise anything
+        return error.with_traceback(None)  # whose frames hold the matrix
+    return None
+
+
+def _is_plain(parameter: nn.Parameter) -> bool:
+    local = local_part(parameter.detach())
+    has_elements = type(local) is Tensor and local.layout == torch.strided and not local.is_meta
+    return has_elements and not is_quantized(local)
+
+
+def _warn_skipped(failures: dict[str, Exception]) -> None:
+    if failures:
+        (name, error), *others = failures.items()
+        reason = str(error).split("\n")[0].split(". ")[0].removesuffix(".")
+        warn_outside_intended_use(
+            f"The rank of `{name}`{f' and {len(others)} more matrices' * bool(others)} is not measured: {reason}. "
+            "Convert or initialize the layer first, or name it in `exclude`."
+        )
 
 
 def find_weight_matrices(
@@ -203,7 +247,20 @@ def find_weight_matrices(
         >>> find_weight_matrices(net)
         [WeightMatrix(name='0.weight', shape=(16, 72)), WeightMatrix(name='2.weight', shape=(10, 64))]
     """
+    return _find_matrices(module, include, exclude, min_side, lora_updates, tolerant=False)
+
+
+def _find_matrices(
+    module: nn.Module,
+    include: Sequence[str] | None,
+    exclude: Sequence[str] | None,
+    min_side: int,
+    lora_updates: bool = True,
+    tolerant: bool = True,
+) -> list[WeightMatrix]:
+    """If ``tolerant``, a weight that cannot be computed, such as a lazy one, is skipped with a warning."""
     _validate(include, exclude, min_side)
+    failures: dict[str, Exception] = {}
     patterns = {*(include or ()), *(exclude or ())}
     found: dict[tuple[int, ...], WeightMatrix] = {}
     updates = list(_lora_candidates(module)) if lora_updates else []
@@ -213,7 +270,7 @@ def find_weight_matrices(
         if _is_chosen(update.matrix.name, include, None)
         for source in update.sources
     }
-    for candidate in (*updates, *_candidates(module)):
+    for candidate in (*updates, *_candidates(module, failures)):
         matrix = candidate.matrix
         if min(matrix.shape) < min_side or (candidate.is_embedding and include is None):
             continue
@@ -226,7 +283,14 @@ def find_weight_matrices(
             warn_outside_intended_use(f"The complex weight `{matrix.name}` is skipped.")
         else:
             found.setdefault((*candidate.sources, matrix.block), matrix)
-    for pattern in sorted(patterns):
+    if failures and not tolerant:
+        raise next(iter(failures.values()))
+    _warn_skipped(
+        {name: error for name, error in failures.items() if _is_chosen(name, include, exclude)}
+    )
+    for pattern in sorted(
+        each for each in patterns if not any(fnmatchcase(x, each) for x in failures)
+    ):
         warn_no_effect(
             f"The pattern {pattern!r} matches no weight matrix with at least {min_side} rows and columns."
         )
@@ -279,12 +343,17 @@ def _lora_candidates(root: nn.Module) -> Iterator[_Candidate]:
             warn_outside_intended_use(caveat)
 
 
-def _candidates(root: nn.Module) -> Iterator[_Candidate]:
+def _candidates(root: nn.Module, failures: dict[str, Exception]) -> Iterator[_Candidate]:
     for path, module, name, parameters in _weights(root):
-        for parameter in parameters:
-            expect(not is_lazy(parameter), "module", "initialized", Words(f"the lazy {path}"), LAZY)
-        with torch.no_grad():
-            weight = _effective_weight(module, name)
+        try:
+            is_ready = not any(map(is_lazy, parameters))
+            expect(is_ready, "module", "initialized", Words(f"the lazy {path}"), LAZY)
+            with torch.no_grad():
+                weight = _effective_weight(module, name)
+        except Exception as error:  # a parametrization runs the user's code
+            if name != "bias":
+                failures[path] = error
+            continue
         if weight.ndim < 2 or not (weight.is_floating_point() or weight.is_complex()):
             continue
         if name == "weight" and is_transposed_linear(module):
@@ -314,8 +383,10 @@ def _weights(root: nn.Module) -> Iterator[tuple[str, nn.Module, str, tuple[nn.Pa
         if parametrize.is_parametrized(module):
             hidden.update(module.get_submodule("parametrizations").modules())
         prefix = _uncompiled(f"{path}.").removeprefix(".")
+        has_scales = any(map(is_quantized, module.parameters(recurse=False)))
         for name, sources in _sources(module).items():
-            if sources:  # a parametrized buffer has none
+            # A parametrized buffer has no sources.
+            if sources and not (has_scales and SCALE.search(name)):
                 yield prefix + name, module, name, tuple(sources.values())
 
 
@@ -323,14 +394,19 @@ def _sources(module: nn.Module) -> dict[str, dict[str, nn.Parameter]]:
     """Return, for each weight of one module, the named parameters that it is computed from."""
     found = {name: {name: param} for name, param in module.named_parameters(recurse=False)}
     for name in _computing_hooks(module):
-        # Parameters of torch's hooks: weight norm has g and v, spectral norm and pruning have orig.
+        # Parameters of torch's hooks: weight norm has g and v, spectral norm and pruning have orig, also of a part.
         found[name] = {}
-        for suffix in ("_g", "_v", "_orig"):
+        for suffix in ("_g", "_v", "_orig", "_v_orig", "_orig_orig"):
             found[name] |= found.pop(name + suffix, {})
     if parametrize.is_parametrized(module):
         for name, parts in module.get_submodule("parametrizations").named_children():
             found[name] = dict(parts.named_parameters())
     return found
+
+
+def _scales(module: nn.Module) -> dict[str, Tensor]:
+    tensors = (*module.named_parameters(recurse=False), *module.named_buffers(recurse=False))
+    return {name: full_tensor(each.detach()) for name, each in tensors if is_weight_scale(name)}
 
 
 def _uncompiled(name: str) -> str:
