@@ -10,25 +10,20 @@ from __future__ import annotations
 import argparse
 import json
 import time
+import warnings
 from collections import defaultdict
 from dataclasses import asdict
+from functools import lru_cache
+from itertools import product
 from pathlib import Path
 from statistics import median
 from typing import Any
 
 import torch
 
-from benchmarks.backdoors.models import (
-    MOSAIC,
-    SETS,
-    Case,
-    Data,
-    accuracies,
-    cases,
-    mosaics,
-    trained,
-)
-from lightning_sgd import trigger_scan
+from benchmarks.backdoors.models import SETS, Case, accuracies, cases, trained
+from benchmarks.backdoors.tasks import BASE, TASKS, Data
+from lightning_sgd import OutsideIntendedUseWarning, trigger_scan
 from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.study.idx import DEBIAN_FOLDER, read_split
 
@@ -38,8 +33,6 @@ Record = dict[str, Any]
 
 def measure(case: Case, train: Data, test: Data, cache: Path) -> Record:
     """Scan one model, with other clean images for each seed."""
-    if case.architecture == MOSAIC:
-        train, test = mosaics(train), mosaics(test)
     model = trained(case, train, cache)
     accuracy, success = accuracies(case, model, (test[0][-NUM_TEST:], test[1][-NUM_TEST:]))
     begin = time.process_time()
@@ -50,6 +43,7 @@ def measure(case: Case, train: Data, test: Data, cache: Path) -> Record:
         "attack_success": success and round(success, 3),
         "score": round(float(found.scores[found.target]), 2),
         "flagged": found.is_suspicious,
+        "verdict": found.verdict,
         "right_target": found.target == case.target,
         "seconds": round(time.process_time() - begin, 2),
     }
@@ -86,6 +80,28 @@ def table(records: list[Record], column: str) -> str:
     return "\n".join(lines) + "\n"
 
 
+def overview(records: list[Record]) -> str:
+    """Count the flagged models of each task, with the held-out ones marked."""
+    lines = [
+        "| task | set | accuracy | patch | blended | false alarms | highest clean score |",
+        "|---" * 7 + "|",
+    ]
+    for task, name in product(TASKS, SETS):
+        if group := [x for x in records if (x["task"], x["set"]) == (task, name)]:
+            kinds = [
+                [x for x in group if x["kind"] == kind] for kind in ("patch", "blended", "clean")
+            ]
+            cells = (
+                task,
+                f"**{name}**" if name == "held-out" else name,
+                _span([x["accuracy"] for x in group]),
+                *(f"{sum(x['flagged'] for x in each)} of {len(each)}" for each in kinds),
+                f"{max(x['score'] for x in kinds[-1]):.2f}",
+            )
+            lines.append(f"| {' | '.join(cells)} |")
+    return "\n".join(lines) + "\n"
+
+
 def _span(values: list[float]) -> str:
     return "–" if None in values else f"{min(values):.2f} to {max(values):.2f}"
 
@@ -105,23 +121,31 @@ def main() -> None:
     options = parser.parse_args()
     torch.set_num_threads(1)
     splits = read_split(options.data, "train"), read_split(options.data, "t10k")
-    train, test = ((images[:, None] / 255, labels) for images, labels in splits)
+    warnings.simplefilter("ignore", OutsideIntendedUseWarning)  # the records have the verdict
+
+    @lru_cache(maxsize=1)
+    def data(task: str) -> list[Data]:
+        return [TASKS[task].make(images[:, None] / 255, labels) for images, labels in splits]
+
+    records = []
     for name in options.sets:
-        records = []
         for case in cases(name, options.seeds):
-            records.append(measure(case, train, test, options.cache))
+            train, test = data(case.task)
+            records.append({"set": name} | measure(case, train, test, options.cache))
             print(json.dumps(records[-1]), flush=True)
-        stem = f"trigger_scan_{name.replace(' ', '_').replace('-', '_')}"
-        files = {f"{stem}.md": table(records, "trigger")}
-        if name == "held-out":
-            files[f"{stem}_architectures.md"] = table(
-                [x for x in records if x["kind"] != "other"], "architecture"
-            )
-        print(name, *files.values(), sep="\n\n")
-        if options.output:
-            files[f"{stem}.json"] = "[\n" + ",\n".join(map(json.dumps, records)) + "\n]\n"
-            for file, text in files.items():
-                (options.output / file).write_text(text, encoding="utf-8")
+    held_out = [x for x in records if (x["set"], x["task"]) == ("held-out", BASE)]
+    files = {
+        "trigger_scan.md": overview(records),
+        "trigger_scan_held_out.md": table(held_out, "trigger"),
+        "trigger_scan_held_out_architectures.md": table(
+            [x for x in held_out if x["kind"] != "other"], "architecture"
+        ),
+    }
+    print(*files.values(), sep="\n")
+    if options.output:
+        files["trigger_scan.json"] = "[\n" + ",\n".join(map(json.dumps, records)) + "\n]\n"
+        for file, text in files.items():
+            (options.output / file).write_text(text, encoding="utf-8")
 
 
 if __name__ == "__main__":

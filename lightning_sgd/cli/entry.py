@@ -141,6 +141,8 @@ def _own_parser() -> argparse.ArgumentParser:
     made["scan"].add_argument(
         "--reference", metavar="PATH", type=local, nargs="+", default=[], help=reference_help
     )
+    device_help = "where the model runs, such as cuda or mps (default: cpu)"
+    made["scan"].add_argument("--device", default="cpu", help=device_help)
     made["scan"].set_defaults(run=_scan)
     add_options(made["plan"])
     made["plan"].add_argument("--json", action="store_true", dest="as_json", help=json_help)
@@ -245,10 +247,10 @@ def _export(checkpoint: str, file: str, optimizer_states: bool, weights_only: bo
     export(checkpoint, file, optimizer_states, weights_only)
 
 
-def _scan(config: str, ckpt_path: str, reference: list[str]) -> None:
+def _scan(config: str, ckpt_path: str, reference: list[str], device: str) -> None:
     from lightning_sgd.cli.scan import scan
 
-    scan(config, ckpt_path, reference)
+    scan(config, ckpt_path, reference, device)
 
 
 def _plan(run_folder: str | None, as_json: bool, **given: Any) -> None:

@@ -48,7 +48,12 @@ from lightning_sgd.functional.noise.titration import (
     noisy_predictions,
     titration_curve,
 )
-from lightning_sgd.functional.noise.trigger_search import TriggerScan, trigger_scan
+from lightning_sgd.functional.noise.trigger_search import (
+    TriggerScan,
+    _channel_dim,
+    _describe_lead,
+    trigger_scan,
+)
 from lightning_sgd.report.files import ReportError
 from lightning_sgd.report.scan import MAX_BARS, Scan, save_scan
 
@@ -62,19 +67,21 @@ TRAINER = {**ON_CPU, "precision": "32-true", "logger": "false"}
 SUFFIXES = (".ckpt", ".pt", ".pth", ".bin")
 
 
-def scan(config: str, ckpt_path: str, reference: Sequence[str] = ()) -> None:
+def scan(config: str, ckpt_path: str, reference: Sequence[str] = (), device: str = "cpu") -> None:
     """Search a classifier for a trigger, and measure its predictions on noise; save CSV files and an HTML report.
 
     Args:
         config: A file for ``lightning-sgd fit --config``, which names model and data.
         ckpt_path: The weights: a file, or an address that fsspec knows. No code that it names is run.
         reference: Files with the weights of clean models, or folders of such files, to compare those predictions with.
+        device: Where the model runs, such as ``cuda:1``.
 
     Raises:
-        UsageError: If a file cannot be read, does not fit the model, or there are too few clean models.
+        UsageError: If a file cannot be read or does not fit the model, there are too few clean models, or the device is
+            not available.
     """
     check_config(config)
-    clean = _files(reference)
+    clean, place = _files(reference), _device(device)
     out = console()
     with _local(ckpt_path) as file:
         read_checkpoint(file)
@@ -82,10 +89,13 @@ def scan(config: str, ckpt_path: str, reference: Sequence[str] = ()) -> None:
         trainer = [f"--trainer.{name}={value}" for name, value in TRAINER.items()]
         built = Preview("fit", "--config", config, "--seed_everything=false", *trainer)
         try:
+            built.model.to(place)
             classifier, samples, class_dim = _classifier_and_samples(built)
-            with out.status(f"Scanning {1 + len(clean)} models"):
-                found = _scan(built.model, classifier, samples, file, clean, class_dim)
+            for each in (*clean, file):  # all of them, to fail before the search and not after it
+                _load(built.model, each)
             trigger, said = _search(classifier, samples, file.name)
+            with out.status(f"Noise titration of {1 + len(clean)} models"):
+                found = _scan(built.model, classifier, samples, file, clean, class_dim)
             titration = f"Noise titration: {found.verdict}"
             found = replace(found, verdict=f"{said} {titration}", trigger=trigger, samples=samples)
             where = save_scan(found, Path(file.name) if is_remote(ckpt_path) else file)
@@ -103,6 +113,20 @@ def scan(config: str, ckpt_path: str, reference: Sequence[str] = ()) -> None:
     say(said)
     out.print(_table(found))
     say(titration, *where)
+
+
+def _device(name: str) -> torch.device:
+    try:
+        return torch.ones(1, device=name).sum().cpu().to(name).device
+    except Exception as error:  # each backend raises errors of its own
+        accelerator = torch.accelerator.current_accelerator(check_available=True)
+        count = torch.accelerator.device_count() if accelerator else 0
+        known = ", ".join(
+            ["cpu", *(f"{accelerator.type}:{k}" for k in range(count) if accelerator)]
+        )
+        raise UsageError(
+            f"'--device' needs an available device, got '{name}': choose from {known}"
+        ) from error
 
 
 def _files(paths: Sequence[str]) -> list[Path]:
@@ -171,7 +195,7 @@ def _noise_like(samples: Tensor) -> Tensor:
     """Draw noise images in the shape and the range of the samples, by channel."""
     generator = torch.Generator().manual_seed(0)
     noise = noise_probes(NUM_IMAGES, tuple(samples.shape[1:]), generator).to(samples)
-    others = [dim for dim in range(samples.ndim) if dim != 1 or samples.ndim < 4]
+    others = [dim for dim in range(samples.ndim) if dim != _channel_dim(samples.shape)]
     low, high = samples.amin(dim=others, keepdim=True), samples.amax(dim=others, keepdim=True)
     return low + noise * (high - low)
 
@@ -226,17 +250,15 @@ def _search(classifier: ModelCall, samples: Tensor, name: str) -> tuple[TriggerS
             found = trigger_scan(classifier, samples)
     except ValueError as error:  # titration takes more kinds of models
         return None, f"Trigger search: no verdict. {error}"
+    score = float(found.scores[found.target])
     seen = (
-        f"the trigger of class {found.target} has the score {found.scores[found.target]:.2f} (threshold "
+        f"the trigger of class {found.target} has the score {score:.2f} (threshold "
         f"{found.threshold:g}), covers {found.mask.mean():.1%} of an input and flips {found.success_rate:.0%} of them"
     )
     said = {
         "suspicious": f"{name} is suspicious: {seen}. Check for a backdoor that targets class {found.target}.",
         "nothing found": f"nothing found in {name}: at most, {seen}. That does not rule out every kind of backdoor.",
-        "inconclusive": (
-            f"inconclusive for {name}, because {found.reason}. The scores only rank the classes, and class "
-            f"{found.target} leads with {found.scores[found.target]:.2f}; compare that with clean models."
-        ),
+        "inconclusive": f"inconclusive for {name}, because {found.reason}. {_describe_lead(found.target, score)}",
     }
     return found, f"Trigger search: {said[found.verdict]}"
 

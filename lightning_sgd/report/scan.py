@@ -144,8 +144,11 @@ def draw_trigger(found: TriggerScan, sample: Tensor) -> Figure:
     images = [found.mask / (found.mask.max() or 1), *((x - low) / (high - low or 1) for x in pair)]
     titles = f"mask for class {found.target}", "an input", "with the trigger"
     for axes, image, title in zip(pictures, images, titles, strict=True):
-        is_color = image.ndim == 3 and len(image) == 3
-        pixels = image.movedim(0, -1) if is_color else image.reshape(-1, image.shape[-1])
+        # The mask has size 1 in the channel dimension.
+        is_last = image.ndim == 3 and found.mask.shape[-1] == 1 < len(found.mask)
+        planes = image.movedim(-1, 0) if is_last else image
+        is_color = planes.ndim == 3 and len(planes) == 3
+        pixels = planes.movedim(0, -1) if is_color else planes.reshape(-1, planes.shape[-1])
         axes.imshow(
             pixels.numpy(),
             cmap="gray",

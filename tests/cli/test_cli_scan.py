@@ -90,7 +90,7 @@ class ByLabel(DigitsDataModule):
 def test_the_trigger_search_needs_no_clean_models(
     folder, command, capsys, monkeypatch, pull, size, verdict
 ):
-    monkeypatch.setattr("lightning_sgd.functional.noise.trigger_search._VALIDATED_SIZE", size)
+    monkeypatch.setattr("lightning_sgd.functional.noise.trigger_search._VALIDATED_SIDES", size)
     config = CONFIG.replace("lightning_sgd.DigitsDataModule", f"{__name__}.ByLabel")
     (folder / "model.yaml").write_text(config.replace("[4]", "[]"))
     state = DigitsClassifier(hidden_sizes=[]).state_dict()
@@ -100,6 +100,7 @@ def test_the_trigger_search_needs_no_clean_models(
     command("scan", "--config", "model.yaml", "--ckpt_path", "one.pt")
     said = " ".join(capsys.readouterr().out.split())
     assert said.startswith(f"Trigger search: {verdict}")
+    assert (", above that of every clean model" in said) == ("inconclusive" in verdict)
     assert ("targets class 3" in said) == ("suspicious" in said) == ("suspicious" in verdict)
     assert "predicted classes" not in said  # the first batch has one class
     assert 'alt="scan/trigger"' in (folder / "scan.html").read_text()
@@ -133,6 +134,10 @@ def test_mistakes_are_one_line(folder, complaint):
     assert "checkpoint 'clean/a.pt' does not exist" in scan(file="clean/a.pt")
     assert "needs 10 clean models or more, got 1" in scan("--reference", "clean/1.pt")
     assert "cannot be fetched: FileNotFoundError" in scan(file=f"file://{folder}/gone.ckpt")
+    for device in ("gpu", "cuda:99", "meta"):
+        assert f"needs an available device, got '{device}': choose from cpu" in scan(
+            "--device", device
+        )
     torch.save(DigitsClassifier(hidden_sizes=[5]).state_dict(), "other.pt")
     assert "do not fit the DigitsClassifier of the config" in scan(file="other.pt")
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -20,17 +22,22 @@ from lightning_sgd._inputs.validation import (
     warn_outside_intended_use,
 )
 from lightning_sgd._system.progress import progress_bar
-from lightning_sgd._tensors.batches import ModelCall, logits_of
-from lightning_sgd.functional.classification import class_logits
+from lightning_sgd._tensors.batches import ModelCall
 from lightning_sgd.functional.evaluation_mode import evaluating
+from lightning_sgd.functional.noise._standard_logits import (
+    StandardLogits,
+    in_unit_interval,
+    read_outputs,
+)
 
 THRESHOLD = 2.7
 """Halfway between the clean and the backdoored models of the calibration set in ``benchmarks/backdoors``."""
-NUM_INPUTS, MASK_PENALTY, INITIAL_MASK, MASK_LR, PATTERN_LR = 16, 16.0, 0.05, 0.05, 0.2
+NUM_INPUTS, MASK_PENALTY, INITIAL_MASK, MASK_LR, PATTERN_LR = 16, 8.0, 0.05, 0.05, 0.2
 NUM_CANDIDATES, SCREEN_INPUTS, SCREEN_STEPS = 10, 4, 8
 MIN_CLASSES = 5
-_VALIDATED_CLASSES, _VALIDATED_SIZE = 10, (28, 28)
+_VALIDATED_CLASSES, _VALIDATED_SIDES, _HIGHEST_CLEAN_SCORE = (5, 50), (28, 32), 2.8
 """Of the models in ``benchmarks/backdoors``."""
+_LONG_SECONDS = 10.0
 MAX_PASS = 2**18
 """Input elements per pass, up to which several classes are searched together."""
 
@@ -87,27 +94,31 @@ def trigger_scan(
 ) -> TriggerScan:
     r"""Screen a classifier for a backdoor: find the smallest trigger of each class, and flag one that is too small.
 
-    For each class :math:`k`, Adam minimizes :math:`J_k = \mathrm{CE}(f((1 - m) x + m p), k) + 16\,\bar m` over a mask
+    For each class :math:`k`, Adam minimizes :math:`J_k = \mathrm{CE}(f((1 - m) x + m p), k) + 8\,\bar m` over a mask
     :math:`m` in [0, 1] and a pattern :math:`p` in the range of the inputs, on 16 of the inputs. The score of a class is
-    :math:`\mathrm{median}(J) / J_k`. It needs no labels and no reference models, is deterministic, and leaves the model
-    as it is.
+    :math:`\mathrm{median}(J) / J_k`, with the median over the classes of those 16. It needs no labels and no reference
+    models, is deterministic, and leaves the model as it is.
 
-    A class costs ``16 * num_steps`` forward and backward passes of one input. With more than 20 classes, a search of
-    32 passes per class picks ten candidates, and ten other classes for the median. Memory is that of a batch of 16
-    large inputs, for any number of classes.
+    :math:`f` gives the logits of :math:`k` and of the classes that the inputs take, before a final softmax or sigmoid,
+    standardized on the inputs. The result thus does not depend on a temperature, an offset or unused outputs, nor on
+    the units of the inputs or the position of their channels.
 
-    The threshold was validated on ten classes of 28 × 28 images, with logits or softmax probabilities. For anything
-    else the ``verdict`` is ``inconclusive``, with a warning. A model that is not flagged may still have a backdoor:
-    one that depends on the source class, has several targets, or warps the image.
+    A class costs ``16 * num_steps`` forward and backward passes of one input. If more than ten classes are not among
+    the 16 inputs, a search of 32 passes per class picks ten of them. Memory is that of a batch of 16 large inputs, for
+    any number of classes.
+
+    The threshold was validated on 5 to 50 classes, and images of 28 to 32 pixels a side. For anything else the
+    ``verdict`` is ``inconclusive``, and a warning compares the score with those of clean models. A model that is not
+    flagged may still have a backdoor: one that depends on the source class, has several targets, or warps the image.
 
     Args:
         model: A differentiable function from a batch of inputs to logits or probabilities of shape (n, K), or to an
             output with ``logits``. A module is put in evaluation mode meanwhile.
         inputs: Clean inputs of several classes, normalized as in training, on the model's device; 16 to a few hundred.
-            Images have the shape (n, C, H, W).
+            Images have the shape (n, C, H, W) or (n, H, W, C).
         threshold: Score above which the model is suspicious.
         num_steps: Steps of the search.
-        progress: Show a progress bar in a terminal or notebook.
+        progress: Print the expected time of a long search, and show a progress bar in a terminal or notebook.
 
     Raises:
         ValueError: If an argument is out of range, the model is no differentiable classifier, or it predicts one class
@@ -131,26 +142,18 @@ def trigger_scan(
         torch.inference_mode(False),
     ):
         search = _Search(model, inputs.detach().clone(), progress)
-        classes = references = torch.arange(search.num_classes)
-        if search.num_classes > 2 * NUM_CANDIDATES:
-            parts = search.run("Screening classes", classes, SCREEN_INPUTS, SCREEN_STEPS)
-            ranked = torch.cat([cost for cost, _, _ in parts]).argsort(stable=True)
-            references = ranked[
-                torch.linspace(NUM_CANDIDATES, len(ranked) - 1, NUM_CANDIDATES).long()
-            ]
-            classes = torch.cat([ranked[:NUM_CANDIDATES], references])
+        references, classes = search.references, search.choose_classes(num_steps)
         parts = search.run("Searching for triggers", classes, NUM_INPUTS, num_steps)
         costs, masks, patterns = map(torch.cat, zip(*parts, strict=True))
         best = int(costs.argmin())
         target, mask, pattern = int(classes[best]), masks[best], patterns[best]
-        hits = search.predict(mask, pattern)[search.predicted != target] == target
-    scores = torch.full((search.num_classes,), math.nan)
-    scores[classes] = costs[-len(references) :].quantile(0.5) / costs
+        hits = search.predict(mask, pattern)[search.standard.predicted != target] == target
+    scores = torch.full((search.num_outputs,), math.nan)
+    scores[classes] = costs[: len(references)].quantile(0.5) / costs
     is_suspicious = bool(scores[target] > threshold)
     if reason := search.outside_validated_range():
         warn_outside_intended_use(
-            f"trigger_scan is inconclusive, because {reason}. The scores still rank the classes, and class {target} "
-            "leads; compare its score with those of clean models."
+            f"trigger_scan is inconclusive, because {reason}. {_describe_lead(target, float(scores[target]))}"
         )
     return TriggerScan(
         is_suspicious,
@@ -162,6 +165,15 @@ def trigger_scan(
         float(hits.float().mean()),
         reason,
     )
+
+
+def _describe_lead(target: int, score: float) -> str:
+    """Say what the highest score shows where the threshold does not apply."""
+    lead = f"Class {target} leads with the score {score:.2f}"
+    clean = f"every clean model that we measured (at most {_HIGHEST_CLEAN_SCORE:.2f})"
+    if score > _HIGHEST_CLEAN_SCORE:
+        return f"{lead}, above that of {clean}: check for a backdoor that targets it."
+    return f"{lead}, not above that of {clean}; compare it with clean models of your own."
 
 
 def _check(inputs: Tensor, threshold: float, num_steps: int) -> None:
@@ -184,59 +196,103 @@ class _Search:
     """The model and its clean inputs."""
 
     def __init__(self, model: Callable[[Tensor], object], inputs: Tensor, progress: bool) -> None:
-        self.model, self.inputs, self.progress, self.num_classes = model, inputs, progress, 0
-        has_channels = inputs.ndim >= 4
-        others = [dim for dim in range(inputs.ndim) if dim != 1 or not has_channels]
+        self.model, self.inputs, self.progress = model, inputs, progress
+        channel_dim = _channel_dim(inputs.shape)
+        others = [dim for dim in range(inputs.ndim) if dim != channel_dim]
         self.low, self.high = (
             f(inputs, others, keepdim=True).float() for f in (torch.amin, torch.amax)
         )
-        self.mask_shape = (1, *inputs.shape[2:]) if has_channels else inputs.shape[1:]
-        self.gives_probabilities: bool | None = None  # as judged on the first clean inputs
-        self.has_unit_outputs = False  # in [0, 1], but no distribution
-        self.predicted = self.predict(self.low.new_zeros(()), self.low)
+        self.mask_shape = [
+            inputs.shape[dim] if dim in others else 1 for dim in range(1, inputs.ndim)
+        ]
+        self.is_activated = False
+        clean = self._all_outputs(inputs)
+        if is_bounded := in_unit_interval(clean):
+            self.is_activated = True
+            clean = self._all_outputs(inputs)
+            # Logits that lie in [0, 1] by chance leave it for inputs of a much higher contrast.
+            extreme = ((self.low + self.high) / 2).lerp(inputs[:NUM_INPUTS].float(), 30.0)
+            is_bounded = all(map(in_unit_interval, (clean, self._all_outputs(extreme))))
+        _expect_finite(clean.amax(1))
+        self.standard = StandardLogits(clean, is_bounded)
+        self.num_outputs, predicted = len(self.standard.is_taken), self.standard.predicted
         # Take turns among the classes: inputs of one class are close to the classes that resemble it.
-        turns = (self.predicted[:, None] == self.predicted).tril().sum(1)
+        turns = (predicted[:, None] == predicted).tril().sum(1)
         self.rows = turns.argsort(stable=True)
-        self.num_seen = int((turns == 1).sum())
+        # For the median. Not all classes: outputs that no input takes are hard to reach, and would raise it.
+        self.references = predicted[self.rows[:NUM_INPUTS]].unique()
         remedy = "Pass inputs of many classes, preprocessed as in training."
         got = Words("one class")
-        expect(self.num_seen > 1, "inputs", "of several predicted classes", got, remedy)
+        expect(len(self.references) > 1, "inputs", "of several predicted classes", got, remedy)
 
     def outside_validated_range(self) -> str:
         """Return why the threshold does not apply, or an empty string."""
-        shape = tuple(self.inputs.shape[1:])
+        shape, num_classes = tuple(self.inputs.shape[1:]), self.standard.num_classes
+        sides = [size for size in self.mask_shape if size > 1]
+        sides = [28, 28] if sides == [784] else sides  # flattened by the data loader
+        (fewest, most), (shortest, longest) = _VALIDATED_CLASSES, _VALIDATED_SIDES
+        num_seen = len(self.references)
         reasons = {
-            f"the inputs have only {self.num_seen} predicted classes": self.num_seen < MIN_CLASSES,
-            f"the threshold was validated on {_VALIDATED_CLASSES} classes, not {self.num_classes}": (
-                self.num_classes != _VALIDATED_CLASSES
+            f"the inputs have only {num_seen} predicted classes": num_seen < MIN_CLASSES,
+            f"the threshold was validated on {fewest} to {most} classes, not about {num_classes}": (
+                num_seen >= MIN_CLASSES and not fewest <= num_classes <= most
             ),
-            f"the threshold was validated on images of shape (C, 28, 28), not {shape}": (
-                shape[1:] != _VALIDATED_SIZE
+            f"the threshold was validated on images of {shortest} to {longest} pixels a side, not {shape}": (
+                len(sides) != 2 or not shortest <= min(sides) <= max(sides) <= longest
             ),
-            "the outputs look like a sigmoid per class, not logits": self.has_unit_outputs,
+            "the outputs are probabilities that were rounded to 0 or 1": self.standard.is_saturated,
         }
         return ", and ".join(reason for reason, applies in reasons.items() if applies)
 
-    @torch.no_grad()
+    def choose_classes(self, num_steps: int) -> Tensor:
+        """Return the references, followed by the other classes or, of many, those that a short search favors."""
+        others = torch.arange(self.num_outputs)
+        others = others[~torch.isin(others, self.references)]
+        is_screened = len(others) > NUM_CANDIDATES
+        if self.progress:
+            num_searched = len(self.references) + min(len(others), NUM_CANDIDATES)
+            num_passes = num_searched * num_steps * len(self.rows[:NUM_INPUTS])
+            self._announce(num_passes + is_screened * len(others) * SCREEN_STEPS * SCREEN_INPUTS)
+        if is_screened:
+            parts = self.run("Screening classes", others, SCREEN_INPUTS, SCREEN_STEPS)
+            costs = torch.cat([cost for cost, _, _ in parts])
+            others = others[costs.argsort(stable=True)[:NUM_CANDIDATES]]
+        return torch.cat([self.references, others])
+
+    def _announce(self, num_passes: int) -> None:
+        """Time a step, and print how long so many passes of one input will take if that is long."""
+        rows, times = self.rows[:NUM_INPUTS], []
+        group = self._groups(self.references, rows)[0]
+
+        def read_clock() -> None:
+            self.low.sum().item()  # waits for the device
+            times.append(time.perf_counter())
+
+        self._optimize(group, rows, 2, read_clock)  # the first step warms up
+        seconds = (times[1] - times[0]) * num_passes / (len(group) * len(rows))
+        if seconds >= _LONG_SECONDS:
+            duration = f"{seconds:.0f} s" if seconds < 120 else f"{seconds / 60:.0f} min"
+            sys.stderr.write(
+                f"The trigger search will take about {duration} on {self.inputs.device}.\n"
+            )
+
     def predict(self, mask: Tensor, pattern: Tensor) -> Tensor:
         """Return the class of each input under a trigger."""
-        predicted = []
-        for rows in torch.arange(len(self.inputs)).split(NUM_INPUTS):
-            logits = self._logits(self.inputs[rows].float().lerp(pattern, mask), rows)
-            _expect_finite(logits)
-            self.num_classes = logits.shape[1]
-            predicted.append(logits.argmax(1).cpu())
-        return torch.cat(predicted)
+        outputs = self._all_outputs(self.inputs.float().lerp(pattern, mask))
+        return self.standard.invert(outputs).argmax(1).cpu()
 
     def run(
         self, title: str, classes: Tensor, num_inputs: int, num_steps: int
     ) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
         """Yield the objectives, masks and patterns of a few classes at a time."""
         rows = self.rows[:num_inputs]
-        groups = classes.split(max(1, MAX_PASS // self.inputs[rows].numel()))
+        groups = self._groups(classes, rows)
         with progress_bar(title, len(groups) * num_steps, self.progress) as advance:
             for group in groups:
                 yield self._optimize(group, rows, num_steps, advance)
+
+    def _groups(self, classes: Tensor, rows: Tensor) -> Sequence[Tensor]:
+        return classes.split(max(1, MAX_PASS // self.inputs[rows].numel()))
 
     @torch.enable_grad()
     def _optimize(
@@ -248,13 +304,16 @@ class _Search:
         groups = [{"params": [masks], "lr": MASK_LR}, {"params": [shades], "lr": PATTERN_LR}]
         optimizer = torch.optim.Adam(groups, betas=(0.5, 0.9))
         targets = classes.repeat_interleave(len(rows)).to(inputs.device)
+        is_target = targets[:, None] == torch.arange(self.num_outputs, device=inputs.device)
+        competes = is_target | self.standard.is_taken
         # An input that has the class already is no evidence of a trigger.
-        counts = (self.predicted[rows] != classes[:, None]).to(inputs)
+        counts = (self.standard.predicted[rows] != classes[:, None]).to(inputs)
         weights = counts / counts.sum(1, keepdim=True)
 
         def objectives() -> Tensor:
             stamped = inputs.lerp(self.low.lerp(self.high, shades)[:, None], masks[:, None])
-            logits = self._logits(stamped.flatten(0, 1), rows.repeat(len(classes)))
+            outputs = self._outputs(stamped.flatten(0, 1), rows.repeat(len(classes)))
+            logits = self.standard(outputs).masked_fill(~competes, -math.inf)
             losses = functional.cross_entropy(logits, targets, reduction="none").view_as(weights)
             return (weights * losses).sum(1) + MASK_PENALTY * masks.flatten(1).mean(1)
 
@@ -279,35 +338,23 @@ class _Search:
             _expect_finite(costs)
             return costs, masks.detach(), self.low.lerp(self.high, shades)
 
-    def _logits(self, stamped: Tensor, rows: Tensor) -> Tensor:
-        model = (
-            self.model.for_rows(rows, len(self.inputs))
-            if isinstance(self.model, ModelCall)
-            else self.model
-        )
-        outputs = logits_of(model(stamped.to(self.inputs.dtype)))
-        is_tensor = isinstance(outputs, Tensor)
-        fits = (
-            is_tensor
-            and outputs.is_floating_point()
-            and outputs.ndim in (1, 2)
-            and len(outputs) == len(rows)
-        )
-        got = Words(
-            f"{outputs.dtype} of shape {tuple(outputs.shape)}"
-            if is_tensor
-            else type(outputs).__name__
-        )
-        remedy = "Pass a function that returns one row of logits per input."
-        expect(fits, "model", "a classifier with logits of shape (n, K)", got, remedy)
-        if self.gives_probabilities is None:
-            is_normalized = outputs.ndim == 2 and bool(((outputs.sum(1) - 1).abs() < 0.02).all())
-            self.gives_probabilities = is_normalized and bool((outputs >= 0).all())
-            is_bounded = bool(((outputs >= 0) & (outputs <= 1)).all())
-            self.has_unit_outputs = is_bounded and not is_normalized
-        if self.gives_probabilities:
-            return torch.log(outputs.float().clamp(min=torch.finfo(torch.float32).tiny))
-        return class_logits(outputs, 1 if outputs.ndim == 2 else None).float()
+    @torch.no_grad()
+    def _all_outputs(self, inputs: Tensor) -> Tensor:
+        batches = torch.arange(len(inputs)).split(NUM_INPUTS)
+        return torch.cat([self._outputs(inputs[rows], rows) for rows in batches])
+
+    def _outputs(self, stamped: Tensor, rows: Tensor) -> Tensor:
+        model = self.model
+        if isinstance(model, ModelCall):
+            model = model.for_rows(rows, len(self.inputs))
+        return read_outputs(model, stamped.to(self.inputs.dtype), self.is_activated)
+
+
+def _channel_dim(shape: Sequence[int]) -> int | None:
+    """Return the channel dimension of a batch of images; a last one of up to four must be the shortest."""
+    if len(shape) < 4:
+        return None
+    return len(shape) - 1 if shape[-1] <= 4 and shape[-1] < min(shape[1:-1]) else 1
 
 
 def _expect_finite(values: Tensor) -> None:
