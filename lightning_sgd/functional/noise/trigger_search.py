@@ -31,11 +31,11 @@ from lightning_sgd.functional.noise._standard_logits import (
 )
 
 THRESHOLD = 2.7
-"""Halfway between the clean and the backdoored models of the calibration set in ``benchmarks/backdoors``."""
+"""Halfway between the clean and the backdoored ten-class models of the calibration set in ``benchmarks/backdoors``."""
 NUM_INPUTS, MASK_PENALTY, INITIAL_MASK, MASK_LR, PATTERN_LR = 16, 8.0, 0.05, 0.05, 0.2
 NUM_CANDIDATES, SCREEN_INPUTS, SCREEN_STEPS = 10, 4, 8
 MIN_CLASSES = 5
-_VALIDATED_CLASSES, _VALIDATED_SIDES, _HIGHEST_CLEAN_SCORE = (5, 50), (28, 32), 2.8
+_VALIDATED_CLASSES, _VALIDATED_SIDES, _HIGHEST_CLEAN_SCORE = (5, 50), (28, 32), 2.96
 """Of the models in ``benchmarks/backdoors``."""
 _LONG_SECONDS = 10.0
 MAX_PASS = 2**18
