@@ -95,6 +95,15 @@ def test_frozen_layers_that_are_not_asked_for_get_no_warning(tmp_path):
     assert found == expected(**{"net.1.weight": module.net[1].weight})
 
 
+def test_a_lack_of_memory_skips_no_layer(monkeypatch):
+    def fail(*args):
+        raise torch.OutOfMemoryError
+
+    monkeypatch.setattr("lightning_sgd.functional.spectra.weight_matrices.dequantize", fail)
+    with pytest.raises(torch.OutOfMemoryError):
+        WeightRank()(MEASURABLE["float8"]()[0])
+
+
 def test_a_float8_tensor_is_measured():
     layer, weight = MEASURABLE["float8"]()
     assert by_metric(layer.weight, None) == expected(weight=weight)

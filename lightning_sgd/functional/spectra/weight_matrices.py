@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
@@ -18,6 +18,7 @@ from torch.nn.utils.prune import BasePruningMethod
 from torch.nn.utils.spectral_norm import SpectralNorm
 from torch.nn.utils.weight_norm import WeightNorm
 
+from lightning_sgd._inputs._errors import is_out_of_memory
 from lightning_sgd._inputs.validation import (
     Words,
     expect,
@@ -170,7 +171,8 @@ def without_frozen(matrices: Sequence[WeightMatrix]) -> list[WeightMatrix]:
 
 def _without_unreadable(matrices: Sequence[WeightMatrix]) -> list[WeightMatrix]:
     """Warn of the matrices that cannot be read, and return the others; a collective if they are sharded."""
-    failures = {each.name: error for each in matrices if (error := _try_reading(each))}
+    # As strings, since a traceback would keep the matrix in memory.
+    failures = {each.name: str(error) for each in matrices if (error := _try_reading(each))}
     _warn_skipped(failures)
     return [each for each in matrices if each.name not in failures]
 
@@ -180,8 +182,15 @@ def _try_reading(matrix: WeightMatrix) -> Exception | None:
         if not all(map(_is_plain, matrix._parameters())):
             normalize(matrix.read_compact(), torch.float32)[1].item()
     except Exception as error:  # a tensor subclass may raise anything
-        return error.with_traceback(None)  # whose frames hold the matrix
+        return _as_failure(error)
     return None
+
+
+def _as_failure(error: Exception) -> Exception:
+    """Raise again what may happen on one rank only: all ranks must skip the same matrices."""
+    if is_out_of_memory(error):
+        raise error
+    return error
 
 
 def _is_plain(parameter: nn.Parameter) -> bool:
@@ -190,7 +199,7 @@ def _is_plain(parameter: nn.Parameter) -> bool:
     return has_elements and not is_quantized(local)
 
 
-def _warn_skipped(failures: dict[str, Exception]) -> None:
+def _warn_skipped(failures: Mapping[str, object]) -> None:
     if failures:
         (name, error), *others = failures.items()
         reason = str(error).split("\n")[0].split(". ")[0].removesuffix(".")
@@ -352,7 +361,7 @@ def _candidates(root: nn.Module, failures: dict[str, Exception]) -> Iterator[_Ca
                 weight = _effective_weight(module, name)
         except Exception as error:  # a parametrization runs the user's code
             if name != "bias":
-                failures[path] = error
+                failures[path] = _as_failure(error)
             continue
         if weight.ndim < 2 or not (weight.is_floating_point() or weight.is_complex()):
             continue
