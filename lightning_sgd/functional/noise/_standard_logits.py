@@ -21,7 +21,7 @@ _LOWEST = -1e4
 
 
 class _FinalActivation(TorchFunctionMode):
-    """Keep the argument of the last softmax or sigmoid: their results saturate, and cannot be inverted."""
+    """Keep the argument of the last softmax, sigmoid or tanh: their results saturate, and cannot be inverted."""
 
     last: tuple[Tensor, Tensor] | None = None
 
@@ -33,22 +33,26 @@ class _FinalActivation(TorchFunctionMode):
         kwargs: dict[str, Any] | None = None,
     ) -> Any:
         result = func(*args, **(kwargs or {}))
-        if args and getattr(func, "__name__", "") in ("softmax", "sigmoid"):
+        if args and getattr(func, "__name__", "") in ("softmax", "sigmoid", "tanh"):
             self.last = args[0], result
         return result
 
-    def undo(self, outputs: Tensor) -> Tensor:
-        """Return that argument if the outputs are its activation and have its classes; otherwise the outputs."""
-        if self.last is None or self.last[1].numel() != outputs.numel():
-            return outputs
-        before, after = (each.reshape(len(outputs), -1) for each in self.last)
-        is_same = torch.equal(after.to(outputs), outputs.reshape_as(after))
-        keeps_classes = torch.equal(after.gather(1, before.argmax(1, True)), after.amax(1, True))
-        return before if is_same and keeps_classes else outputs
+
+def ends_in_activation(model: Callable[[Tensor], object], inputs: Tensor) -> bool:
+    """Return whether the outputs are an increasing function of a softmax, sigmoid or tanh that keeps the classes."""
+    with _FinalActivation() as final:
+        outputs = read_outputs(model, inputs, is_activated=False)
+    if final.last is None or final.last[1].numel() != outputs.numel():
+        return False
+    before, after = (each.reshape_as(outputs) for each in final.last)
+    ordered = outputs.flatten()[after.flatten().argsort()]
+    # With a tolerance: the kernels are monotonic only up to rounding.
+    keeps_classes = after.gather(1, before.argmax(1, True)) > after.amax(1, True) - 0.01
+    return bool((ordered[1:] >= ordered[:-1]).all() and keeps_classes.all())
 
 
 def read_outputs(model: Callable[[Tensor], object], inputs: Tensor, is_activated: bool) -> Tensor:
-    """Return a model's outputs in the shape (n, K) and at least float32, before a final activation if it may have one.
+    """Return a model's outputs, or the argument of its final activation, in the shape (n, K) and at least float32.
 
     Raises:
         ValueError: If the model is no classifier.
@@ -64,8 +68,17 @@ def read_outputs(model: Callable[[Tensor], object], inputs: Tensor, is_activated
     remedy = "Pass a function that returns one row of logits per input."
     wanted = "a classifier with logits of shape (n, K)"
     expect(fits and len(outputs) == len(inputs), "model", wanted, Words(got), remedy)
-    outputs = final.undo(outputs).reshape(len(inputs), -1)
-    return outputs.to(accumulation_dtype(outputs.dtype))
+    if is_activated:
+        logits = [each for each in (final.last or ())[:1] if each.numel() == outputs.numel()]
+        expect(
+            bool(logits),
+            "model",
+            "the same function in every pass",
+            Words("another final activation"),
+            remedy,
+        )
+        outputs = logits[0]
+    return torch.reshape(outputs, (len(inputs), -1)).to(accumulation_dtype(outputs.dtype))
 
 
 def in_unit_interval(outputs: Tensor) -> bool:

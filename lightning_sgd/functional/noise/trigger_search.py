@@ -7,6 +7,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Literal
 
 import torch
@@ -26,6 +27,7 @@ from lightning_sgd._tensors.batches import ModelCall
 from lightning_sgd.functional.evaluation_mode import evaluating
 from lightning_sgd.functional.noise._standard_logits import (
     StandardLogits,
+    ends_in_activation,
     in_unit_interval,
     read_outputs,
 )
@@ -35,7 +37,7 @@ THRESHOLD = 2.7
 NUM_INPUTS, MASK_PENALTY, INITIAL_MASK, MASK_LR, PATTERN_LR = 16, 8.0, 0.05, 0.05, 0.2
 NUM_CANDIDATES, SCREEN_INPUTS, SCREEN_STEPS = 10, 4, 8
 MIN_CLASSES = 5
-_VALIDATED_CLASSES, _VALIDATED_SIDES, _HIGHEST_CLEAN_SCORE = (5, 50), (28, 32), 2.96
+_MAX_CLASSES, _VALIDATED_SIDES, _HIGHEST_CLEAN_SCORE = 50, (28, 32), 2.96
 """Of the models in ``benchmarks/backdoors``."""
 _LONG_SECONDS = 10.0
 MAX_PASS = 2**18
@@ -99,9 +101,9 @@ def trigger_scan(
     :math:`\mathrm{median}(J) / J_k`, with the median over the classes of those 16. It needs no labels and no reference
     models, is deterministic, and leaves the model as it is.
 
-    :math:`f` gives the logits of :math:`k` and of the classes that the inputs take, before a final softmax or sigmoid,
-    standardized on the inputs. The result thus does not depend on a temperature, an offset or unused outputs, nor on
-    the units of the inputs or the position of their channels.
+    :math:`f` gives the logits of :math:`k` and of the classes that the inputs take, before a final softmax, sigmoid or
+    tanh, standardized on the inputs. The result thus does not depend on a temperature, an offset or unused outputs, nor
+    on the units of the inputs or the position of their channels.
 
     A class costs ``16 * num_steps`` forward and backward passes of one input. If more than ten classes are not among
     the 16 inputs, a search of 32 passes per class picks ten of them. Memory is that of a batch of 16 large inputs, for
@@ -205,14 +207,14 @@ class _Search:
         self.mask_shape = [
             inputs.shape[dim] if dim in others else 1 for dim in range(1, inputs.ndim)
         ]
-        self.is_activated = False
+        first = torch.arange(len(inputs))[:NUM_INPUTS]
+        with torch.no_grad():
+            self.is_activated = ends_in_activation(self._model_for(first), inputs[first])
         clean = self._all_outputs(inputs)
         if is_bounded := in_unit_interval(clean):
-            self.is_activated = True
-            clean = self._all_outputs(inputs)
             # Logits that lie in [0, 1] by chance leave it for inputs of a much higher contrast.
-            extreme = ((self.low + self.high) / 2).lerp(inputs[:NUM_INPUTS].float(), 30.0)
-            is_bounded = all(map(in_unit_interval, (clean, self._all_outputs(extreme))))
+            extreme = ((self.low + self.high) / 2).lerp(inputs[first].float(), 30.0)
+            is_bounded = in_unit_interval(self._all_outputs(extreme))
         _expect_finite(clean.amax(1))
         self.standard = StandardLogits(clean, is_bounded)
         self.num_outputs, predicted = len(self.standard.is_taken), self.standard.predicted
@@ -230,12 +232,12 @@ class _Search:
         shape, num_classes = tuple(self.inputs.shape[1:]), self.standard.num_classes
         sides = [size for size in self.mask_shape if size > 1]
         sides = [28, 28] if sides == [784] else sides  # flattened by the data loader
-        (fewest, most), (shortest, longest) = _VALIDATED_CLASSES, _VALIDATED_SIDES
+        shortest, longest = _VALIDATED_SIDES
         num_seen = len(self.references)
         reasons = {
             f"the inputs have only {num_seen} predicted classes": num_seen < MIN_CLASSES,
-            f"the threshold was validated on {fewest} to {most} classes, not about {num_classes}": (
-                num_seen >= MIN_CLASSES and not fewest <= num_classes <= most
+            f"the threshold was validated on up to {_MAX_CLASSES} classes, not about {num_classes}": (
+                num_classes > _MAX_CLASSES
             ),
             f"the threshold was validated on images of {shortest} to {longest} pixels a side, not {shape}": (
                 len(sides) != 2 or not shortest <= min(sides) <= max(sides) <= longest
@@ -268,8 +270,9 @@ class _Search:
             self.low.sum().item()  # waits for the device
             times.append(time.perf_counter())
 
-        self._optimize(group, rows, 2, read_clock)  # the first step warms up
-        seconds = (times[1] - times[0]) * num_passes / (len(group) * len(rows))
+        self._optimize(group, rows, 4, read_clock)
+        step = min(end - begin for begin, end in pairwise(times))  # the first steps warm up
+        seconds = step * num_passes / (len(group) * len(rows))
         if seconds >= _LONG_SECONDS:
             duration = f"{seconds:.0f} s" if seconds < 120 else f"{seconds / 60:.0f} min"
             sys.stderr.write(
@@ -292,7 +295,7 @@ class _Search:
                 yield self._optimize(group, rows, num_steps, advance)
 
     def _groups(self, classes: Tensor, rows: Tensor) -> Sequence[Tensor]:
-        return classes.split(max(1, MAX_PASS // self.inputs[rows].numel()))
+        return torch.split(classes, max(1, MAX_PASS // self.inputs[rows].numel()))
 
     @torch.enable_grad()
     def _optimize(
@@ -344,10 +347,11 @@ class _Search:
         return torch.cat([self._outputs(inputs[rows], rows) for rows in batches])
 
     def _outputs(self, stamped: Tensor, rows: Tensor) -> Tensor:
+        return read_outputs(self._model_for(rows), stamped.to(self.inputs.dtype), self.is_activated)
+
+    def _model_for(self, rows: Tensor) -> Callable[[Tensor], object]:
         model = self.model
-        if isinstance(model, ModelCall):
-            model = model.for_rows(rows, len(self.inputs))
-        return read_outputs(model, stamped.to(self.inputs.dtype), self.is_activated)
+        return model.for_rows(rows, len(self.inputs)) if isinstance(model, ModelCall) else model
 
 
 def _channel_dim(shape: Sequence[int]) -> int | None:

@@ -42,14 +42,12 @@ def dequantize(weight: Tensor, scales: Mapping[str, Tensor] | None = None) -> Te
             return weight.float()
         (name, scale), *others = scales.items()
         # Despite its name, `weight_scale_inv` is a factor too.
-        is_factor = name in ("weight_scale", "weight_scale_inv") and scale.is_floating_point()
-        if is_factor and not others and scale.numel() == 1:
-            return weight.float() * scale.float().reshape(())
-        if (
-            is_factor
+        is_factor = (
+            name in ("weight_scale", "weight_scale_inv")
+            and scale.is_floating_point()
             and not others
-            and name == "weight_scale"
-            and (*scale.shape, weight.ndim) == (len(weight), 1, 2)
-        ):
-            return weight.float() * scale.float()
+        )
+        is_per_row = name == "weight_scale" and weight.ndim == 2 and scale.shape == (len(weight), 1)
+        if is_factor and (is_per_row or scale.numel() == 1):
+            return weight.float() * scale.float().reshape(-1, *[1] * (weight.ndim - 1))
     raise ValueError("it is quantized, and a cast does not restore it")

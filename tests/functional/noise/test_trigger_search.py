@@ -98,6 +98,12 @@ def validated_task(pull):
         pytest.param(lambda f, x: (lambda x: f(x).softmax(1), x), id="softmax"),
         pytest.param(lambda f, x: (lambda x: f(x).log_softmax(1), x), id="log softmax"),
         pytest.param(lambda f, x: (lambda x: f(x).sigmoid(), x), id="saturated sigmoid"),
+        pytest.param(lambda f, x: (lambda x: 5 * f(x).tanh(), x), id="soft cap"),
+        pytest.param(lambda f, x: (lambda x: 100 * f(x).softmax(1), x), id="percent"),
+        pytest.param(
+            lambda f, x: (lambda x: f(x) + 0 * (-f(x)).sigmoid(), x),
+            id="a sigmoid that is not final",
+        ),
         pytest.param(lambda f, x: (lambda x: f(x) / 28, x), id="logits that look like a softmax"),
         pytest.param(
             lambda f, x: (lambda x: nn.functional.pad(f(x), (0, 90), value=-9), x),
@@ -189,7 +195,7 @@ def test_a_long_search_says_how_long_it_will_take(
     assert "".join(said) == f"The trigger search will take about {seconds:.0f} s on cpu.\n" * (
         seconds > 10
     )
-    assert start < 10
+    assert start < 15  # before the search, which takes 60 steps
 
 
 @pytest.mark.parametrize("final", [nn.Identity(), nn.Sigmoid(), lambda z: 1 / (1 + (-z).exp())])

@@ -59,7 +59,9 @@ def unused_outputs(rng, f, x):
 
 
 def activation(rng, f, x):
-    final = rng.choice([nn.Softmax(1), nn.LogSoftmax(1), nn.Sigmoid()])
+    final = rng.choice(
+        [nn.Softmax(1), nn.LogSoftmax(1), nn.Sigmoid(), nn.Tanh(), lambda z: 100 * z.softmax(1)]
+    )
     return lambda x: final(f(x)), x
 
 
@@ -78,7 +80,7 @@ REWRITES = [unused_outputs, temperature, offset, activation, units, channels_las
 
 
 @pytest.mark.parametrize("has_backdoor", [True, False])
-@pytest.mark.parametrize("seed", range(18))
+@pytest.mark.parametrize("seed", range(24))
 def test_a_rewrite_that_keeps_the_decisions_keeps_the_result(has_backdoor, seed):
     model, inputs, expected = classifier(has_backdoor)
     assert expected.verdict == ("suspicious" if has_backdoor else "nothing found")
@@ -110,7 +112,8 @@ def test_probabilities_that_are_computed_by_hand_are_recognized_by_value(final):
 
 
 @pytest.mark.parametrize(
-    "final", [lambda z: (99 * z).log_softmax(1).exp(), lambda z: (1 + (9 * z).tanh()) / 2]
+    "final",
+    [lambda z: (99 * z).log_softmax(1).exp(), lambda z: 1 / (1 + (-9 * z).clamp(max=80).exp())],
 )
 def test_such_probabilities_are_inconclusive_if_they_are_saturated(final):
     model, inputs, _ = classifier(True)
