@@ -21,6 +21,7 @@ HOMONYMS = {
     "_ddp_params_and_buffers_to_ignore",
     "_error",
     "_iterator",
+    "_metadata",
     "_modules",
     "_step",
     "_timeout",
