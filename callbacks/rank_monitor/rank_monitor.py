@@ -322,13 +322,15 @@ class RankMonitor(Monitor):
                 )  # said below; these are not the user's patterns
                 factors = _find_matrices(pl_module, missing, None, 1, lora_updates=False)
             known |= {matrix.name: matrix for matrix in factors}
-        if not known.keys() >= set(self._names):
+        restored = self._readable([known[name] for name in self._names if name in known])
+        if len(restored) < len(self._names):
             warn_outside_intended_use(
                 "RankMonitor starts a new history: the checkpoint has other layers."
             )
             self.reset()
             self.schedule.reset()
-        return [known[name] for name in self._names]
+            return []
+        return restored
 
     def _track(self, matrices: list[WeightMatrix]) -> None:
         self.matrices = matrices

@@ -18,7 +18,7 @@ class Opaque(torch.Tensor):
     @classmethod
     def __torch_function__(cls, function, types, args=(), kwargs=None):
         if function is torch.Tensor.flatten:
-            raise NotImplementedError("Opaque has no flatten")
+            raise NotImplementedError("Opaque has no flatten")  # the failure under test
         return super().__torch_function__(function, types, args, kwargs or {})
 
 
@@ -93,6 +93,27 @@ def test_a_layer_that_cannot_be_read_does_not_stop_the_others(tmp_path, measure,
 def test_frozen_layers_that_are_not_asked_for_get_no_warning(tmp_path):
     found = by_monitor(module := model(SKIPPED["float4"]()), tmp_path, include_frozen=False)
     assert found == expected(**{"net.1.weight": module.net[1].weight})
+
+
+@pytest.mark.filterwarnings("ignore:Checkpoint directory", "ignore:You.re resuming from")
+def test_a_layer_that_became_unreadable_does_not_stop_a_resumed_run(tmp_path):
+    def fit(module, max_steps, file=None):
+        monitor = RankMonitor(
+            ["stable_rank"], every_n_steps=1, max_overhead=None, include_frozen=True
+        )
+        fitted = trainer(tmp_path, max_steps=max_steps, callbacks=[monitor])
+        fitted.fit(module, batches(), ckpt_path=file)
+        return fitted
+
+    fit(model(MEASURABLE["float8, a scale per row"]()[0]), 2).save_checkpoint(
+        tmp_path / "first.ckpt"
+    )
+    module = model(SKIPPED["float8, an unknown scale"]())
+    module.strict_loading = False
+    with pytest.warns(UserWarning, match="not measured|starts a new history|Found keys"):
+        found = fit(module, 4, tmp_path / "first.ckpt").callback_metrics["rank/stable_rank"]
+    sigma = torch.linalg.svdvals(module.net[1].weight.detach())
+    assert float(found) == pytest.approx(float((sigma.norm() / sigma[0]) ** 2), rel=1e-5)
 
 
 def test_a_lack_of_memory_skips_no_layer(monkeypatch):

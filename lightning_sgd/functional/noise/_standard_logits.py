@@ -69,15 +69,11 @@ def read_outputs(model: Callable[[Tensor], object], inputs: Tensor, is_activated
     wanted = "a classifier with logits of shape (n, K)"
     expect(fits and len(outputs) == len(inputs), "model", wanted, Words(got), remedy)
     if is_activated:
-        logits = [each for each in (final.last or ())[:1] if each.numel() == outputs.numel()]
-        expect(
-            bool(logits),
-            "model",
-            "the same function in every pass",
-            Words("another final activation"),
-            remedy,
-        )
-        outputs = logits[0]
+        if final.last is None or final.last[0].numel() != outputs.numel():
+            raise ValueError(
+                f"Expected `model` to end in an activation in every pass, got one without. {remedy}"
+            )
+        outputs = final.last[0]
     return torch.reshape(outputs, (len(inputs), -1)).to(accumulation_dtype(outputs.dtype))
 
 

@@ -217,6 +217,7 @@ def test_few_classes_warn(final):
         (lambda f, x: (lambda x: f(x)[..., None], x), r"shape \(n, K\)"),
         (lambda f, x: (lambda x: f(x).argmax(1), x), "torch.int64"),
         (lambda f, x: (lambda x: f(x) / 0, x), "finite"),
+        (lambda f, x: (lambda x: f(x) if x.requires_grad else f(x).softmax(1), x), "in every pass"),
     ],
 )
 def test_what_cannot_be_searched_is_rejected(change, message):
