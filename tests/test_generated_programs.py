@@ -20,8 +20,8 @@ from support.programs.judge import (
 )
 
 from lightning_sgd import HardSampleMonitor, PrioritySampling
+from lightning_sgd._capture import loss_checks, step_scores
 from lightning_sgd.functional.sampling._batch_factors import Factor
-from lightning_sgd.sampling import _loss_checks, _step_scores
 
 SEEDS = range(80)
 
@@ -170,7 +170,7 @@ def test_the_judge_notices_ignored_weights(classifier, monkeypatch):
 
 def trusts_the_first_batch(monkeypatch):
     monkeypatch.setattr(Factor, "holds", lambda *_: True)
-    monkeypatch.setattr(_loss_checks, "_adds_up", lambda _: True)
+    monkeypatch.setattr(loss_checks, "_adds_up", lambda _: True)
 
 
 def scrambles_partial_scores(monkeypatch):
@@ -178,8 +178,8 @@ def scrambles_partial_scores(monkeypatch):
         losses = original(parts, terms, left_out, *others)
         return losses.roll(1) if left_out and losses is not None else losses
 
-    original = _step_scores.losses_alone
-    monkeypatch.setattr(_step_scores, "losses_alone", scrambled)
+    original = step_scores.losses_alone
+    monkeypatch.setattr(step_scores, "losses_alone", scrambled)
 
 
 @pytest.mark.parametrize(

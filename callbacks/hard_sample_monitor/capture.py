@@ -13,15 +13,15 @@ from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signatu
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SequentialSampler
 
+from lightning_sgd._capture import torch_internals as internals
+from lightning_sgd._capture.index_tracer import TracedBatch, tracing
+from lightning_sgd._capture.loss_listener import LossListener
+from lightning_sgd._capture.step_scores import StepScores
+from lightning_sgd._capture.transfer import BatchTransfer, has_transfer_hooks
 from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._lightning.loops import around_iterator_creation
 from lightning_sgd._lightning.modules import is_compiled
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd.callbacks.priority_sampling.loss_listener import LossListener
-from lightning_sgd.callbacks.priority_sampling.transfer import BatchTransfer, has_transfer_hooks
-from lightning_sgd.sampling import _torch_internals as internals
-from lightning_sgd.sampling._step_scores import StepScores
-from lightning_sgd.sampling.index_tracer import TracedBatch, _tracing
 from lightning_sgd.sampling.priority_loader import own_methods
 from lightning_sgd.sampling.sum_tree import Indices
 
@@ -147,7 +147,7 @@ class LossCapture:
         loader: Any = self._trainer.train_dataloader
         if capture_obstacle(self._trainer):
             return nullcontext()
-        return _tracing(loader, self._loaded.appendleft)
+        return tracing(loader, self._loaded.appendleft)
 
     def _before_transfer(self, original: Callable[[Any], Any], batch: Any) -> Any:
         converted = original(batch)

@@ -15,6 +15,7 @@ from lightning.pytorch import Trainer
 from torch import Tensor, nn
 from torch.utils.data import Subset
 
+from lightning_sgd._capture.row_values import as_array
 from lightning_sgd._run._message import detail, path
 from lightning_sgd._run.log import log_folder, reporting, save_file
 from lightning_sgd._run.random_states import random_states_kept
@@ -26,7 +27,6 @@ from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.module_state import module_state_kept, training_devices
 from lightning_sgd.callbacks.hard_sample_monitor import _csv_rows
 from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable
-from lightning_sgd.sampling.row_values import as_array
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -12,10 +12,10 @@ from lightning.pytorch import Trainer
 from torch import Tensor
 from torch.nn import functional
 
+from lightning_sgd._capture.batch_rows import UNKNOWN
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd._tensors.distributed import gather, reduce_max
 from lightning_sgd.callbacks.hard_sample_monitor.capture import Visits
-from lightning_sgd.sampling.priority_table import UNKNOWN
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

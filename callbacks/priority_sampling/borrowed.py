@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
 
 import torch
 from lightning.pytorch import LightningModule, Trainer
-from torch.utils.checkpoint import CheckpointFunction, checkpoint
 
 from lightning_sgd._lightning.loops import data_source
 from lightning_sgd._lightning.patches import Patches
@@ -20,17 +18,6 @@ def replace_train_dataloader(
 ) -> None:
     """Replace the training data loader, whether Lightning gets it from an argument, the module or a data module."""
     patches.wrap(data_source(trainer), "dataloader", lambda original: replace(original()))
-
-
-def avoid_reentrant_checkpoints(patches: Patches) -> None:
-    """Run gradient checkpoints in their non-reentrant form, which has equal gradients and does not hide its graph."""
-
-    def apply(original: Callable[..., Any], function: Any, keeps_rng: bool, *args: Any) -> Any:
-        if not any(getattr(each, "requires_grad", False) for each in args):
-            return original(function, keeps_rng, *args)  # only the other form would have gradients
-        return checkpoint(function, *args, use_reentrant=False, preserve_rng_state=keeps_rng)
-
-    patches.wrap(CheckpointFunction, "apply", apply)
 
 
 @contextmanager

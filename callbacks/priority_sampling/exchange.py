@@ -8,11 +8,10 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from lightning_sgd._capture.batch_rows import UNKNOWN, BatchRows
 from lightning_sgd._tensors.devices import to_host
 from lightning_sgd._tensors.distributed import gather
-from lightning_sgd.sampling.batch_rows import BatchRows
 from lightning_sgd.sampling.draw import Draw
-from lightning_sgd.sampling.priority_table import UNKNOWN
 
 
 @dataclass(slots=True)

@@ -8,10 +8,10 @@ from typing import Any, TypeAlias
 import torch
 from torch import nn
 
+from lightning_sgd._capture.row_values import as_array, value_leaves
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd.callbacks._monitoring.extra_batches import seed_transforms
 from lightning_sgd.callbacks._monitoring.module_state import module_state_kept
-from lightning_sgd.sampling.row_values import as_array, value_leaves
 
 Fingerprint: TypeAlias = dict[str, int]
 """A checksum for each reproducible field of the samples."""

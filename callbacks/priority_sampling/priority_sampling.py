@@ -13,6 +13,9 @@ from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
 from torch import Tensor
 from torch.utils.data import default_collate
 
+from lightning_sgd._capture.batch_rows import BatchRows
+from lightning_sgd._capture.loss_recorder import ScoreFunction, ScoreName
+from lightning_sgd._capture.transfer import has_transfer_hooks
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import (
     warn_no_effect,
@@ -42,15 +45,12 @@ from lightning_sgd.callbacks.priority_sampling.settings import (
     refuse_unsupported,
     warn_of_settings,
 )
-from lightning_sgd.callbacks.priority_sampling.transfer import has_transfer_hooks
 from lightning_sgd.functional.sampling.priority_sampling import (
     WeightNorm,
     annealed,
     effective_sample_size,
 )
 from lightning_sgd.sampling import PrioritySampler
-from lightning_sgd.sampling.batch_rows import BatchRows
-from lightning_sgd.sampling.loss_recorder import ScoreFunction, ScoreName
 from lightning_sgd.sampling.priority_loader import PriorityDataLoader, with_priorities
 from lightning_sgd.sampling.priority_sampler import check_sampler_settings
 from lightning_sgd.sampling.priority_table import Order, Unseen

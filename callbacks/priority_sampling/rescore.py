@@ -9,6 +9,8 @@ from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 from torch import Tensor
 
+from lightning_sgd._capture.batch_rows import UNKNOWN, FollowedBatch
+from lightning_sgd._capture.transfer import has_transfer_hooks
 from lightning_sgd._run.observer import observer_of
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.distributed import gather
@@ -16,10 +18,7 @@ from lightning_sgd.callbacks._monitoring.extra_batches import to_device
 from lightning_sgd.callbacks._monitoring.module_state import training_devices
 from lightning_sgd.callbacks.priority_sampling.borrowed import side_effect_free_eval
 from lightning_sgd.callbacks.priority_sampling.run import PriorityRun
-from lightning_sgd.callbacks.priority_sampling.transfer import has_transfer_hooks
-from lightning_sgd.sampling.batch_rows import FollowedBatch
 from lightning_sgd.sampling.priority_loader import check_rows
-from lightning_sgd.sampling.priority_table import UNKNOWN
 
 
 def refreshed_scores(trainer: Trainer, module: LightningModule, run: PriorityRun) -> Tensor:

@@ -13,6 +13,14 @@ import torch
 from lightning.pytorch import LightningModule
 from torch import Tensor
 
+from lightning_sgd._capture.batch_rows import UNKNOWN, BatchRows
+from lightning_sgd._capture.loss_checks import Problem
+from lightning_sgd._capture.loss_listener import LossListener
+from lightning_sgd._capture.loss_recorder import NeedsGraph, ScoreFunction, ScoreName
+from lightning_sgd._capture.output_gradients import OutputGradients
+from lightning_sgd._capture.step_scores import StepScores
+from lightning_sgd._capture.torch_internals import capture_obstacle
+from lightning_sgd._capture.transfer import BatchTransfer
 from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._run._message import action, detail
 from lightning_sgd._tensors.batches import clone_batch
@@ -21,14 +29,12 @@ from lightning_sgd.callbacks.priority_sampling.borrowed import side_effect_free_
 from lightning_sgd.callbacks.priority_sampling.candidates import check_selectable, take_candidates
 from lightning_sgd.callbacks.priority_sampling.exchange import ScoredBatch, exchange
 from lightning_sgd.callbacks.priority_sampling.fingerprint import Fingerprint
-from lightning_sgd.callbacks.priority_sampling.loss_listener import LossListener
 from lightning_sgd.callbacks.priority_sampling.report import (
     PriorityHistory,
     hardest,
     hardest_samples,
     hardest_sequences,
 )
-from lightning_sgd.callbacks.priority_sampling.transfer import BatchTransfer
 from lightning_sgd.functional.sampling.priority_sampling import (
     WeightNorm,
     batch_size_gain,
@@ -37,13 +43,7 @@ from lightning_sgd.functional.sampling.priority_sampling import (
 )
 from lightning_sgd.functional.sampling.sample_losses import NAMES
 from lightning_sgd.sampling import PrioritySampler
-from lightning_sgd.sampling._loss_checks import Problem
-from lightning_sgd.sampling._step_scores import StepScores
-from lightning_sgd.sampling.batch_rows import BatchRows
 from lightning_sgd.sampling.draw import Draw
-from lightning_sgd.sampling.loss_recorder import NeedsGraph, ScoreFunction, ScoreName
-from lightning_sgd.sampling.output_gradients import OutputGradients
-from lightning_sgd.sampling.priority_table import UNKNOWN
 from lightning_sgd.sampling.selection import Selection
 
 
@@ -72,8 +72,10 @@ class PriorityRun:
         self.selection, self.irreducible = selection, irreducible
         if selection is not None:
             selection.prepare(sampler.batch_size)
+        if obstacle := capture_obstacle():
+            raise RuntimeError(f"PrioritySampling cannot weight the loss, because {obstacle}.")
         self.listener = LossListener(module, score)
-        self.transfer = BatchTransfer()
+        self.transfer = BatchTransfer("PrioritySampling")
         self.fingerprint: Fingerprint = {}
         """Identifies the data that the scores belong to."""
         self.is_ragged = False

@@ -12,6 +12,7 @@ from lightning.pytorch.callbacks import OnExceptionCheckpoint
 from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 from torch import Tensor
 
+from lightning_sgd._capture.loss_recorder import ScoreName
 from lightning_sgd._inputs.validation import (
     expect,
     expect_one_of,
@@ -21,7 +22,6 @@ from lightning_sgd._inputs.validation import (
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._tensors.distributed import gather_numbers
 from lightning_sgd.functional.sampling.priority_sampling import WeightNorm
-from lightning_sgd.sampling.loss_recorder import ScoreName
 
 _SAFE_MIX = 0.3
 _AT_LEAST_ONE = {

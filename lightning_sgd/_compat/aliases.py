@@ -11,6 +11,8 @@ T = TypeVar("T")
 MODULES = {
     "callbacks.communication_monitor.stopwatch": "strategies._comm.stopwatch",
     "callbacks.input_span_monitor": "callbacks.input_span_monitor.input_span_monitor",
+    "callbacks.priority_sampling.loss_listener": "_capture.loss_listener",
+    "callbacks.priority_sampling.transfer": "_capture.transfer",
     "callbacks.rank_monitor": "callbacks.rank_monitor.rank_monitor",
     "functional.attacks": "functional.robust.attacks",
     "functional.batch_selection": "functional.sampling.batch_selection",
@@ -76,6 +78,14 @@ MODULES = {
     "functional.traffic": "functional.distributed.traffic",
     "functional.vertex_cover": "functional.robust.subsets",
     "functional.weight_matrices": "functional.spectra.weight_matrices",
+    "sampling.batch_rows": "_capture.batch_rows",
+    "sampling.collate_follower": "_capture.collate_follower",
+    "sampling.index_tracer": "_capture.index_tracer",
+    "sampling.loss_graph": "_capture.loss_graph",
+    "sampling.loss_recorder": "_capture.loss_recorder",
+    "sampling.output_gradients": "_capture.output_gradients",
+    "sampling.row_follower": "_capture.row_follower",
+    "sampling.row_values": "_capture.row_values",
 }
 """The old module gets every public name of the new one that it lacks."""
 
@@ -99,10 +109,11 @@ NAMES = {
     "sampling:Draw": "sampling.draw:Draw",
     "sampling:PriorityDataLoader": "sampling.priority_loader:PriorityDataLoader",
     "sampling:Selection": "sampling.selection:Selection",
-    "sampling.loss_recorder:Listening": "sampling.loss_recorder:LossInterceptor",
+    "sampling.loss_recorder:Listening": "_capture.loss_recorder:LossInterceptor",
+    "sampling.loss_recorder:priority_mean": "sampling:priority_mean",
     # Tensor subclasses that checkpoints may contain.
-    "sampling.loss_recorder:Overheard": "sampling.loss_recorder:Tensor",
-    "sampling.loss_recorder:TrackedTensor": "sampling.loss_recorder:Tensor",
+    "sampling.loss_recorder:Overheard": "_capture.loss_recorder:Tensor",
+    "sampling.loss_recorder:TrackedTensor": "_capture.loss_recorder:Tensor",
 }
 """Single functions, classes and constants. These take precedence over ``MODULES``."""
 

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from lightning_sgd._capture.batch_rows import UNKNOWN
 from lightning_sgd._inputs.validation import expect, expect_one_of, is_finite_at_least
 from lightning_sgd.functional.sampling.priority_sampling import (
     decayed_scores,
@@ -25,8 +26,6 @@ if TYPE_CHECKING:
 
 Order: TypeAlias = Literal["proportional", "rank", "top"]
 Unseen: TypeAlias = Literal["mean", "max"]
-UNKNOWN = -math.inf
-"""In place of a score: keep the old one."""
 
 
 class PriorityTable:

@@ -21,7 +21,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 from lightning_sgd import HardSampleMonitor, NoEffectWarning, PrioritySampling, priority_mean
-from lightning_sgd.sampling import _loss_checks, _torch_internals
+from lightning_sgd._capture import loss_checks, torch_internals
 
 # Batch size, length, width and classes are equal, to mislead.
 N, B = 10, 4
@@ -343,7 +343,7 @@ def test_a_loss_is_checked_again_at_intervals(tmp_path, monkeypatch):
         z = m.net(x[:, 0])
         return functional.cross_entropy(z - z.mean(0 if m.global_step >= 3 else 1, True), y[:, 0])
 
-    monkeypatch.setattr(_loss_checks, "CHECK_EVERY", 5)
+    monkeypatch.setattr(loss_checks, "CHECK_EVERY", 5)
     scores(tmp_path, Model(loss), max_steps=5)
     with pytest.warns(NoEffectWarning, match="not a sum over samples"):
         scores(tmp_path, Model(loss), max_steps=6)
@@ -363,9 +363,9 @@ def test_a_loss_that_changes_its_form_is_checked_at_once(tmp_path, name):
         scores(tmp_path, Model(loss), max_steps=5)
 
 
-@pytest.mark.parametrize("target", ["_owners.OwnerTracer.of_loss", "_loss_checks._Check.run"])
+@pytest.mark.parametrize("target", ["owners.OwnerTracer.of_loss", "loss_checks._Check.run"])
 def test_an_error_of_the_capture_is_reported_and_training_continues(tmp_path, monkeypatch, target):
-    monkeypatch.setattr(f"lightning_sgd.sampling.{target}", lambda *_: 1 / 0)
+    monkeypatch.setattr(f"lightning_sgd._capture.{target}", lambda *_: 1 / 0)
     with pytest.warns(NoEffectWarning, match="internal error, ZeroDivisionError"):
         found = scores(tmp_path, model := Model(plain, 0.3))
     assert found.isnan().all()
@@ -377,10 +377,10 @@ def test_an_error_of_the_capture_is_reported_and_training_continues(tmp_path, mo
 @pytest.mark.parametrize(
     ("target", "warns", "keeps_weights"),
     [
-        ("_step_trace.StepTrace._note_data", False, True),
-        ("_owners.Owners", False, True),
-        ("_owners.OwnerTracer.of_loss", True, True),
-        ("_loss_checks._Check.run", True, False),
+        ("step_trace.StepTrace._note_data", False, True),
+        ("owners.Owners", False, True),
+        ("owners.OwnerTracer.of_loss", True, True),
+        ("loss_checks._Check.run", True, False),
     ],
 )
 def test_priority_sampling_survives_an_error_of_the_capture(
@@ -392,7 +392,7 @@ def test_priority_sampling_survives_an_error_of_the_capture(
         return fit(tmp_path, Model(plain, 0.3), callback, max_epochs=4).state_dict()
 
     expected = run()
-    monkeypatch.setattr(f"lightning_sgd.sampling.{target}", lambda *_: 1 / 0)
+    monkeypatch.setattr(f"lightning_sgd._capture.{target}", lambda *_: 1 / 0)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         found = run()
@@ -433,8 +433,8 @@ def test_lazy_layers_train_as_ordinary_ones(tmp_path, kind):
 def unpack_hook(request, monkeypatch):
     """Whether torch shows the hooks on saved tensors; 2.9 does not."""
     if request.param == "absent":
-        monkeypatch.setattr(_torch_internals, "UNPACK_HOOK", "Node._raw_saved_result.absent")
-    return not _torch_internals.missing(_torch_internals.UNPACK_HOOK)
+        monkeypatch.setattr(torch_internals, "UNPACK_HOOK", "Node._raw_saved_result.absent")
+    return not torch_internals.missing(torch_internals.UNPACK_HOOK)
 
 
 def test_a_check_unpacks_no_saved_tensor(tmp_path, unpack_hook):

@@ -25,7 +25,7 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader
 
 from lightning_sgd import HardSampleMonitor, NoEffectWarning, PrioritySampling
-from lightning_sgd.sampling._step_trace import StepTrace
+from lightning_sgd._capture.step_trace import StepTrace
 
 N, B, CLASSES = 29, 8, 7
 

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.autograd.function import BackwardCFunction
 from torch.autograd.graph import GradientEdge
 
+from lightning_sgd._capture.loss_graph import LossGraph, metadata_of
 from lightning_sgd._run._message import detail
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.devices import upload
@@ -24,7 +25,6 @@ from lightning_sgd.functional.layers import is_linear
 from lightning_sgd.functional.noise._example_blocks import AffineBlock, random_block
 from lightning_sgd.functional.noise.example_gradients import Block, num_groups
 from lightning_sgd.functional.noise.step_noise import _group_terms
-from lightning_sgd.sampling.loss_graph import LossGraph, metadata_of
 
 ASSUMPTION = ", assuming independent rows"
 _TOLERANCE = 0.02

@@ -10,11 +10,11 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import GradientEdge, Node
 
+from lightning_sgd._capture.batch_rows import UNKNOWN
+from lightning_sgd._capture.loss_formula import Term
+from lightning_sgd._capture.loss_graph import LossGraph
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.sampling._segments import segment_sum
-from lightning_sgd.sampling._loss_formula import Term
-from lightning_sgd.sampling.loss_graph import LossGraph
-from lightning_sgd.sampling.priority_table import UNKNOWN
 
 
 class OutputGradients:

@@ -16,10 +16,10 @@ from torch import Tensor
 from torch.autograd.function import BackwardCFunction
 from torch.autograd.graph import GradientEdge, Node
 
+from lightning_sgd._capture import torch_internals as internals
+from lightning_sgd._capture.loss_formula import Term
+from lightning_sgd._capture.loss_graph import LossGraph, metadata_of
 from lightning_sgd._tensors.devices import upload
-from lightning_sgd.sampling import _torch_internals as internals
-from lightning_sgd.sampling._loss_formula import Term
-from lightning_sgd.sampling.loss_graph import LossGraph, metadata_of
 
 Credited: TypeAlias = Mapping[Term, Tensor]
 """The owners of the elements of each term."""

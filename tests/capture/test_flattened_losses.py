@@ -7,7 +7,8 @@ import torch
 from torch.nn import functional
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from lightning_sgd.sampling.loss_recorder import LossInterceptor, LossRecorder
+from lightning_sgd._capture.loss_formula import Weighted
+from lightning_sgd._capture.loss_recorder import LossInterceptor, LossRecorder
 
 B, T, C = 3, 5, 7
 WEIGHTS = torch.tensor([0.5, 1.0, 2.0])
@@ -94,7 +95,7 @@ def test_rows_in_another_order_are_not_taken_for_positions(batch, other):
     targets = torch.zeros(len(rows), dtype=torch.long)
     recorder, _ = record(batch[1], lambda: functional.cross_entropy(rows, targets))
     assert recorder.calls[0].ids is None
-    assert not recorder.calls[0].is_weighted
+    assert recorder.calls[0].weighted is Weighted.NOTHING
 
 
 @pytest.mark.parametrize("weights", [None, WEIGHTS], ids=["warm-up", "weighted"])

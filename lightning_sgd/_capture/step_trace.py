@@ -14,10 +14,11 @@ from torch.autograd.graph import GradientEdge, Node
 from torch.nn.parameter import Parameter, is_lazy
 from torch.utils import _pytree as pytree
 
-from lightning_sgd.functional.sampling._loss_elements import nonzero_or_kept
-from lightning_sgd.sampling._loss_formula import (
+from lightning_sgd._capture.batch_rows import BatchRows
+from lightning_sgd._capture.loss_formula import (
     ADDITIONS,
     PRODUCTS,
+    Denominator,
     Formula,
     Layout,
     Operation,
@@ -25,7 +26,8 @@ from lightning_sgd.sampling._loss_formula import (
     Term,
     scales_of,
 )
-from lightning_sgd.sampling._owners import (
+from lightning_sgd._capture.loss_graph import is_of_parameters
+from lightning_sgd._capture.owners import (
     RESHAPES,
     SEVERAL,
     OwnerTracer,
@@ -36,9 +38,8 @@ from lightning_sgd.sampling._owners import (
     is_elementwise,
     sole_owner,
 )
-from lightning_sgd.sampling._torch_internals import base_of, is_transformed
-from lightning_sgd.sampling.batch_rows import BatchRows
-from lightning_sgd.sampling.loss_graph import is_of_parameters
+from lightning_sgd._capture.torch_internals import base_of, is_transformed
+from lightning_sgd.functional.sampling._loss_elements import nonzero_or_kept
 
 _SUMS = frozenset({"sum", "mean", "count_nonzero"})
 _PAIRWISE = frozenset({"matmul", "mm", "einsum", "cdist"})
@@ -127,7 +128,7 @@ class StepTrace:
             return Formula(value, node, tensor.requires_grad, is_data=self._is_data(tensor))
         term = Term(value, node, tensor.requires_grad)  # of one sample, as in a loop over them
         self.credit(term, constant(owner))
-        term.is_sum, term.edges = True, edges_of([tensor])
+        term.denominator, term.edges = Denominator.NONE, edges_of([tensor])
         term.scales = self._scales.get(tensor) or ()
         term.measure(value, 1.0, self.num_samples)
         self.formulas.set(tensor, term)
@@ -150,7 +151,8 @@ class StepTrace:
     ) -> Term:
         """Note that ``result`` is the sum of ``elements``, divided by that of their ``mass`` if they have one."""
         term = Term(result.detach().clone(), result.grad_fn, result.requires_grad)
-        term.shape, term.is_sum = elements.shape, mass is None
+        term.shape = elements.shape
+        term.denominator = Denominator.NONE if mass is None else Denominator.SIZE
         term.scales = self._scales.get(elements) or ()
         term.span = getattr(self.owners.table.get(elements), "span", 1)
         self.credit(term, traced)

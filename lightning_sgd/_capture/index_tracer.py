@@ -8,23 +8,23 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 from torch.utils.data import DataLoader
 
+from lightning_sgd._capture.batch_rows import BatchRows, FollowedCollate
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd.sampling.batch_rows import BatchRows, FollowedCollate
-from lightning_sgd.sampling.sum_tree import Indices
 
 
 class TracedBatch(NamedTuple):
     """A batch, the indices that the sampler drew for it (``None`` unless they are integers), and its rows."""
 
     batch: Any
-    indices: Indices | None
+    indices: NDArray[np.int64] | None
     rows: BatchRows
 
 
 @contextmanager
-def _tracing(loader: DataLoader[Any], report: Callable[[TracedBatch], None]) -> Iterator[None]:
+def tracing(loader: DataLoader[Any], report: Callable[[TracedBatch], None]) -> Iterator[None]:
     """Let the first iterator that a loader makes in this block report each batch as it is handed out.
 
     The loader must be over a map-style data set, with ``in_order=True``. It is patched only until it makes that
@@ -89,7 +89,7 @@ class _LoaderView:
 class _RecordingSampler:
     def __init__(self, batches: Any) -> None:
         self._batches = batches
-        self.drawn: deque[Indices | None] = deque()
+        self.drawn: deque[NDArray[np.int64] | None] = deque()
 
     def __iter__(self) -> Iterator[Any]:
         self.drawn.clear()

@@ -1,4 +1,4 @@
-"""Run the training steps of ``PrioritySampling`` and ``HardSampleMonitor`` under a recorder of their losses."""
+"""Run training steps under a recorder of their losses."""
 
 from __future__ import annotations
 
@@ -10,20 +10,12 @@ import torch
 from lightning.pytorch import LightningModule
 from lightning.pytorch.strategies import DDPStrategy, SingleDeviceStrategy
 from torch import Tensor
+from torch.utils.checkpoint import CheckpointFunction, checkpoint
 
-from lightning_sgd._inputs._errors import is_internal
-from lightning_sgd._inputs.validation import warn_at_user_line
-from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._lightning.patches import Patches
-from lightning_sgd._tensors.batches import loss_of
-from lightning_sgd._tensors.shards import is_sharded
-from lightning_sgd.callbacks.priority_sampling._plain_blocks import PlainBlocks
-from lightning_sgd.callbacks.priority_sampling.borrowed import avoid_reentrant_checkpoints
-from lightning_sgd.sampling import _torch_internals as internals
-from lightning_sgd.sampling._loss_checks import LossChecks
-from lightning_sgd.sampling._step_scores import CheckedLoss, StepScores
-from lightning_sgd.sampling.batch_rows import BatchRows
-from lightning_sgd.sampling.loss_recorder import (
+from lightning_sgd._capture import torch_internals as internals
+from lightning_sgd._capture.batch_rows import BatchRows
+from lightning_sgd._capture.loss_checks import LossChecks
+from lightning_sgd._capture.loss_recorder import (
     LossInterceptor,
     LossRecorder,
     ScoreFunction,
@@ -31,6 +23,14 @@ from lightning_sgd.sampling.loss_recorder import (
     recording,
     unobserved,
 )
+from lightning_sgd._capture.plain_blocks import PlainBlocks
+from lightning_sgd._capture.step_scores import CheckedLoss, StepScores
+from lightning_sgd._inputs._errors import is_internal
+from lightning_sgd._inputs.validation import warn_at_user_line
+from lightning_sgd._lightning.namespaces import is_instance
+from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._tensors.batches import loss_of
+from lightning_sgd._tensors.shards import is_sharded
 
 _UNCHECKED = (
     f"Per-sample scores assume that the loss is a sum over samples: torch {torch.__version__} cannot check that in a "
@@ -48,8 +48,6 @@ class LossListener:
 
     def __init__(self, module: LightningModule, score: ScoreName | ScoreFunction | None) -> None:
         self.module, self._score, self.checks = module, score, LossChecks()
-        if score is not None and (obstacle := internals.capture_obstacle()):
-            raise RuntimeError(f"PrioritySampling cannot weight the loss, because {obstacle}.")
         self._watches_hooks = bool(internals.missing(internals.UNPACK_HOOK))
         self._has_begun = False
         # Weights must reach a term in the step in which it first appears.
@@ -141,3 +139,14 @@ class LossListener:
         may_read_graph = self._score is not None and self._reads_graph is not False
         if self._score == "grad_norm" or (may_read_graph and not is_static):
             avoid_reentrant_checkpoints(patches)
+
+
+def avoid_reentrant_checkpoints(patches: Patches) -> None:
+    """Run gradient checkpoints in their non-reentrant form, which has equal gradients and does not hide its graph."""
+
+    def apply(original: Callable[..., Any], function: Any, keeps_rng: bool, *args: Any) -> Any:
+        if not any(getattr(each, "requires_grad", False) for each in args):
+            return original(function, keeps_rng, *args)  # only the other form would have gradients
+        return checkpoint(function, *args, use_reentrant=False, preserve_rng_state=keeps_rng)
+
+    patches.wrap(CheckpointFunction, "apply", apply)

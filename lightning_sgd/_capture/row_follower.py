@@ -9,9 +9,9 @@ import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
+from lightning_sgd._capture.batch_rows import BatchRows
+from lightning_sgd._capture.collate_follower import CollateFollower, Origin
 from lightning_sgd._tensors.batches import tensors_in
-from lightning_sgd.sampling.batch_rows import BatchRows
-from lightning_sgd.sampling.collate_follower import CollateFollower, Origin
 
 
 class RowFollower(CollateFollower):

@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
-from lightning_sgd.sampling import loss_recorder
-from lightning_sgd.sampling.loss_recorder import LossInterceptor, LossRecorder
+from lightning_sgd._capture import loss_recorder
+from lightning_sgd._capture.loss_recorder import LossInterceptor, LossRecorder
 
 LOGITS = torch.randn(7, 3, generator=torch.Generator().manual_seed(0))
 CLASSES, WEIGHTS = torch.arange(7) % 3, torch.linspace(0.3, 2.0, 7)

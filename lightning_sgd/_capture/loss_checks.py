@@ -16,12 +16,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lightning_sgd._capture.gradient_probe import GradientProbe
+from lightning_sgd._capture.loss_formula import Formula, Kind, Layout, Term, Weighted, evaluate
+from lightning_sgd._capture.loss_graph import LossGraph, was_shaped
+from lightning_sgd._capture.owners import NOBODY, SEVERAL, by_position
+from lightning_sgd._capture.step_trace import StepTrace
 from lightning_sgd._tensors.batches import has_rows_of
-from lightning_sgd.sampling._gradient_probe import GradientProbe
-from lightning_sgd.sampling._loss_formula import Formula, Layout, Term, evaluate
-from lightning_sgd.sampling._owners import NOBODY, SEVERAL, by_position
-from lightning_sgd.sampling._step_trace import StepTrace
-from lightning_sgd.sampling.loss_graph import LossGraph, _was_shaped
 
 CHECK_EVERY = 256
 _CASTS = frozenset({"to", "type", "type_as", "float", "half", "bfloat16", "cuda"})
@@ -182,7 +182,7 @@ class _Check:
         self.credited = {term: ids for term, ids in self.credited.items() if term not in terms}
 
     def _separates(self, credited: Mapping[Term, Tensor], num_layers: float) -> bool:
-        probed = {term: ids for term, ids in credited.items() if not term.is_stated}
+        probed = {term: ids for term, ids in credited.items() if term.kind is not Kind.STATED}
         return self.probe is None or self.probe.separates(probed, num_layers)
 
     def _check_traced(self) -> None:
@@ -241,7 +241,7 @@ class _Check:
             return False
         length = term.shape[0] // num
         shape = (num, length) if is_blocks else (length, num)
-        if length != num and any(_was_shaped(self.graph, x, shape) for x, _ in term.edges):
+        if length != num and any(was_shaped(self.graph, x, shape) for x, _ in term.edges):
             return True
         rows = None if term.target is None else term.target.view(shape)
         return rows is not None and has_rows_of(rows if is_blocks else rows.T, self.batch)
@@ -304,7 +304,7 @@ def _tolerance(parts: Sequence[Formula]) -> float:
 
 def _adds_up(term: Term) -> bool:
     """Return whether the samples' sums and masses give the value that the step computed."""
-    if term.sums is None or term.is_weighted:
+    if term.sums is None or term.weighted is not Weighted.NOTHING:
         return True
     total, scale = term.sums.sum(0), term.sums.abs().sum(0)
     if not term.is_sum:

@@ -12,9 +12,9 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
+from lightning_sgd._capture.owners import Layouts
+from lightning_sgd._capture.row_values import Matches, matches_by_value, resolved, value_leaves
 from lightning_sgd._tensors.batches import children, tensors_in
-from lightning_sgd.sampling._owners import Layouts
-from lightning_sgd.sampling.row_values import Matches, matches_by_value, resolved, value_leaves
 
 Candidates: TypeAlias = int
 """Items that something may come from: bit k is set for item k. Two draws of a sample may share its tensors."""

@@ -11,11 +11,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_sgd._tensors.devices import upload
-from lightning_sgd.functional.sampling import _batch_factors as factors
-from lightning_sgd.functional.sampling._batch_factors import Count, Counts, FactorHistory
-from lightning_sgd.sampling._loss_formula import (
+from lightning_sgd._capture.loss_formula import (
     DIVISIONS,
+    Denominator,
     Formula,
     Operation,
     Scale,
@@ -23,7 +21,10 @@ from lightning_sgd.sampling._loss_formula import (
     evaluate,
     scales_of,
 )
-from lightning_sgd.sampling._step_trace import StepTrace
+from lightning_sgd._capture.step_trace import StepTrace
+from lightning_sgd._tensors.devices import upload
+from lightning_sgd.functional.sampling import _batch_factors as factors
+from lightning_sgd.functional.sampling._batch_factors import Count, Counts, FactorHistory
 
 
 @dataclass
@@ -59,7 +60,7 @@ class LossFactors:
                 continue
             state = self.history.setdefault(f"term {k} {len(term.shape)} {term.is_sum}", {})
             size = term.shape.numel() * term.span // self.trace.num_samples
-            is_mean = term.is_uniform and not term.is_sum
+            is_mean = term.denominator is Denominator.SIZE
             if not factors.must_check_padding(state, size, is_mean or "by size" in self.history):
                 continue
             targets, sizes = torch.stack([counted.sums, counted.masses]).cpu() * term.span

@@ -11,7 +11,7 @@ from torch.autograd.graph import save_on_cpu
 from torch.overrides import BaseTorchFunctionMode
 from torch.utils.checkpoint import checkpoint
 
-from lightning_sgd.sampling import _torch_internals as internals
+from lightning_sgd._capture import torch_internals as internals
 
 
 def leaf():

@@ -9,25 +9,27 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import GradientEdge
 
-from lightning_sgd._inputs._errors import deliberate
-from lightning_sgd.functional.sampling._segments import ratio
-from lightning_sgd.functional.sampling.sample_scores import parameter_gradient_score
-from lightning_sgd.sampling._gradient_probe import GradientProbe
-from lightning_sgd.sampling._loss_checks import LossChecks, Problem, Verdict
-from lightning_sgd.sampling._loss_factors import LossFactors
-from lightning_sgd.sampling._loss_formula import (
+from lightning_sgd._capture.batch_rows import UNKNOWN
+from lightning_sgd._capture.gradient_probe import GradientProbe
+from lightning_sgd._capture.loss_checks import LossChecks, Problem, Verdict
+from lightning_sgd._capture.loss_factors import LossFactors
+from lightning_sgd._capture.loss_formula import (
     ADDITIONS,
     DIVISIONS,
     Formula,
+    Kind,
     Operation,
     Term,
+    Weighted,
     evaluate,
     losses_alone,
 )
-from lightning_sgd.sampling.loss_graph import LossGraph
-from lightning_sgd.sampling.loss_recorder import LOSS_SCORES, LossRecorder, NeedsGraph
-from lightning_sgd.sampling.output_gradients import OutputGradients
-from lightning_sgd.sampling.priority_table import UNKNOWN
+from lightning_sgd._capture.loss_graph import LossGraph
+from lightning_sgd._capture.loss_recorder import LOSS_SCORES, LossRecorder, NeedsGraph
+from lightning_sgd._capture.output_gradients import OutputGradients
+from lightning_sgd._inputs._errors import deliberate
+from lightning_sgd.functional.sampling._segments import ratio
+from lightning_sgd.functional.sampling.sample_scores import parameter_gradient_score
 
 
 class StepScores:
@@ -145,7 +147,7 @@ class CheckedLoss:
             self._add(losses)
 
     def score_and_weight(self, params: Sequence[Tensor], is_trial: bool) -> None:
-        """Prepare the backward pass of priority sampling."""
+        """Prepare a backward pass that weights the samples."""
         found, score = self.found, self.recorder.score
         found.gradients.detach()
         if score in LOSS_SCORES:
@@ -153,7 +155,7 @@ class CheckedLoss:
         if (
             self.verdict.left_out
             or not self.trained
-            or not all(x.can_be_weighted for x in self.trained)
+            or any(x.kind is Kind.RECOMPUTED for x in self.trained)
         ):
             self._by_rows(params, is_trial)
             return
@@ -218,17 +220,17 @@ class CheckedLoss:
         """Hook the terms that the forward pass has not weighted, and the parameters that scale them."""
         weights, gradients = self.recorder.weights, self.found.gradients
         # Weighting the denominator of one term would shift its balance with the others.
-        has_others = len(self.trained) > 1
-        terms = [x for x in self.trained if not x.is_known or (has_others and x.has_weighted_mass)]
+        undone = Weighted.ELEMENTS_AND_MASSES if len(self.trained) > 1 else None
+        terms = [x for x in self.trained if not x.is_known or x.weighted is undone]
         weighted: dict[Formula, Tensor] = {}
         if weights is not None:
             for term in terms:
-                weighted[term] = (value := term.weighted(weights))[None]
+                weighted[term] = (value := term.weighted_value(weights))[None]
                 if term.is_known and term.node is not None:
                     gradients.scale_output(GradientEdge(term.node, 0), ratio(value, term.value))
-                elif not term.is_weighted:
+                elif term.weighted is Weighted.NOTHING:
                     gradients.weight_term(term)
-                term.is_weighted, term.has_weighted_mass = True, False
+                term.weighted = Weighted.ELEMENTS
         dependent = set[Formula](terms)
         for part in self.parts if terms else ():
             if isinstance(part, Operation) and not dependent.isdisjoint(part.operands):

@@ -15,6 +15,12 @@ from torch.autograd.graph import GradientEdge
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from lightning_sgd._capture import torch_internals as internals
+from lightning_sgd._capture.batch_rows import BatchRows
+from lightning_sgd._capture.loss_formula import Denominator, Kind, Term, Weighted
+from lightning_sgd._capture.loss_graph import is_of_parameters
+from lightning_sgd._capture.owners import TensorTable
+from lightning_sgd._capture.step_trace import StepTrace, edges_of, is_plain
 from lightning_sgd._inputs._errors import deliberate, foreign_code, is_internal
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd._tensors.devices import upload
@@ -40,12 +46,6 @@ from lightning_sgd.functional.sampling.sample_scores import (
     with_loss_scale,
 )
 from lightning_sgd.functional.sampling.token_losses import has_class_targets
-from lightning_sgd.sampling import _torch_internals as internals
-from lightning_sgd.sampling._loss_formula import Term
-from lightning_sgd.sampling._owners import TensorTable
-from lightning_sgd.sampling._step_trace import StepTrace, edges_of, is_plain
-from lightning_sgd.sampling.batch_rows import BatchRows
-from lightning_sgd.sampling.loss_graph import is_of_parameters
 
 ScoreName: TypeAlias = Literal[
     "grad_norm_bound", "last_layer", "loss", "grad_norm", "rho", "loss_per_token"
@@ -60,7 +60,7 @@ _ARITHMETIC = frozenset(
     for form in ("__{}__", "__r{}__", "__i{}__")
 ) | {getattr(Tensor, name + end) for name in ("add", "sub", "mul", "div") for end in ("", "_")}
 _COMPILED_LOSS = (
-    "PrioritySampling weights the loss outside of compiled code. Compute the loss outside of the compiled model, or "
+    "The samples of the loss are weighted outside of compiled code. Compute the loss outside of the compiled model, or "
     "compile with fullgraph=False."
 )
 
@@ -72,7 +72,7 @@ class NeedsGraph(Exception):  # noqa: N818  # a signal, not an error
 class LossRecorder:
     """Record the forward pass of one training step.
 
-    Calls of the functions in ``RULES`` and of :func:`priority_mean` are weighted and scored as they happen, so that the
+    Calls of the functions in ``RULES`` and of :func:`stated_mean` are weighted and scored as they happen, so that the
     step sees a weighted loss. Any other sum or mean becomes a term that the backward pass weights.
 
     Args:
@@ -107,6 +107,7 @@ class LossRecorder:
         self.batch, self.logged, self.scaler = batch, logged, scaler
         self.only_observes, self._watches_hooks = only_observes, watches_hooks
         self.has_hidden_hooks = False
+        self._weighted = Weighted.NOTHING if weights is None else Weighted.ELEMENTS
         self.trace = StepTrace(batch, rows or BatchRows(num_samples))
         self.calls: list[Term] = []
         self.classified: tuple[Tensor, Tensor | None] | None = None
@@ -147,7 +148,7 @@ class LossRecorder:
         return self._other_call(function, args, kwargs, operands)
 
     def mean(self, losses: Tensor, outputs: Tensor | None) -> Tensor:
-        """Compute :func:`priority_mean` within a training step."""
+        """Compute :func:`stated_mean` within a training step."""
         expect(
             losses.shape == (self.num_samples,),
             "losses",
@@ -164,8 +165,7 @@ class LossRecorder:
             weighted = (weights if order is None else weights[order]) * losses
         result = weighted.mean()
         term = self.trace.add_term(result, losses, ids, 1.0)
-        term.edges, term.is_stated, term.is_known = edges_of([losses]), True, True
-        term.is_weighted = self.weights is not None
+        term.edges, term.kind, term.weighted = edges_of([losses]), Kind.STATED, self._weighted
         norms, outputs = self._unreduced.get(losses) or (None, outputs)
         score = self._stated_score(losses, outputs, norms)
         term.score = score if score is None or order is None else score[order.argsort()]
@@ -206,7 +206,7 @@ class LossRecorder:
         traced: Tensor | None,
     ) -> Tensor:
         arguments, outputs, num = bound(RULES[function], args, kwargs), args[0], self.num_samples
-        term = Term(outputs, shape=shape, is_known=True, is_weighted=self.weights is not None)
+        term = Term(outputs, shape=shape, kind=Kind.CALL, weighted=self._weighted)
         self.trace.credit(term, traced)
         if term.ids is None:  # assumed, and checked afterwards
             term.ids = self.trace.owners.rows.view(-1, *[1] * (len(shape) - 1))
@@ -230,8 +230,7 @@ class LossRecorder:
             result.grad_fn,
             result.requires_grad,
         )
-        term.is_sum = arguments.get("reduction") == "sum"
-        term.is_uniform = not has_masses(function, args, kwargs)
+        term.denominator = _denominator(function, args, kwargs)
         self.trace.count(term, partial(counted_elements, function, args, kwargs))
         term.edges = edges_of(args, REDUCED_DIMS[function])
         term.has_positions = _has_positions(function, args, shape, num)
@@ -253,7 +252,8 @@ class LossRecorder:
             return None
         reduction = rows.arguments.get("reduction", "mean")
         reduction = "mean" if reduction == "batchmean" and rows.ids is not None else reduction
-        term.has_weighted_mass = reduction == "mean" and apart.masses is not None
+        if reduction == "mean" and apart.masses is not None:
+            term.weighted = Weighted.ELEMENTS_AND_MASSES
         return apart.reduced(upload(self.weights, outputs.device), reduction)
 
     def _other_call(
@@ -282,13 +282,14 @@ class LossRecorder:
             result = total / (mass * elements.numel() if masses is None else masses)
         counted = partial(counted_elements, function, args, kwargs, elements)
         term = self.trace.add_term(result, elements, ids, mass, counted=counted)
-        term.is_uniform = not has_masses(function, args, kwargs)
+        term.denominator = _denominator(function, args, kwargs)
         term.edges, node = edges_of(args, dim), total.grad_fn
         if function not in RULES and node is not None and node.name().startswith(("Sum", "Mean")):
             term.edges = [(GradientEdge(*node.next_functions[0]), None)]  # type: ignore[arg-type]  # it has an input
         term.reducer = node if is_own else None
         term.target = args[1] if ids is None and args[1].shape == elements.shape else None
-        term.can_be_weighted, term.is_ragged = has_graph, self.trace.owners.is_ragged(args)
+        term.kind = Kind.REDUCTION if has_graph else Kind.RECOMPUTED
+        term.is_ragged = self.trace.owners.is_ragged(args)
         term.has_positions = _has_positions(function, args, elements.shape, self.num_samples)
         term.has_positions |= term.is_ragged and has_class_targets(function, {"target": args[1]})
         term.classified = self._classified(function, args, term.ids)
@@ -381,6 +382,14 @@ class LossRecorder:
             )
         with torch.no_grad():
             return last_layer_score(score, linear[0], linear[2])
+
+
+def _denominator(
+    function: LossFunction, args: tuple[Any, ...], kwargs: Mapping[str, Any]
+) -> Denominator:
+    if reduction_of(kwargs) == "sum":
+        return Denominator.NONE
+    return Denominator.MASSES if has_masses(function, args, kwargs) else Denominator.SIZE
 
 
 def _shape_of_elements(args: Sequence[Tensor], dim: int | None) -> torch.Size:
@@ -491,7 +500,7 @@ _ACTIVE: list[LossRecorder] = []
 
 @contextmanager
 def recording(recorder: LossRecorder) -> Iterator[None]:
-    """Set the recorder for :func:`priority_mean`."""
+    """Set the recorder for :func:`stated_mean`."""
     _ACTIVE.append(recorder)
     try:
         yield
@@ -499,25 +508,8 @@ def recording(recorder: LossRecorder) -> Iterator[None]:
         _ACTIVE.pop()
 
 
-def priority_mean(losses: Tensor, outputs: Tensor | None = None) -> Tensor:
-    """The mean of the losses of a batch, with the weights of priority sampling where that is on.
-
-    It tells :class:`~lightning_sgd.PrioritySampling` the losses of the samples, where it cannot see them, as
-    behind compiled code. Without that callback it is ``losses.mean()``.
-
-    Args:
-        losses: One for each sample, of shape (b,).
-        outputs: What they were computed from, of shape (b, …), for scores by gradients; a sample's loss must depend on
-            its own row only. Without it, and for losses that do not come from ``torch.nn.functional`` directly, the
-            score is the loss.
-
-    Example:
-        >>> priority_mean(torch.tensor([1.0, 3.0]))
-        tensor(2.)
-    """
-    is_real = isinstance(losses, Tensor) and losses.is_floating_point()
-    remedy = "Use a loss function with reduction='none'."
-    expect(is_real, "losses", "a floating-point tensor", losses, remedy)
+def stated_mean(losses: Tensor, outputs: Tensor | None) -> Tensor:
+    """Return the mean of one loss per sample, through the active recorder if there is one."""
     if not _ACTIVE:
         return losses.mean()
     observe = torch.compiler.disable(unobserved) if torch.compiler.is_compiling() else unobserved

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import GradientEdge, Node
 
-from lightning_sgd.sampling._torch_internals import output_metadata
+from lightning_sgd._capture.torch_internals import output_metadata
 
 # Nodes, by their names. Checkpointed and compiled regions hide their layers.
 _LAYER = re.compile(r"([Mm]m|[Mm]v|Linear)Backward|Convolution|Rnn|Checkpoint|Compiled")
@@ -159,12 +159,12 @@ def is_of_parameters(tensor: Tensor) -> bool:
     return False
 
 
-def _was_shaped(graph: LossGraph, edge: GradientEdge, shape: tuple[int, ...]) -> bool:
+def was_shaped(graph: LossGraph, edge: GradientEdge, shape: tuple[int, ...]) -> bool:
     """Return whether a tensor is reshaped from one with these leading dimensions."""
     source = graph.data.get(edge.node, {}).get(0)
     if source is None or not _RESHAPING.search(edge.node.name()):
         return False
-    return _shape(source)[: len(shape)] == shape or _was_shaped(graph, source, shape)
+    return _shape(source)[: len(shape)] == shape or was_shaped(graph, source, shape)
 
 
 def _reads_data(node: Node, inputs: list[GradientEdge]) -> bool:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import Any
 
+from lightning_sgd._capture.batch_rows import BatchRows
+from lightning_sgd._capture.row_follower import RowFollower
 from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._lightning.namespaces import is_overridden
-from lightning_sgd.sampling.batch_rows import BatchRows
-from lightning_sgd.sampling.row_follower import RowFollower
 
 _HOOKS = "on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer"
 
@@ -26,7 +26,7 @@ class BatchTransfer:
         plugin: Name of the class, for the warning.
     """
 
-    def __init__(self, plugin: str = "PrioritySampling") -> None:
+    def __init__(self, plugin: str) -> None:
         self._plugin = plugin
         self._follower: RowFollower | None = None
         self._active = ExitStack()

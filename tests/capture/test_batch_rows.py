@@ -11,7 +11,7 @@ import torch
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader, default_collate
 
-from lightning_sgd.sampling.batch_rows import BatchRows, FollowedCollate
+from lightning_sgd._capture.batch_rows import BatchRows, FollowedCollate
 
 G = torch.Generator().manual_seed(0)
 NUM = 7

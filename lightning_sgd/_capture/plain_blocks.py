@@ -10,12 +10,12 @@ import torch
 from torch import nn
 from torch.utils import _pytree as pytree
 
+from lightning_sgd._capture.loss_checks import Problem
+from lightning_sgd._capture.loss_formula import Formula, next_order
+from lightning_sgd._capture.loss_recorder import unobserved
+from lightning_sgd._capture.step_scores import StepScores
+from lightning_sgd._capture.step_trace import StepTrace
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd.sampling._loss_checks import Problem
-from lightning_sgd.sampling._loss_formula import Formula, next_order
-from lightning_sgd.sampling._step_scores import StepScores
-from lightning_sgd.sampling._step_trace import StepTrace
-from lightning_sgd.sampling.loss_recorder import unobserved
 
 _HAVE_FAST_PATH = nn.TransformerEncoder, nn.TransformerEncoderLayer, nn.MultiheadAttention
 """In evaluation mode, they use kernels that round differently, unless there is a function mode."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -12,10 +13,13 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import default_collate, default_convert
 from torch.utils.data._utils.pin_memory import pin_memory
 
+from lightning_sgd._capture.collate_follower import CollateFollower
+from lightning_sgd._capture.owners import Layouts
 from lightning_sgd._tensors.batches import map_leaves, packed_lengths, varying_lengths
 from lightning_sgd._tensors.devices import upload
-from lightning_sgd.sampling._owners import Layouts
-from lightning_sgd.sampling.collate_follower import CollateFollower
+
+UNKNOWN = -math.inf
+"""In place of a score: keep the old one."""
 
 
 @dataclass(frozen=True, slots=True)

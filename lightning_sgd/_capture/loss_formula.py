@@ -10,6 +10,7 @@ import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from numbers import Real
 from typing import Any, NamedTuple, TypeAlias
 
@@ -18,9 +19,9 @@ from torch import Tensor
 from torch.autograd.graph import GradientEdge, Node
 from torch.utils import _pytree as pytree
 
+from lightning_sgd._capture.owners import is_elementwise
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.sampling._segments import ratio, segment_sum
-from lightning_sgd.sampling._owners import is_elementwise
 
 DIVISIONS = frozenset({"div", "divide", "true_divide", "truediv", "itruediv"})
 ADDITIONS = frozenset({"add", "iadd", "radd", "sub", "isub", "rsub", "stack", "cat", "setitem"})
@@ -37,6 +38,35 @@ class Layout(NamedTuple):
     dim: int
     ids: Tensor
     source: int | str
+
+
+class Kind(Enum):
+    """How a term was captured, which decides where it gets its weights."""
+
+    STATED = auto()
+    """The user has said that there is one element per sample; weighted and scored in the forward pass."""
+    CALL = auto()
+    """A loss function with a closed form; weighted and scored in the forward pass."""
+    REDUCTION = auto()
+    """Any other sum or mean; weighted in the backward pass."""
+    RECOMPUTED = auto()
+    """A loss function in a checkpointed segment, which cannot be weighted."""
+
+
+class Denominator(Enum):
+    """What the sum of a term's elements is divided by."""
+
+    NONE = auto()
+    SIZE = auto()
+    MASSES = auto()
+
+
+class Weighted(Enum):
+    """Which parts of a term have their weights so far."""
+
+    NOTHING = auto()
+    ELEMENTS = auto()
+    ELEMENTS_AND_MASSES = auto()
 
 
 @dataclass(eq=False)
@@ -72,7 +102,6 @@ class Term(Formula):
 
     Attributes:
         shape: Of the elements.
-        is_sum: Whether it has no denominator.
         traced: Their owners as they were traced, if they were.
         ids: The owners that they are credited to.
         sums: Of each sample's elements; not measured for some scores.
@@ -80,14 +109,8 @@ class Term(Formula):
         marginals: Until ``ids`` are known, sums and masses along each dimension that may be that of the samples.
         edges: Where the elements are in the graph, each with the dimension of classes that it has besides.
         reducer: The node whose first input is the elements.
-        is_known: Whether it is a call that the forward pass weights and scores.
-        is_weighted: Whether it has its weights.
-        has_weighted_mass: Whether the forward pass has weighted its denominator too.
-        can_be_weighted: Not if it is a loss function inside a checkpointed segment.
         has_positions: Whether it is a cross-entropy over tokens or pixels.
         is_ragged: Whether its samples have different numbers of elements.
-        is_stated: Whether the user has said that there is one element per sample.
-        is_uniform: Whether a mean divides by the number of its elements.
         counted: The sum of which elements count, that is, are not ignored or 0, if a factor or padding needs it.
         target: Its classes, if they have no trace.
         scales: By which the step has multiplied the elements.
@@ -98,7 +121,9 @@ class Term(Formula):
     """
 
     shape: torch.Size = torch.Size()  # noqa: RUF009  # immutable
-    is_sum: bool = False
+    kind: Kind = Kind.REDUCTION
+    denominator: Denominator = Denominator.SIZE
+    weighted: Weighted = Weighted.NOTHING
     traced: Tensor | None = None
     ids: Tensor | None = None
     sums: Tensor | None = None
@@ -106,14 +131,8 @@ class Term(Formula):
     marginals: dict[int, tuple[Tensor, Tensor]] = field(default_factory=dict)
     edges: list[tuple[GradientEdge, int | None]] = field(default_factory=list)
     reducer: Node | None = None
-    is_known: bool = False
-    is_weighted: bool = False
-    has_weighted_mass: bool = False
-    can_be_weighted: bool = True
     has_positions: bool = False
     is_ragged: bool = False
-    is_stated: bool = False
-    is_uniform: bool = True
     counted: Term | None = None
     target: Tensor | None = None
     scales: Sequence[Scale] = ()
@@ -121,6 +140,16 @@ class Term(Formula):
     unpadded: Tensor | float = 1.0
     score: Tensor | None = None
     classified: tuple[Tensor, Tensor | None] | None = None
+
+    @property
+    def is_known(self) -> bool:
+        """Whether the forward pass weights and scores it."""
+        return self.kind in (Kind.STATED, Kind.CALL)
+
+    @property
+    def is_sum(self) -> bool:
+        """Whether it has no denominator."""
+        return self.denominator is Denominator.NONE
 
     def measure(
         self, elements: Tensor, mass: Tensor | float, num_samples: int, kept: Sequence[int] = ()
@@ -165,11 +194,11 @@ class Term(Formula):
         assert self.sums is not None
         masses = None if self.is_sum else self.masses
         values = self.sums if masses is None else ratio(self.sums, masses)
-        if isinstance(self.unpadded, Tensor) and self.is_uniform and not self.is_sum:
+        if isinstance(self.unpadded, Tensor) and self.denominator is Denominator.SIZE:
             values = ratio(values.reshape(len(values), -1), self.unpadded[:, None])
         return values.reshape(len(values), *self.value.shape)
 
-    def weighted(self, weights: Tensor) -> Tensor:
+    def weighted_value(self, weights: Tensor) -> Tensor:
         """Return the value for the batch with weighted samples, over the unweighted denominator."""
         assert self.sums is not None
         total = torch.tensordot(upload(weights, self.sums.device).to(self.sums), self.sums, 1)
