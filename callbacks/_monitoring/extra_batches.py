@@ -66,6 +66,12 @@ def seed_transforms(seed: int, devices: Iterable[torch.device]) -> None:
     np.random.seed(seed % 2**32)  # noqa: NPY002  # the generator that transforms draw from
 
 
+class NeedsLossFunction(str):
+    """An obstacle that a ``loss_fn`` would remove."""
+
+    __slots__ = ()
+
+
 def obstacle_to_extra_batches(
     trainer: Trainer,
     pl_module: LightningModule,
@@ -74,17 +80,19 @@ def obstacle_to_extra_batches(
 ) -> str | None:
     """Return why batches cannot be drawn, or kept from training, or have no known loss, with a remedy."""
     if loss_fn is None and not pl_module.automatic_optimization:
-        return "manual optimization requires `loss_fn`"
+        return NeedsLossFunction("manual optimization requires `loss_fn`")
     takes_iterator = is_param_in_hook_signature(
         pl_module.training_step, "dataloader_iter", explicit=True
     )
     if loss_fn is None and takes_iterator:
-        return "`training_step` takes an iterator, which requires `loss_fn`"
+        return NeedsLossFunction("`training_step` takes an iterator, which requires `loss_fn`")
     if not can_draw(trainer.train_dataloader) and (takes_iterator or not can_keep):
         return f"extra batches cannot be drawn from a stream or from other kinds of loaders; {SINGLE_LOADER}"
     kind = iterator_in(pl_module) if loss_fn is None else None
     if kind is not None:
-        return f"the module holds a {kind}, which an extra pass would advance irreversibly; set `loss_fn`"
+        return NeedsLossFunction(
+            f"the module holds a {kind}, which an extra pass would advance irreversibly; set `loss_fn`"
+        )
     return None
 
 

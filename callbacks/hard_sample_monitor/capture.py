@@ -17,7 +17,7 @@ from lightning_sgd._capture import torch_internals as internals
 from lightning_sgd._capture.index_tracer import TracedBatch, tracing
 from lightning_sgd._capture.loss_listener import LossListener
 from lightning_sgd._capture.step_scores import StepScores
-from lightning_sgd._capture.transfer import BatchTransfer, has_transfer_hooks
+from lightning_sgd._capture.transfer import BatchTransfer, around_transfer, has_transfer_hooks
 from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._lightning.loops import around_iterator_creation
 from lightning_sgd._lightning.modules import is_compiled
@@ -103,10 +103,8 @@ class LossCapture:
         self._found: StepScores | None = None
         self._patches = Patches()
         around_iterator_creation(trainer, self._patches, self._trace_loader)
-        self._patches.wrap(trainer.precision_plugin, "convert_input", self._before_transfer)
+        around_transfer(trainer, self._patches, self._before_transfer, self._after_transfer)
         self._patches.wrap(trainer.strategy, "training_step", self._step)
-        if self._transfer is not None:
-            self._patches.wrap(trainer.strategy, "batch_to_device", self._after_transfer)
 
     def begin_batch(self) -> None:
         """Look up the samples of the batch that is about to be trained on."""
@@ -149,8 +147,7 @@ class LossCapture:
             return nullcontext()
         return tracing(loader, self._loaded.appendleft)
 
-    def _before_transfer(self, original: Callable[[Any], Any], batch: Any) -> Any:
-        converted = original(batch)
+    def _before_transfer(self, batch: Any, converted: Any) -> None:
         traced = next((each for each in self._loaded if each.batch is batch), None)
         if traced is not None and traced.indices is not None and self._trainer.training:
             rows = traced.rows.for_draw(len(traced.indices))
@@ -160,16 +157,13 @@ class LossCapture:
             self._prepared[number] = TracedBatch(None, traced.indices, rows)
             if self._transfer is not None:
                 self._transfer.begin(converted, rows)
-        return converted
 
-    def _after_transfer(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def _after_transfer(self, batch: Any) -> None:
         assert self._transfer is not None
-        batch = original(*args, **kwargs)
         self._transfer.end(batch)
         if (rows := self._transfer.take()) is not None:
             number = self._trainer.fit_loop.total_batch_idx + 1
             self._prepared[number] = self._prepared[number]._replace(rows=rows)
-        return batch
 
     def _step(self, original: Callable[..., Any], batch: Any, *others: Any) -> Any:
         # An optimizer may evaluate its closure again, after it has fitted this batch.

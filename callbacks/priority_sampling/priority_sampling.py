@@ -15,7 +15,7 @@ from torch.utils.data import default_collate
 
 from lightning_sgd._capture.batch_rows import BatchRows
 from lightning_sgd._capture.loss_recorder import ScoreFunction, ScoreName
-from lightning_sgd._capture.transfer import has_transfer_hooks
+from lightning_sgd._capture.transfer import around_transfer, has_transfer_hooks
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import (
     warn_no_effect,
@@ -255,29 +255,19 @@ class PrioritySampling(TrainerCallback):
                 return original(*args, **kwargs)
             return self._running.training_step(original, *args, **kwargs)
 
+        def begin_transfer(_: Any, batch: Any) -> None:
+            if self._arrived and trainer.training and not self._is_suspended(trainer):
+                self._running.begin_transfer(batch, self._arrived[0])
+
         replace_train_dataloader(trainer, self._patches, replace)
         # Not on the module, which stays as it is for everybody who copies it, saves it, or calls its step.
         self._patches.wrap(trainer.strategy, "training_step", step)
         if has_transfer_hooks(trainer):
-            self._follow_transfers(trainer)
+            around_transfer(trainer, self._patches, begin_transfer, self._end_transfer)
 
-    def _follow_transfers(self, trainer: Trainer) -> None:
-        """Patch the calls just before and after the batch-transfer hooks, which may reorder or drop rows."""
-
-        def before_hooks(original: Any, batch: Any) -> Any:
-            batch = original(batch)
-            if self._arrived and trainer.training and not self._is_suspended(trainer):
-                self._running.begin_transfer(batch, self._arrived[0])
-            return batch
-
-        def after_hooks(original: Any, *args: Any, **kwargs: Any) -> Any:
-            batch = original(*args, **kwargs)
-            if self.run is not None:
-                self.run.transfer.end(batch)
-            return batch
-
-        self._patches.wrap(trainer.precision_plugin, "convert_input", before_hooks)
-        self._patches.wrap(trainer.strategy, "batch_to_device", after_hooks)
+    def _end_transfer(self, batch: Any = None) -> None:
+        if self.run is not None:
+            self.run.transfer.end(batch)
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Observe which hooks preprocess the batches, for the passes that refresh the scores."""
@@ -426,8 +416,7 @@ class PrioritySampling(TrainerCallback):
 
     def _release(self) -> None:
         self._patches.remove()
-        if self.run is not None:
-            self.run.transfer.end()
+        self._end_transfer()
 
     def _is_suspended(self, trainer: Any) -> bool:
         """Return whether a learning rate or batch size search is running, which removes all callbacks."""

@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
-from lightning_sgd.callbacks._monitoring.recorders.recorder import plain_name
+from lightning_sgd.functional.layers import _plain_name
 
 
 def renamer(names: Collection[str], moved: Mapping[str, str]) -> Callable[[str], str]:
     """Return a function from a saved name to one of ``names``, across ``torch.compile`` and pruning; else to itself."""
     # `torch.nn.utils.prune` renames `weight` to `weight_orig`, and back when the pruning is made permanent.
-    by_plain_name = {f"{plain_name(name)}_orig": name for name in names}
+    by_plain_name = {f"{_plain_name(name)}_orig": name for name in names}
     pruned = (name for name in names if _mask_name(name) in names)
-    by_plain_name |= {plain_name(name).removesuffix("_orig"): name for name in pruned}
-    by_plain_name |= {plain_name(name): name for name in names}
+    by_plain_name |= {_plain_name(name).removesuffix("_orig"): name for name in pruned}
+    by_plain_name |= {_plain_name(name): name for name in names}
 
     def rename(name: str) -> str:
         name = moved.get(name, name)
-        return name if name in names else by_plain_name.get(plain_name(name), name)
+        return name if name in names else by_plain_name.get(_plain_name(name), name)
 
     return rename
 

@@ -18,6 +18,7 @@ from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.devices import seed_torch
 from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.callbacks._monitoring.extra_batches import (
+    NeedsLossFunction,
     evaluate_layers,
     forward_pass,
     obstacle_to_extra_batches,
@@ -117,7 +118,7 @@ class AverageStatistics:
             "keep": "those of the last step",
         }[self._policy]
         reason = "" if self._obstacle is None else f", because {self._obstacle}"
-        if "`loss_fn`" in reason:  # an argument of the monitors only
+        if isinstance(self._obstacle, NeedsLossFunction):  # an argument of the monitors only
             reason = ", because `training_step` has effects that an extra pass could not undo"
         return "; batch statistics " + how + detail(reason)
 

@@ -114,12 +114,16 @@ class FollowedCollate:
             batch = self.collate(items)
         if batch is None or num == 1:
             return FollowedBatch(batch, BatchRows(num))
-        order = follower.order_of(_unpacked(batch))
+        unpacked = _unpacked(batch)
+        order = follower.order_of(unpacked)
         if follower.merges:
             return FollowedBatch(batch, BatchRows(num, problem="rows that mix several samples"))
         if order is None:
             return FollowedBatch(batch, BatchRows(num, is_known=False, lengths=lengths))
-        layouts, lengths = follower.layouts(batch, order), {k: x[order] for k, x in lengths.items()}
+        layouts, lengths = (
+            follower.layouts(unpacked, order),
+            {k: x[order] for k, x in lengths.items()},
+        )
         rows = None if order == list(range(num)) else tuple(order)
         return FollowedBatch(batch, BatchRows(num, rows, layouts=layouts, lengths=lengths))
 

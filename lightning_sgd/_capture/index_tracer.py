@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 from torch.utils.data import DataLoader
 
 from lightning_sgd._capture.batch_rows import BatchRows, FollowedCollate
 from lightning_sgd._lightning.patches import Patches
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
 
 
 class TracedBatch(NamedTuple):

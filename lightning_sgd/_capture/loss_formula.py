@@ -19,7 +19,7 @@ from torch import Tensor
 from torch.autograd.graph import GradientEdge, Node
 from torch.utils import _pytree as pytree
 
-from lightning_sgd._capture.owners import is_elementwise
+from lightning_sgd._capture.rules import is_elementwise
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.sampling._segments import ratio, segment_sum
 

@@ -29,6 +29,7 @@ from lightning_sgd.functional.sampling._loss_elements import (
     RowLoss,
     counted_elements,
     elements_of,
+    has_class_targets,
     has_masses,
     reduction_of,
 )
@@ -45,7 +46,6 @@ from lightning_sgd.functional.sampling.sample_scores import (
     output_gradient_score,
     with_loss_scale,
 )
-from lightning_sgd.functional.sampling.token_losses import has_class_targets
 
 ScoreName: TypeAlias = Literal[
     "grad_norm_bound", "last_layer", "loss", "grad_norm", "rho", "loss_per_token"

@@ -7,33 +7,26 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils.weak import WeakIdKeyDictionary
 
 from lightning_sgd._capture.batch_rows import BatchRows
-from lightning_sgd._capture.collate_follower import CollateFollower, Origin
+from lightning_sgd._capture.follower import Follower, Origin
 from lightning_sgd._tensors.batches import tensors_in
 
 
-class RowFollower(CollateFollower):
+class RowFollower(Follower):
     """Track the rows of a batch through the torch functions called while this mode is active.
 
     No data is copied. Only an index that selects rows is read from the device.
-
-    Args:
-        batch: The collated batch.
-        rows: The samples of its rows.
     """
 
     def __init__(self, batch: Any, rows: BatchRows) -> None:
-        super().__init__([])
+        super().__init__()
         self._rows = rows
-        # Weak, so that the intermediate results of an augmentation are freed.
-        self._tensors = WeakIdKeyDictionary()
         origin = Origin(tuple(1 << row for row in range(len(rows))), dim=0)
         for tensor in tensors_in(batch).values():
             is_dense = tensor.layout == torch.strided and not tensor.is_nested
             if is_dense and tensor.shape[:1] == (len(rows),):
-                self._note(tensor, origin)
+                self.origins.set(tensor, origin)
 
     def rows_of(self, batch: Any) -> BatchRows | None:
         """Return the samples of the rows of the resulting batch, or ``None`` if they cannot be traced."""
@@ -41,7 +34,7 @@ class RowFollower(CollateFollower):
         orders = [order for order in map(self._order, tensors) if order]
         if len(self._rows) == 1 or batch is None:
             return self._rows
-        if any((origin := self._origin(each)) and origin.merges for each in tensors):
+        if any((origin := self.origin(each)) and origin.merges for each in tensors):
             # MixUp: a row counts as the sample that was in its place.
             if not orders or tuple(range(len(self._rows))) in orders:
                 return self._rows
@@ -60,15 +53,7 @@ class RowFollower(CollateFollower):
         return replace(self._rows, order=order, layouts=layouts, lengths=lengths)
 
     def _order(self, tensor: Tensor) -> tuple[int, ...] | None:
-        origin = self._origin(tensor)
-        if origin is None or origin.dim is None or not all(origin.rows):
-            return None
-        if tensor.shape[origin.dim : origin.dim + 1] != (len(origin.rows),):
+        origin = self.origin(tensor)
+        if origin is None or origin.dim is None or origin.sizes or not all(origin.rows):
             return None
         return tuple(row.bit_length() - 1 for row in origin.rows)
-
-    def _origin(self, value: Any) -> Origin | None:
-        return self._tensors.get(value) if isinstance(value, Tensor) else None
-
-    def _note(self, result: Any, origin: Origin | None) -> None:
-        self._tensors[result] = origin

@@ -48,7 +48,7 @@ def matches_by_value(
     """
     shared = [path for path in items[0] if all(path in item for item in items)][:_MAX_LEAVES]
     columns = list(islice(_columns(batch), 2 * _MAX_LEAVES))
-    sizes = {len(column) for _, column in columns if len(column) <= len(items)}
+    sizes = {len(column) for _, column in columns if 0 < len(column) <= len(items)}
     for size in sorted(sizes, reverse=True) if num_rows is None else [num_rows]:
         of_size = [(path, column) for path, column in columns if len(column) == size]
         matches = _matches_of_size(items, shared, of_size, size)

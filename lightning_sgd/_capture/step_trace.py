@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import cache, partial
+from functools import partial
 from typing import Any, TypeVar
 
 import torch
@@ -27,18 +27,10 @@ from lightning_sgd._capture.loss_formula import (
     scales_of,
 )
 from lightning_sgd._capture.loss_graph import is_of_parameters
-from lightning_sgd._capture.owners import (
-    RESHAPES,
-    SEVERAL,
-    OwnerTracer,
-    TensorTable,
-    by_position,
-    constant,
-    dims_of,
-    is_elementwise,
-    sole_owner,
-)
+from lightning_sgd._capture.owners import SEVERAL, TensorTable, by_position, constant, sole_owner
+from lightning_sgd._capture.rules import RESHAPES, dims_of, is_elementwise, name_of, operands_of
 from lightning_sgd._capture.torch_internals import base_of, is_transformed
+from lightning_sgd._capture.tracer import OwnerTracer
 from lightning_sgd.functional.sampling._loss_elements import nonzero_or_kept
 
 _SUMS = frozenset({"sum", "mean", "count_nonzero"})
@@ -86,11 +78,8 @@ class StepTrace:
     ) -> Any:
         """Call a torch function as it is, and note what it computes."""
         # This runs for every call of the model, which mostly has no traced operand.
-        self.names.add(name := _name(function))
-        operands = (*args, *kwargs.values()) if kwargs else args
-        for each in operands[:2]:
-            if type(each) is list or type(each) is tuple:
-                operands = (*operands, *each)
+        self.names.add(name := name_of(function))
+        operands = operands_of(args, kwargs)
         parents, formulas = self.owners.table.among(operands), self.formulas.among(operands)
         if not (parents or formulas or name in _WATCHED):
             result = function(*args, **kwargs)
@@ -248,7 +237,7 @@ class StepTrace:
             self.formulas.set(each, None)
             self._data.set(each, each.numel() > 1 and count is None)
             if count is not None:
-                is_sum = _name(function) == "all_reduce" and kwargs["op"] == dist.ReduceOp.SUM
+                is_sum = name_of(function) == "all_reduce" and kwargs["op"] == dist.ReduceOp.SUM
                 copies = partial(
                     _copies, each.shape, dist.get_world_size(kwargs["group"]) ** is_sum
                 )
@@ -413,10 +402,3 @@ def is_plain(value: Any) -> bool:
     return (
         is_tensor and value.layout == torch.strided and not (value.is_nested or value.is_complex())
     )
-
-
-@cache
-def _name(function: Any) -> str:
-    """Return the name of a function or property, without the underscores of operators and in-place forms."""
-    name = getattr(function, "__name__", "")
-    return (getattr(function.__self__, "__name__", "") if name == "__get__" else name).strip("_")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
@@ -9,6 +10,7 @@ from lightning_sgd._capture.batch_rows import BatchRows
 from lightning_sgd._capture.row_follower import RowFollower
 from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._lightning.namespaces import is_overridden
+from lightning_sgd._lightning.patches import Patches
 
 _HOOKS = "on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer"
 
@@ -17,6 +19,24 @@ def has_transfer_hooks(trainer: Any) -> bool:
     """Return whether user code sees a batch between the data loader and the training step."""
     owners = trainer.lightning_module, trainer.datamodule
     return any(is_overridden(hook, owner) for hook in _HOOKS for owner in owners)
+
+
+def around_transfer(
+    trainer: Any, patches: Patches, before: Callable[[Any, Any], None], after: Callable[[Any], None]
+) -> None:
+    """Call ``before(loaded, converted)`` ahead of the hooks, and ``after(batch)`` behind them if there are any."""
+
+    def convert(original: Callable[[Any], Any], batch: Any) -> Any:
+        before(batch, converted := original(batch))
+        return converted
+
+    def move(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        after(batch := original(*args, **kwargs))
+        return batch
+
+    patches.wrap(trainer.precision_plugin, "convert_input", convert)
+    if has_transfer_hooks(trainer):
+        patches.wrap(trainer.strategy, "batch_to_device", move)
 
 
 class BatchTransfer:

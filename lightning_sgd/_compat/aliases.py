@@ -101,6 +101,7 @@ NAMES = {
     "functional.rank_history:describe_falls": "_compat.adapters:describe_falls",
     "functional.rank_history:mean_of_the_living": "callbacks.rank_monitor.history:mean_over_alive",
     "functional.robust_statistics:majority": "_compat.adapters:majority",
+    "functional.sampling.token_losses:has_class_targets": "functional.sampling._loss_elements:has_class_targets",
     "functional.schatten:next_direction": "functional.spectra.norms:_next_direction",
     "functional.schatten:start_direction": "functional.spectra.norms:_start_direction",
     "functional.tick_schedule:Rung": "callbacks._monitoring.look_schedule:LookKind",

@@ -6,6 +6,7 @@ import difflib
 import math
 import sys
 import warnings
+from collections.abc import Iterable
 from types import NoneType
 from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin
 
@@ -119,9 +120,14 @@ def expect_one_of(
         return
     texts = [word for word in words if isinstance(word, str)]
     # The cut-off finds abbreviations such as bf16, and leaves out words that share only some letters.
-    near = difflib.get_close_matches(str(value).lower(), texts, n=1, cutoff=0.5)
-    remedy = f"Did you mean {near[0]!r}?" if near else remedy
+    remedy = suggestion(str(value).lower(), texts, 0.5) or remedy
     expect(False, argument, f"one of {', '.join(map(str, words))}", value, remedy)
+
+
+def suggestion(word: object, known: Iterable[str], cutoff: float) -> str:
+    """Ask whether the most similar known word was meant; empty if none has a similarity of ``cutoff``."""
+    near = difflib.get_close_matches(str(word), known, n=1, cutoff=cutoff)
+    return f"Did you mean {near[0]!r}?" if near else ""
 
 
 def expect_switch(value: object, argument: str, *, may_be_none: bool = False) -> None:

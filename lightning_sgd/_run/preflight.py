@@ -77,7 +77,7 @@ def preflight(trainer: Trainer, plugin: object) -> None:
         if not is_verbose():
             shown = [fill(line, WIDTH, subsequent_indent=" " * 11) for line in shown]
         if shown:
-            rank_zero_info("\n  ".join([HEADING, *shown]))
+            rank_zero_info("\n  ".join([HEADING, *shown]), extra={"heading": HEADING})
 
 
 def _is_ours(plugin: object) -> bool:

@@ -38,8 +38,8 @@ class Block(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         """Reformat a record and return whether to show it."""
         text = record.getMessage()
-        if text.startswith(HEADING):
-            self._heading = HEADING
+        if heading := getattr(record, "heading", None):
+            self._heading = heading
         elif moment := getattr(record, "moment", None):
             heading = HEADING if moment == "start" else END_HEADING
             above = "" if heading == self._heading else f"{heading}\n"

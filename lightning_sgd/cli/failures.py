@@ -26,7 +26,7 @@ RAISED = re.compile(r"^(?:\w+\.)*(\w+)(?:: |$)(.*)", re.MULTILINE | re.DOTALL)
 EXPLAINED = {"InputError", "MissingInputError", "QuorumTimeoutError"}
 NO_LOADER = re.compile(r"`(\w+_dataloader)` (?:must|to) be implemented")
 SELF_EXPLANATORY = re.compile(
-    r"Expected `ckpt_path`|`\.\w+\(ckpt_path=|No `\w+\(\)` method defined|An invalid dataloader"
+    r"`\.\w+\(ckpt_path=|No `\w+\(\)` method defined|An invalid dataloader"
 )
 READING = re.compile(r'torch_io\.py", line \d+, in load_checkpoint|in _pl_migrate_checkpoint')
 UNSAFE_CLASS = re.compile(r"GLOBAL (\S+)")

@@ -7,12 +7,14 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import TypeAlias
 
 import yaml
 
+from lightning_sgd._inputs._yaml import expanded_size
 from lightning_sgd.cli.errors import UsageError, local, nearest
 
 KeyPath: TypeAlias = tuple[str | int, ...]
@@ -220,16 +222,9 @@ def _leaves(path: KeyPath, tree: object, source: str | None) -> Iterator[Setting
         yield Setting(path, tree, source)
 
 
-def _size(node: yaml.Node, file: str, known: dict[int, int]) -> int:
-    """Count the values under a node with aliases expanded. Reject duplicate keys and oversized configs."""
-    if id(node) in known:
-        return known[id(node)]
-    known[id(node)] = MAX_VALUES  # for an alias of itself
-    parts: list[yaml.Node] = []
-    if isinstance(node, yaml.SequenceNode):
-        parts = node.value
-    elif isinstance(node, yaml.MappingNode):
-        parts = [part for pair in node.value for part in pair]
+def _check_keys(file: str, node: yaml.Node) -> int:
+    """Reject duplicate keys, and count the node as one value."""
+    if isinstance(node, yaml.MappingNode):
         seen: dict[str, yaml.Node] = {}
         with_dots: list[str] = []
         for key, _ in node.value:
@@ -246,12 +241,7 @@ def _size(node: yaml.Node, file: str, known: dict[int, int]) -> int:
                 )
             if isinstance(key, yaml.ScalarNode) and "." in key.value:
                 with_dots.append(key.value)
-    known[id(node)] = 1 + sum(_size(part, file, known) for part in parts)
-    if known[id(node)] >= MAX_VALUES:
-        raise UsageError(
-            f"config file '{file}' has more than {MAX_VALUES} values after expanding its aliases (*)"
-        )
-    return known[id(node)]
+    return 1
 
 
 def _read_yaml(file: str) -> dict[str, object]:
@@ -262,8 +252,11 @@ def _read_yaml(file: str) -> dict[str, object]:
     try:
         text = file if file.startswith("{") else Path(file).read_text(encoding="utf-8")
         _check_depth(text, f"config file '{file}'")
-        if root := yaml.compose(text, yaml.SafeLoader):
-            _size(root, file, {})
+        root = yaml.compose(text, yaml.SafeLoader)
+        if root and expanded_size(root, partial(_check_keys, file), {}) >= MAX_VALUES:
+            raise UsageError(
+                f"config file '{file}' has more than {MAX_VALUES} values after expanding its aliases (*)"
+            )
         tree = yaml.safe_load(text)
     except FileNotFoundError as error:
         raise UsageError(missing_file("config file", file)) from error

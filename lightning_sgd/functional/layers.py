@@ -23,3 +23,8 @@ def is_linear(module: nn.Module) -> bool:
 def is_linear_or_convolution(module: nn.Module) -> bool:
     """Return whether a module is a linear layer, a convolution or a transposed convolution."""
     return is_linear(module) or isinstance(module, _ConvNd)
+
+
+def _plain_name(name: str) -> str:
+    """Return the name without the prefix of ``torch.compile``, so that patterns and logs do not depend on it."""
+    return name.replace("_orig_mod.", "")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import warnings
 from abc import abstractmethod
 from collections.abc import Callable
@@ -18,6 +17,7 @@ from lightning_sgd._inputs.validation import (
     expect,
     expect_switch,
     is_finite_at_least,
+    suggestion,
     warn_at_user_line,
     warn_no_effect,
 )
@@ -125,11 +125,9 @@ class GroupwiseOptimizer(Optimizer):
     def _warn_of_misspelling(self, group: ParamGroup) -> None:
         """Warn about unknown keys that resemble a setting. Other unknown keys belong to the user."""
         for key in group.keys() - self.defaults.keys() - _KEYS_OF_SCHEDULERS:
-            near = difflib.get_close_matches(str(key), self.defaults, n=1, cutoff=0.8)
-            if near:
+            if remedy := suggestion(key, self.defaults, 0.8):
                 warn_no_effect(
-                    f"`{key}` in a parameter group has no effect: {type(self).__name__} has no such setting. "
-                    f"Did you mean {near[0]!r}?"
+                    f"`{key}` in a parameter group has no effect: {type(self).__name__} has no such setting. {remedy}"
                 )
 
     def check_params(self, params: list[Tensor]) -> None:

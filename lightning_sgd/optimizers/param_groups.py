@@ -13,7 +13,7 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.optim import Optimizer
 
 from lightning_sgd._inputs.arguments import plain_data, plain_group
-from lightning_sgd._inputs.validation import Words, expect, is_finite_at_least
+from lightning_sgd._inputs.validation import Words, expect, is_finite_at_least, suggestion
 from lightning_sgd._tensors.shards import refuse_flattened_model
 
 Settings: TypeAlias = Mapping[str, Any]
@@ -161,9 +161,8 @@ def _check_settings(group: Settings) -> None:
         )
     known = {"params", "name"}.union(*map(_arguments, _family(Optimizer)))
     for key in group.keys() - known:
-        near = difflib.get_close_matches(str(key), known, n=1, cutoff=0.8)
-        remedy = f"Did you mean {near[0]!r}?" if near else ""
-        expect(not near, "groups", "settings of an optimizer", Words(f"the key {key!r}"), remedy)
+        remedy = suggestion(key, known, 0.8)
+        expect(not remedy, "groups", "settings of an optimizer", Words(f"the key {key!r}"), remedy)
 
 
 def _arguments(optimizer: type[Optimizer]) -> set[str]:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 import yaml
 
+from lightning_sgd._inputs._yaml import expanded_size
 from lightning_sgd.report.files import ReportError, read_text
 
 if TYPE_CHECKING:
@@ -89,26 +90,12 @@ def _damaged(file: Path) -> ReportError:
 def _bounded(loader: yaml.SafeLoader, file: Path) -> yaml.Node | None:
     """Compose the YAML node graph and check its expanded size."""
     root: yaml.Node | None = loader.get_single_node()
-    if root is not None and _expanded(root, {}) > MAX_EXPANDED:
+    if root is not None and expanded_size(root, _size, {}) > MAX_EXPANDED:
         raise ReportError(
             f"'{file}' expands to more than {MAX_EXPANDED:,} values: write out its aliases"
         )
     return root
 
 
-def _expanded(node: yaml.Node, known: dict[int, int]) -> int:
-    """Count the characters and values under a node, with aliases expanded."""
-    if id(node) not in known:
-        known[id(node)] = MAX_EXPANDED + 1  # what contains itself has no end
-        known[id(node)] = 1 + sum(_expanded(child, known) for child in _children(node))
-        if isinstance(node, yaml.ScalarNode):
-            known[id(node)] += len(node.value)
-    return known[id(node)]
-
-
-def _children(node: yaml.Node) -> Iterator[yaml.Node]:
-    if isinstance(node, yaml.MappingNode):
-        for key, value in node.value:
-            yield from (key, value)
-    elif isinstance(node, yaml.SequenceNode):
-        yield from node.value
+def _size(node: yaml.Node) -> int:
+    return 1 + (len(node.value) if isinstance(node, yaml.ScalarNode) else 0)

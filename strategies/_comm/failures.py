@@ -12,13 +12,18 @@ import torch.distributed as dist
 from torch.distributed.distributed_c10d import PrefixStore, Store
 
 MAX_NAMED, MAX_CHARACTERS = 8, 2000  # ranks or reports in a message; length of a report
-LOST = "could not finish the exchange of "
 NO_STORE = "Rank 0 does not answer: it failed, was stopped, or its host is unreachable."
 EQUALLY_LONG = "Give every rank the same number of batches: a sampler that pads, drop_last, or limit_train_batches."
 
 
 class ExchangeError(RuntimeError):
     """Communication between ranks failed; the message names the rank that caused it, where that is known."""
+
+
+class Waiting(str):
+    """The report of a rank that has not failed itself: the exchange that it could not finish."""
+
+    __slots__ = ()
 
 
 class FailureReports:
@@ -45,15 +50,15 @@ class FailureReports:
         Returns:
             Whether the rank that hosts the store took it in time.
         """
-        taken, message = Event(), message[:MAX_CHARACTERS]
+        taken, is_waiting, message = Event(), isinstance(message, Waiting), message[:MAX_CHARACTERS]
 
         def report() -> None:
             with suppress(Exception):  # that rank may be gone
-                if message.startswith(LOST):
+                if is_waiting:
                     self.store.add("waiting", 1)
                 if is_first := self.store.add(f"count/{self.rank}", 1) == 1:
                     self.store.set(f"report/{self.rank}", message)
-                    self.store.append("all", f"{json.dumps([self.rank, message])}\n")  # type: ignore[attr-defined]  # not in torch's stubs
+                    self.store.append("all", f"{json.dumps([self.rank, message, is_waiting])}\n")  # type: ignore[attr-defined]  # not in torch's stubs
                 self._position = self.store.add("count", 1)
                 self.store.add("ranks", int(is_first))
                 self._deadline = time.monotonic() + self.seconds
@@ -80,7 +85,7 @@ class FailureReports:
     def collect(self, place: str) -> str:
         """Report a failed exchange, such as "round after step 12", wait for the others, and return the diagnosis."""
         # The own report first, because other ranks wait for it.
-        if not self.publish(f"{LOST}{place}"):
+        if not self.publish(Waiting(place)):
             return NO_STORE
         try:
             diagnosis = self._diagnosis()
@@ -102,7 +107,8 @@ class FailureReports:
         while not claim or int(claim.split(maxsplit=1)[0]) < needed:
             claim = self.store.compare_set("claim", claim, mine).decode()
         if claim == mine or not poll(lambda: self.store.check([claim]), self.seconds):
-            reports = dict(map(json.loads, self.store.get("all").splitlines()))
+            lines = map(json.loads, self.store.get("all").splitlines())
+            reports = {rank: Waiting(text) if waits else text for rank, text, waits in lines}
             self.store.set(claim, diagnose({r: reports.get(r) for r in range(self.num_ranks)}))
         return self.store.get(claim).decode()
 
@@ -124,12 +130,12 @@ def diagnose(reports: Mapping[int, str | None]) -> str:
     """Say which ranks failed; else which do not answer (``None``); else which are in another exchange.
 
     Example:
-        >>> diagnose({0: LOST + "round after step 3", 1: "raised ValueError: no such file"})
+        >>> diagnose({0: Waiting("round after step 3"), 1: "raised ValueError: no such file"})
         'Rank 1 raised ValueError: no such file.'
-        >>> diagnose({0: LOST + "round after step 3", 1: None, 2: None})
+        >>> diagnose({0: Waiting("round after step 3"), 1: None, 2: None})
         'Ranks 1, 2 do not answer: killed, stopped, or unreachable.'
     """
-    failed = {rank: report for rank, report in reports.items() if report and LOST not in report}
+    failed = {rank: x for rank, x in reports.items() if x and not isinstance(x, Waiting)}
     silent = [rank for rank, report in reports.items() if report is None]
     # An error on one rank is the cause; that the others could not finish only follows from it.
     if failed:
@@ -137,7 +143,7 @@ def diagnose(reports: Mapping[int, str | None]) -> str:
     if silent:
         verb = "does" if len(silent) == 1 else "do"
         return f"{_named(silent).capitalize()} {verb} not answer: killed, stopped, or unreachable."
-    places = {rank: report.removeprefix(LOST) for rank, report in reports.items() if report}
+    places = {rank: report for rank, report in reports.items() if report}
     if len(set(places.values())) > 1:
         return describe_mismatch(places)
     return "Every rank still answers: the network between them failed, or was too slow."

@@ -363,7 +363,7 @@ def test_a_loss_that_changes_its_form_is_checked_at_once(tmp_path, name):
         scores(tmp_path, Model(loss), max_steps=5)
 
 
-@pytest.mark.parametrize("target", ["owners.OwnerTracer.of_loss", "loss_checks._Check.run"])
+@pytest.mark.parametrize("target", ["tracer.OwnerTracer.of_loss", "loss_checks._Check.run"])
 def test_an_error_of_the_capture_is_reported_and_training_continues(tmp_path, monkeypatch, target):
     monkeypatch.setattr(f"lightning_sgd._capture.{target}", lambda *_: 1 / 0)
     with pytest.warns(NoEffectWarning, match="internal error, ZeroDivisionError"):
@@ -378,8 +378,8 @@ def test_an_error_of_the_capture_is_reported_and_training_continues(tmp_path, mo
     ("target", "warns", "keeps_weights"),
     [
         ("step_trace.StepTrace._note_data", False, True),
-        ("owners.Owners", False, True),
-        ("owners.OwnerTracer.of_loss", True, True),
+        ("tracer.Owners", False, True),
+        ("tracer.OwnerTracer.of_loss", True, True),
         ("loss_checks._Check.run", True, False),
     ],
 )

@@ -28,14 +28,12 @@ def test_no_other_module_of_the_capture_names_them(root):
     names = [x.rpartition(".")[2] for x in (*internals.REQUIRED, internals.UNPACK_HOOK)]
     pattern = re.compile(rf"\.({'|'.join(names)})\b|torch\._C\b|_raw_saved")
     folders = (
-        "lightning_sgd/sampling",
+        "lightning_sgd/_capture",
         "callbacks/priority_sampling",
         "callbacks/hard_sample_monitor",
     )
     files = [file for folder in folders for file in (root / folder).glob("*.py")]
-    assert [x.name for x in files if pattern.search(x.read_text("utf-8"))] == [
-        "_torch_internals.py"
-    ]
+    assert [x.name for x in files if pattern.search(x.read_text("utf-8"))] == ["torch_internals.py"]
 
 
 def test_a_transform_is_noticed():

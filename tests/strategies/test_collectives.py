@@ -21,8 +21,8 @@ from lightning_sgd.strategies._comm.collectives import (
     _stamp,
 )
 from lightning_sgd.strategies._comm.failures import (
-    LOST,
     ExchangeError,
+    Waiting,
     diagnose,
     is_failed_exchange,
 )
@@ -181,14 +181,14 @@ def test_the_rank_that_waits_gives_up_in_time_and_names_place_and_rank(tmp_path,
 
 
 def test_who_is_to_blame():
-    place = f"{LOST}round after step 3"
+    place = Waiting("round after step 3")
     assert diagnose({0: place, 1: place}).startswith("Every rank still answers")
     assert (
         diagnose({0: place, 1: None}) == "Rank 1 does not answer: killed, stopped, or unreachable."
     )
     failed = {0: place, 1: "raised KeyError: 'x'", 2: None}
     assert diagnose(failed) == "Rank 1 raised KeyError: 'x'."
-    elsewhere = {0: place, 1: f"{LOST}consensus after step 2"}
+    elsewhere = {0: place, 1: Waiting("consensus after step 2")}
     assert "rank 0: round after step 3; rank 1: consensus after step 2" in diagnose(elsewhere)
 
 

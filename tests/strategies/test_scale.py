@@ -29,7 +29,7 @@ from lightning_sgd.strategies._base.checkpoints.pieces import make_piece
 from lightning_sgd.strategies._base.checkpoints.placement import in_memory
 from lightning_sgd.strategies._base.checkpoints.rank_checkpoints import Rank, RankCheckpoints
 from lightning_sgd.strategies._comm import failures
-from lightning_sgd.strategies._comm.failures import LOST, FailureReports
+from lightning_sgd.strategies._comm.failures import FailureReports, Waiting
 from lightning_sgd.strategies._comm.roll_call import RollCall
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*every rank starts from")
@@ -94,19 +94,25 @@ def reported(num_ranks, report_of):
     ranks = counting([FailureReports(rank, num_ranks, store) for rank in range(num_ranks)])
     waiting = []
     for each in reversed(ranks):
-        if (report := report_of(each.rank)) and each.publish(report) and report.startswith(LOST):
+        if (
+            (report := report_of(each.rank))
+            and each.publish(report)
+            and isinstance(report, Waiting)
+        ):
             each.publish = lambda _: True  # that part of `collect` is done
             waiting.append(each)
     return waiting
 
 
 FAULTS = {
-    "Rank 5 raised KeyError: 3.": lambda r: "raised KeyError: 3" if r == 5 else LOST + PLACE,
-    "Rank 5 does not answer": lambda r: None if r == 5 else LOST + PLACE,
-    "Ranks 4, 5, 6, 7, 8, 9, 10, 11 and ": lambda r: None if r > 3 else LOST + PLACE,
-    "more raised OSError: full.": lambda r: "raised OSError: full" if r > 3 else LOST + PLACE,
-    "Rank 4 raised OSError: 4. Rank 5": lambda r: f"raised OSError: {r}" if r > 3 else LOST + PLACE,
-    f"more: {PLACE}; rank 13: consensus.": lambda r: LOST + ("consensus" if r == 13 else PLACE),
+    "Rank 5 raised KeyError: 3.": lambda r: "raised KeyError: 3" if r == 5 else Waiting(PLACE),
+    "Rank 5 does not answer": lambda r: None if r == 5 else Waiting(PLACE),
+    "Ranks 4, 5, 6, 7, 8, 9, 10, 11 and ": lambda r: None if r > 3 else Waiting(PLACE),
+    "more raised OSError: full.": lambda r: "raised OSError: full" if r > 3 else Waiting(PLACE),
+    "Rank 4 raised OSError: 4. Rank 5": lambda r: (
+        f"raised OSError: {r}" if r > 3 else Waiting(PLACE)
+    ),
+    f"more: {PLACE}; rank 13: consensus.": lambda r: Waiting("consensus" if r == 13 else PLACE),
 }
 
 
@@ -141,7 +147,7 @@ def test_rank_0_keeps_the_store_until_a_slow_rank_has_the_diagnosis(clock):
     store = dist.HashStore()
     host, slow = (FailureReports(rank, 3, store) for rank in range(2))
     host.publish("raised OSError: full")
-    slow.publish(LOST + PLACE)
+    slow.publish(Waiting(PLACE))
     slow.publish, found = lambda _: True, []
 
     def read():

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd._inputs.validation import InputError, Words, expect
 from lightning_sgd.data.tables.coding import FeatureCoding, TargetCoding
 from lightning_sgd.data.tables.columns import Table
 from lightning_sgd.data.tables.inference import (
@@ -165,8 +165,11 @@ class TableCoding:
         """Build what :meth:`state_dict` has saved."""
         state = dict(state)
         version = state.setdefault("version", 1)
-        expected = f"a checkpoint with a table encoding of version {VERSION} or lower"
-        expect(version <= VERSION, "ckpt_path", expected, version, "Upgrade lightning-sgd.")
+        if version > VERSION:
+            raise InputError(
+                f"Expected `ckpt_path` to be a checkpoint with a table encoding of version {VERSION} or lower, got "
+                f"{version}. Upgrade lightning-sgd."
+            )
         if "decimal_commas" in state:
             state.update(delimiter=";", decimals=dict.fromkeys(state.pop("decimal_commas"), ","))
         features = FeatureCoding(state["features"])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
@@ -18,7 +18,6 @@ from lightning_sgd.functional.sampling.sample_losses import (
     sample_losses,
     sample_scores,
 )
-from lightning_sgd.functional.sampling.token_losses import _chunks, has_class_targets
 
 REDUCED_DIMS: dict[LossFunction, int | None] = {
     **dict.fromkeys(RULES),
@@ -36,6 +35,13 @@ REDUCED_DIMS: dict[LossFunction, int | None] = {
     functional.triplet_margin_with_distance_loss: -1,
 }
 """torch's loss functions, each with the dimension of its operands that its elements lack."""
+_MAX_CHUNKS, _MIN_CHUNK_ELEMENTS = 16, 2**20
+
+
+def has_class_targets(function: LossFunction, arguments: Arguments) -> bool:
+    """Return whether a call is a cross-entropy or negative log-likelihood of class indices."""
+    is_entropy = function in (functional.cross_entropy, functional.nll_loss)
+    return is_entropy and not arguments["target"].is_floating_point()
 
 
 def reduction_of(kwargs: Mapping[str, Any]) -> str:
@@ -163,3 +169,10 @@ class RowLoss:
         for name, x in arguments.items():
             if isinstance(x, Tensor):
                 arguments[name] = x.expand(shape).flatten(0, last)
+
+
+def _chunks(arguments: Arguments) -> Iterator[Arguments]:
+    logits, target = arguments["input"].detach(), arguments["target"]
+    size = max(1, -(-len(logits) // _MAX_CHUNKS), _MIN_CHUNK_ELEMENTS // logits.shape[1:].numel())
+    for rows, classes in zip(logits.split(size), target.split(size), strict=True):
+        yield {**arguments, "input": rows, "target": classes}

@@ -26,7 +26,7 @@ from lightning_sgd._inputs.validation import (
     warn_outside_intended_use,
 )
 from lightning_sgd._tensors.shards import full_tensor, local_part
-from lightning_sgd.functional.layers import is_transposed_linear
+from lightning_sgd.functional.layers import _plain_name, is_transposed_linear
 from lightning_sgd.functional.spectra._quantization import (
     SCALE,
     dequantize,
@@ -344,7 +344,7 @@ def _lora_candidates(root: nn.Module) -> Iterator[_Candidate]:
     shapes = {name: param.shape for name, param in params.items() if not is_lazy(param)}
     for pair in pair_factors(shapes):
         left, right = params[pair.left], params[pair.right]
-        update = LoRAUpdate(_uncompiled(pair.name), pair.shape, root, "", pair.expert, factors=pair)
+        update = LoRAUpdate(_plain_name(pair.name), pair.shape, root, "", pair.expert, factors=pair)
         yield _Candidate(update, (id(left), id(right)), False, left.is_complex())
     configs = (c for each in root.modules() for c in vars(each).get("peft_config", {}).values())
     for caveat in {describe_nonzero_start(getattr(c, "init_lora_weights", "")) for c in configs}:
@@ -391,7 +391,7 @@ def _weights(root: nn.Module) -> Iterator[tuple[str, nn.Module, str, tuple[nn.Pa
             continue
         if parametrize.is_parametrized(module):
             hidden.update(module.get_submodule("parametrizations").modules())
-        prefix = _uncompiled(f"{path}.").removeprefix(".")
+        prefix = _plain_name(f"{path}.").removeprefix(".")
         has_scales = any(map(is_quantized, module.parameters(recurse=False)))
         for name, sources in _sources(module).items():
             # A parametrized buffer has no sources.
@@ -416,11 +416,6 @@ def _sources(module: nn.Module) -> dict[str, dict[str, nn.Parameter]]:
 def _scales(module: nn.Module) -> dict[str, Tensor]:
     tensors = (*module.named_parameters(recurse=False), *module.named_buffers(recurse=False))
     return {name: full_tensor(each.detach()) for name, each in tensors if is_weight_scale(name)}
-
-
-def _uncompiled(name: str) -> str:
-    """Return the name without the prefix of ``torch.compile``, so that patterns and logs do not depend on it."""
-    return name.replace("_orig_mod.", "")
 
 
 def _effective_weight(module: nn.Module, name: str) -> Tensor:

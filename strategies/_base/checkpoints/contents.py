@@ -17,7 +17,7 @@ import torch
 from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor
 
-from lightning_sgd._inputs.validation import InputError, Words, expect
+from lightning_sgd._inputs.validation import InputError
 from lightning_sgd.functional.distributed.flat_buffers import unique
 from lightning_sgd.strategies._base.checkpoints.deferred import ALONE, Deferred, Mean, Readers
 from lightning_sgd.strategies._base.checkpoints.trees import Place
@@ -131,15 +131,20 @@ def refuse_malformed(checkpoint: Mapping[str, Any]) -> None:
     content = checkpoint.get(KEY, {"version": VERSION, "ranks": [{KEY: {}}], "num_ranks": 1})
     version = content.get("version") if isinstance(content, Mapping) else None
     remedy = f"Resume with the version that wrote it, or delete the entry {KEY!r}: then all ranks start from the mean."
-    got = Words("none" if version is None else f"version {version}")
-    expect(version == VERSION, "ckpt_path", f"a checkpoint of version {VERSION}", got, remedy)
+    if version != VERSION:
+        got = "none" if version is None else f"version {version}"
+        raise InputError(
+            f"Expected `ckpt_path` to be a checkpoint of version {VERSION}, got {got}. {remedy}"
+        )
     parts = content.get("ranks")
     is_list = isinstance(parts, (list, tuple)) and len(parts) > 0
     wrong = [r for r, part in enumerate(parts if is_list else []) if not _is_part(part)]
-    got = Words(f"one without those of ranks {wrong}" if is_list else "one without any")
-    is_whole = is_list and not wrong and "num_ranks" in content
+    got = f"one without those of ranks {wrong}" if is_list else "one without any"
     remedy = f"Resume from an earlier one, or delete the entry {KEY!r}: then all ranks start from the mean."
-    expect(is_whole, "ckpt_path", "a checkpoint with the states of the ranks", got, remedy)
+    if not is_list or wrong or "num_ranks" not in content:
+        raise InputError(
+            f"Expected `ckpt_path` to be a checkpoint with the states of the ranks, got {got}. {remedy}"
+        )
 
 
 def _is_part(part: object) -> bool:
