@@ -338,12 +338,7 @@ class GaussianityHistory(TimeSeries):
 
 
 def draw_gaussianity(history: GaussianityHistory, level: float) -> Figure:
-    """Draw two panels: a QQ plot, and shares over steps with the limits that Gaussian noise keeps.
-
-    Args:
-        history: Results by time.
-        level: Mean fraction of rejected directions for Gaussian noise.
-    """
+    """Draw two panels: a QQ plot, and shares over steps with the limits that Gaussian noise keeps."""
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(8.0, 3.2), layout="constrained")

@@ -364,10 +364,6 @@ def describe_spikes(norms: NormHistory) -> str:
 def describe_index(alpha: float, error: float = math.nan) -> str:
     """Write an estimate as an index if it is one: no stable law has an index outside of (0, 2].
 
-    Args:
-        alpha: The estimate.
-        error: Its standard error, where it is known.
-
     Example:
         >>> describe_index(1.5, 0.04), describe_index(1.5), describe_index(-2.57)
         ('α = 1.50 ± 0.04', 'α = 1.50', 'no index (no stable law)')

@@ -276,11 +276,7 @@ class TeacherAlignmentMonitor(Monitor):
 
 
 def find_layer(module: LightningModule, name: str | None) -> WeightMatrix:
-    """Find a weight by its name, or the first one that is trained: others may be those of a teacher.
-
-    Raises:
-        ValueError: If there is none.
-    """
+    """Find a weight by its name, or the first one that is trained: others may be those of a teacher."""
     found = {matrix.name: matrix for matrix in find_weight_matrices(module, min_side=1)}
     if name is None and found:
         return without_frozen(list(found.values()))[0]
@@ -289,11 +285,7 @@ def find_layer(module: LightningModule, name: str | None) -> WeightMatrix:
 
 
 def find_tensor(tensors: Mapping[str, Any], name: str) -> Tensor:
-    """Find the reference by its name, and unfold it to one neuron in each row.
-
-    Raises:
-        ValueError: If there is none, or it has no rows.
-    """
+    """Find the reference by its name, and unfold it to one neuron in each row."""
     matrices = {
         _plain_name(key): tensor.detach()
         for key, tensor in tensors.items()
@@ -310,12 +302,7 @@ def _nearest(name: str | None, names: Mapping[str, object]) -> str:
 
 
 def draw_angles(angles: TimeSeries, threshold: float) -> Figure:
-    """Draw one curve per student, from light to dark by its last angle, and the threshold.
-
-    Args:
-        angles: In radians, by student.
-        threshold: At which a teacher counts as covered.
-    """
+    """Draw one curve per student, from light to dark by its last angle, and the threshold."""
     from matplotlib import colormaps
     from matplotlib.figure import Figure
 

@@ -321,11 +321,7 @@ def classifier_for(
     batch: Any,
     logits_fn: Callable[[LightningModule, Tensor], Tensor] | None,
 ) -> tuple[ModelCall, Tensor]:
-    """Return the model as a function of the inputs that noise is added to, and those inputs.
-
-    Raises:
-        ValueError: If the batch has no floating-point inputs, or the model cannot be called on them.
-    """
+    """Return the model as a function of the inputs that noise is added to, and those inputs."""
     place = find_continuous_inputs(batch)
     remedy = "Noise cannot be added to token ids or bytes: put `inputs_embeds` or scaled images in the batch."
     got = Words("batches without any")

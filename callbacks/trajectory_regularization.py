@@ -241,7 +241,6 @@ class InnerLoop:
     """The current stage of one optimizer: position, and anchors of its parameters.
 
     Args:
-        optimizer: The optimizer.
         lambda_w: Strength for groups without their own ``lambda_w``; ``None`` for a tenth of their learning rate.
     """
 

@@ -364,7 +364,6 @@ class Monitor(TrainerCallback):
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restore :meth:`state_dict`."""
         self._restored = True
         self._last_count = state_dict["last_count"]
         self._last_kind = state_dict["last_rung"]

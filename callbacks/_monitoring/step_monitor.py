@@ -195,7 +195,6 @@ class StepMonitor(GradientMonitor):
         return super().state_dict() | own
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restore :meth:`state_dict`."""
         super().load_state_dict(state_dict)
         self._source = Collected()
         if self._is_auto and "recorder" in state_dict:

@@ -93,9 +93,6 @@ class AdversarialStep:
     """Replaces the inputs of batches by worst-case ones.
 
     Args:
-        module: What is trained.
-        attack: The adversary, at full ε.
-        objective: What is minimised.
         ratio: Fraction of the samples that are perturbed.
         beta: Weight of the second term of ``trades``.
         keys: Names of inputs and targets in a batch; ``None`` for those that can be found.
@@ -118,11 +115,7 @@ class AdversarialStep:
         self._is_checked = False
 
     def read(self, batch: Any) -> tuple[BatchPlaces, ModelCall]:
-        """Locate the inputs and targets of a batch, and bind the model to its other fields.
-
-        Raises:
-            ValueError: If the inputs cannot be found or perturbed, or the model cannot be called.
-        """
+        """Locate the inputs and targets of a batch, and bind the model to its other fields."""
         places = find_places(batch, *self.keys)
         inputs = value_at(batch, places.inputs)
         expect(

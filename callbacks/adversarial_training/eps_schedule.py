@@ -29,11 +29,7 @@ class EpsSchedule:
         self.num_steps = math.inf
 
     def begin(self, trainer: Trainer) -> None:
-        """Determine the length of the run.
-
-        Raises:
-            ValueError: If it is unknown and ``function`` is set.
-        """
+        """Determine the length of the run."""
         self.num_steps = num_stepping_batches(trainer) or math.inf
         # Its argument would stay 0, and so, for most functions, would the radius.
         expect(

@@ -28,13 +28,7 @@ NUM_SUMS, NUM_CURVE_SUMS = 3, 4 + 2 * len(SHARES)
 
 
 class RobustEvaluation:
-    """Attacks the batches of an evaluation.
-
-    Args:
-        step: Knows the model, and finds inputs and targets.
-        attack: The adversary.
-        device: Of the sums.
-    """
+    """Attacks the batches of an evaluation."""
 
     def __init__(self, step: AdversarialStep, attack: LpAttack, device: torch.device) -> None:
         self.step, self.attack = step, attack

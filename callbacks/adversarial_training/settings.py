@@ -27,11 +27,7 @@ def check_settings(
     beta: float,
     num_eval_batches: int | None,
 ) -> None:
-    """Reject values that are out of range or contradict each other, and warn of those without effect.
-
-    Raises:
-        ValueError: Says which and what to do.
-    """
+    """Reject values that are out of range or contradict each other, and warn of those without effect."""
     expect_one_of(objective, Objective, "objective")
     for name, given in (("attack", attack), ("eval_attack", eval_attack)):
         expect_adversary(given, name)
@@ -47,11 +43,7 @@ def check_settings(
 
 
 def refuse_unsupported(trainer: Trainer, pl_module: LightningModule, objective: Objective) -> None:
-    """Reject runs in which the step cannot be replaced.
-
-    Raises:
-        ValueError: Says why and what to do.
-    """
+    """Reject runs in which the step cannot be replaced."""
     remedy = "Use a strategy that replicates parameters, such as `ddp`."
     refuse_sharded_model(pl_module, "AdversarialTraining", remedy)
     if is_param_in_hook_signature(pl_module.training_step, "dataloader_iter", explicit=True):

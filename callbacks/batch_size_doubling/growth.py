@@ -36,12 +36,7 @@ class Growth:
     plan: Mapping[int, int] | None = None
 
     def factor(self, step: int, epoch: int) -> int:
-        """Return the multiple for the next step.
-
-        Args:
-            step: Optimizer steps before it.
-            epoch: Epochs before it.
-        """
+        """Return the multiple for the next step."""
         position = step if self.unit == "step" else epoch
         if self.plan is not None:
             return self.plan[max(begin for begin in self.plan if begin <= position)]
@@ -119,9 +114,6 @@ def multiples(plan: Mapping[int, int], batch_size: int, largest: int) -> dict[in
         plan: Samples of a step by position.
         batch_size: Samples of a step without the plan.
         largest: Largest multiple that an epoch has samples for.
-
-    Raises:
-        ValueError: If a batch size is no multiple, or larger than an epoch.
     """
     for size in plan.values():
         remedy = f"The effective batch size over all ranks is {batch_size}: round to a multiple, or lower `batch_size`."

@@ -21,11 +21,7 @@ class ReloadedData:
     """Controls the batch size of the data module, or of a module with its own data, during a run.
 
     Args:
-        trainer: The trainer, in ``on_fit_start``.
         factor: Multiple of the initial batch size to start with.
-
-    Raises:
-        ValueError: If there is no ``batch_size`` to change, or no ``train_dataloader`` method to read it.
     """
 
     def __init__(self, trainer: Any, factor: int) -> None:

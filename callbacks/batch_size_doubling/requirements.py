@@ -15,11 +15,7 @@ Mode: TypeAlias = Literal["accumulate", "reload"]
 
 
 def monitor_of(trainer: Trainer) -> MeasuresNoiseScale:
-    """Return the callback that measures the noise scale.
-
-    Raises:
-        ValueError: If there is none.
-    """
+    """Return the callback that measures the noise scale."""
     callbacks = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
     found = next((each for each in callbacks if isinstance(each, MeasuresNoiseScale)), None)
     if found is None:

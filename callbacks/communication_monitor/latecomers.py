@@ -8,11 +8,7 @@ from lightning_sgd.functional.distributed.lateness import late_ranks, usual_work
 
 
 class Latecomers:
-    """Remember who was late in the last interval: a rank is named in the second one in succession, and once.
-
-    Args:
-        hosts: Names of the hosts by rank.
-    """
+    """Remember who was late in the last interval: a rank is named in the second one in succession, and once."""
 
     def __init__(self, hosts: Sequence[str]) -> None:
         self.hosts = hosts
@@ -39,12 +35,6 @@ def describe_late(
 ) -> str:
     """Say which ranks the others wait for, and how long they work; empty for none.
 
-    Args:
-        late: These ranks.
-        hosts: Names of all hosts by rank.
-        work: Seconds of work by rank.
-        num_steps: Steps in which these were spent.
-
     Example:
         >>> describe_late([1], ["a", "b"], [0.2, 0.5], 10)
         'rank 1 on host b keeps the others waiting: it works 50 ms per step, most ranks 20 ms'
@@ -61,11 +51,6 @@ def describe_late(
 
 def name_ranks(ranks: Sequence[int], hosts: Sequence[str], most: int = 8) -> str:
     """Name ranks and their hosts; of many ranks the first few.
-
-    Args:
-        ranks: At least one.
-        hosts: Names of all hosts by rank.
-        most: How many to name.
 
     Example:
         >>> name_ranks([2], ["a", "a", "b"]), name_ranks([0, 1, 2], ["a", "a", "b"], most=2)

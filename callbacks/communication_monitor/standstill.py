@@ -28,9 +28,6 @@ class StandstillWatch(Thread):
     that could do so reads and logs all of them. It is a thread because the main one is inside the exchange that hangs.
 
     Args:
-        rank: This rank.
-        hosts: Names of the hosts by rank.
-        store: Store that all ranks share.
         seconds: How long a standstill lasts before it is reported.
         progress: Return something that changes while training goes on.
         place: Return where this rank is, in words that continue "rank 3 …".

@@ -33,10 +33,6 @@ class Waits:
 
     What else a rank waits for counts as its work: FSDP's parameters in the backward pass, and exchanges of the user.
 
-    Args:
-        trainer: The trainer, whose strategy is set up.
-        attempt: Calls a function with its arguments, in code that training runs.
-
     Attributes:
         place: What the last exchange was for, in words that continue "the exchange of …".
     """

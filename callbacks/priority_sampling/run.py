@@ -51,12 +51,7 @@ class PriorityRun:
     """Connects the training step of the user with the sampler.
 
     Args:
-        sampler: Draws the batches.
-        module: What is trained.
-        score: What is measured.
-        selection: Chooses among the rows of a batch, if anything does.
         irreducible: For ``rho``: what is subtracted from the loss of each sample.
-        seed: Of the choices.
     """
 
     def __init__(
@@ -295,11 +290,7 @@ class PriorityRun:
         self.unexchanged, self._unapplied = [], []
 
     def refresh(self, scores: Tensor) -> None:
-        """Enter new scores of all samples.
-
-        Args:
-            scores: As they were measured.
-        """
+        """Enter new scores of all samples."""
         everything = torch.arange(len(scores))
         self.sampler.table.update(everything, self._reduced(scores, everything))
 

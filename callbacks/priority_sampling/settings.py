@@ -41,14 +41,7 @@ _WITHOUT_SELECTION = {
 
 
 def check_settings(given: Mapping[str, Any]) -> None:
-    """Reject values that are out of range or contradict each other; the sampler knows its own conditions.
-
-    Args:
-        given: All settings of the callback, by name.
-
-    Raises:
-        ValueError: Says which and what to do.
-    """
+    """Reject values that are out of range or contradict each other; the sampler knows its own conditions."""
     score = given["score"]
     if not callable(score):
         remedy = "Pass one of these or a function; the default is 'grad_norm_bound'."
@@ -94,11 +87,7 @@ def may_save_on_one_rank(trainer: Trainer) -> bool:
 
 
 def warn_of_settings(given: Mapping[str, Any]) -> None:
-    """Warn of settings that change nothing, and of such that may diverge.
-
-    Args:
-        given: All settings of the callback, by name.
-    """
+    """Warn of settings that change nothing, and of such that may diverge."""
     mix, beta = given["uniform_mix"], max(given["beta"], given["beta_end"] or 0.0)
     if given["selection"] is not None:
         idle = [name for name, default in _WITHOUT_SELECTION.items() if given[name] != default]
@@ -114,15 +103,7 @@ def warn_of_settings(given: Mapping[str, Any]) -> None:
 
 
 def refuse_unsupported(trainer: Trainer, pl_module: LightningModule) -> None:
-    """Reject runs whose batches cannot be drawn here.
-
-    Args:
-        trainer: About to train.
-        pl_module: The module.
-
-    Raises:
-        ValueError: Says why and what to do.
-    """
+    """Reject runs whose batches cannot be drawn here."""
     expect(
         trainer.overfit_batches == 0,  # type: ignore[attr-defined]  # set by a connector
         "overfit_batches",
@@ -146,15 +127,7 @@ def refuse_unsupported(trainer: Trainer, pl_module: LightningModule) -> None:
 
 
 def load_losses(path: str, num_samples: int) -> Tensor:
-    """Read one number for each sample.
-
-    Args:
-        path: File of ``torch.save``.
-        num_samples: Size of the data set.
-
-    Raises:
-        ValueError: If it holds something else.
-    """
+    """Read one number for each sample."""
     losses = torch.load(path, weights_only=True)
     shape = tuple(getattr(losses, "shape", ()))
     expect(

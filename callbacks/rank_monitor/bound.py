@@ -68,13 +68,7 @@ def uses_in_batch(module: nn.Module, inputs: tuple[Any, ...], output: Any) -> in
 
 
 class BoundTracker:
-    """Collect the windows between measurements, for every matrix to which the bound applies.
-
-    Args:
-        matrices: The weight matrices.
-        trainer: The trainer, with optimizers.
-        attempt: Calls a hook on a module, with its arguments.
-    """
+    """Collect the windows between measurements, for every matrix to which the bound applies."""
 
     def __init__(
         self, matrices: Sequence[WeightMatrix], trainer: Trainer, attempt: Callable[..., Any]

@@ -221,9 +221,6 @@ class TailAveraging(TrainerCallback):
     def in_place(self, pl_module: LightningModule) -> Iterator[None]:
         """Context manager that swaps in the averaged weights, for example to export the model.
 
-        Args:
-            pl_module: The module that was trained.
-
         Raises:
             ValueError: If the module lacks an averaged tensor.
         """

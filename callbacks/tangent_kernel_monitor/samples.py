@@ -120,11 +120,7 @@ def pose_problem(
     loss: LossName | None,
     class_dim: int | None = None,
 ) -> Problem:
-    """Read a batch, and drop the samples that would take too much memory, all of them if necessary.
-
-    Raises:
-        ValueError: If inputs or targets are not found, or the model cannot be called.
-    """
+    """Read a batch, and drop the samples that would take too much memory, all of them if necessary."""
     places = find_places(batch, *keys)
     inputs, targets = value_at(batch, places.inputs), aligned_targets(module, batch, places)
     model = ModelCall.of(module, batch, places.inputs, places.targets, forward_fn)

@@ -31,7 +31,6 @@ class NormalizedLayer:
     """A weight whose scale does not matter, with everything that is scaled along, and what is known of its norm.
 
     Args:
-        module: The module that all names belong to.
         names: Layers that share the weight, and the normalisations that follow them.
 
     Attributes:
@@ -178,12 +177,7 @@ class Output(NamedTuple):
 
 
 def record_outputs(module: nn.Module, run: Callable[[], object]) -> list[Output]:
-    """Run a forward pass, and return the outputs of all modules in the order in which they came.
-
-    Args:
-        module: The module.
-        run: Makes the pass, without gradients.
-    """
+    """Run a forward pass, and return the outputs of all modules in the order in which they came."""
     outputs: list[Output] = []
 
     def record(name: str, part: nn.Module, args: tuple[Any, ...], output: Any) -> None:

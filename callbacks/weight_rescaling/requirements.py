@@ -28,11 +28,7 @@ _REMEMBERING = (StagedOptimizer, MLBFGS, LBFGS, TrajectoryRegularization, Overla
 
 
 def refuse_training(trainer: Trainer, module: LightningModule, settings: Settings) -> None:
-    """Refuse what is known before the first batch.
-
-    Raises:
-        ValueError: Says what to change.
-    """
+    """Refuse what is known before the first batch."""
     remedy = "Use a strategy such as `ddp`, or weight decay."
     refuse_sharded_model(module, "WeightRescaling", remedy)
     refuse_cut_gradients(trainer, "WeightRescaling", remedy)
@@ -129,16 +125,7 @@ def _refuse_optimizer(optimizer: Optimizer, settings: Settings) -> None:
 
 
 def refuse_decay(decays: Iterable[float], optimizer: Optimizer, settings: Settings) -> None:
-    """Refuse weight decay where it is not wanted or cannot be taken off, and its lack where the norm depends on it.
-
-    Args:
-        decays: Of each layer.
-        optimizer: Their optimizer.
-        settings: Those of the callback.
-
-    Raises:
-        ValueError: Says what to change.
-    """
+    """Refuse weight decay where it is not wanted or cannot be taken off, and its lack where the norm depends on it."""
     found = list(decays)
     largest = max(found, default=0.0)
     remedy = "Give these layers a parameter group with `weight_decay` 0."

@@ -54,9 +54,7 @@ class RescaledOptimizer:
     """One optimizer, and those of the normalised layers that it trains.
 
     Args:
-        optimizer: The optimizer.
         layers: The layers of the whole module; the caller appends to this list when more are unfrozen.
-        settings: Those of the callback.
 
     Attributes:
         num_steps: Steps so far, without those that a GradScaler skipped.

@@ -43,7 +43,6 @@ class BatchRows:
     lengths: Mapping[str, Tensor] = field(default_factory=dict, compare=False, repr=False)
 
     def __len__(self) -> int:
-        """The number of rows."""
         return self.num_items if self.order is None else len(self.order)
 
     def for_draw(self, num_drawn: int) -> BatchRows:
@@ -58,7 +57,6 @@ class BatchRows:
         """Assign the values of the rows to the drawn samples.
 
         Args:
-            values: One for each row.
             missing: For samples without a row. A sample with several rows gets their mean.
         """
         if self.order is None:
@@ -89,7 +87,6 @@ class FollowedCollate:
     """Call a ``collate_fn``, and find out which sample each row of its batch belongs to.
 
     Args:
-        collate: The user's. It gets the same arguments as without.
         gets_batches: Whether the data set returns whole batches instead of samples.
     """
 

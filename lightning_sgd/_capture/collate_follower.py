@@ -19,11 +19,7 @@ _MAX_DEPTH, _MAX_PARTS = 8, 64
 
 
 class CollateFollower(Follower):
-    """Follow the tensors and objects of items by their identity; what passes through other libraries, by value.
-
-    Args:
-        items: What the data set returned, at least one.
-    """
+    """Follow the tensors and objects of items by their identity; what passes through other libraries, by value."""
 
     def __init__(self, items: list[Any]) -> None:
         super().__init__()

@@ -156,9 +156,6 @@ class Follower(TorchFunctionMode):
 class _Rows:
     """The rows of the operands of one call, numbered.
 
-    Args:
-        known: The operands that have an origin, with it.
-
     Attributes:
         call: With these numbers as owners.
     """

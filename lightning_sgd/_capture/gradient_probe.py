@@ -35,7 +35,6 @@ class GradientProbe:
     """Probes of one graph, before its backward pass.
 
     Args:
-        graph: Of the loss.
         lookups: Embeddings of indices that do not come from the batch, such as positions; all samples share them.
     """
 

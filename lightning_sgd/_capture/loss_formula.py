@@ -255,7 +255,6 @@ def evaluate(
     """Evaluate a formula, the last of ``parts``, for several values of some leaves; ``None`` if it has none of them.
 
     Args:
-        parts: As :meth:`Formula.parts` returns them.
         leaves: Their values, stacked along a new first dimension.
         zeros: Parts that count as 0 where they are added, unless they depend on ``leaves``.
         factors: Corrections of parts, one for each value.

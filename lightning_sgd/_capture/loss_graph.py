@@ -33,7 +33,6 @@ class LossGraph:
     """The border between the model and the loss function.
 
     Args:
-        loss: A scalar with a graph.
         num_samples: Rows of the batch [b].
         weighted: Nodes of the terms that have their weights already.
 

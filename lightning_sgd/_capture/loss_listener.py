@@ -42,7 +42,6 @@ class LossListener:
     """Captures and checks the per-sample losses of the steps of one run. No hook outlives a step.
 
     Args:
-        module: What is trained.
         score: What to measure; ``None`` only observes the loss of each sample alone, and changes nothing.
     """
 

@@ -79,10 +79,7 @@ class LossRecorder:
         num_samples: Rows of the batch [b].
         score: What to measure; ``rho`` is the loss here, the table is subtracted elsewhere.
         weights: Of the samples, of shape (b,), float32; ``None`` leaves the step bitwise identical.
-        batch: What the step gets.
-        rows: What collation has shown about it.
         logged: Numbers of the loss calls, in the order of the step, that only go to a log: they get no weights.
-        scaler: The GradScaler of the run, for scores that take a backward pass.
         only_observes: No step of the run has weights, so nothing is assumed before it is checked.
         watches_hooks: Set ``has_hidden_hooks``, for a torch whose graph does not show them.
 
@@ -418,7 +415,6 @@ class LossInterceptor(TorchFunctionMode):
     """Pass the torch calls of a step to a recorder while the mode is on. Compiled code breaks at its loss.
 
     Args:
-        recorder: Of this step.
         before_backward: Called with a loss whose ``backward`` the step calls itself.
     """
 

@@ -28,7 +28,6 @@ class PlainBlocks:
     in a skipped block later is an unknown part of the loss, which the check of that step finds.
 
     Args:
-        module: What is trained.
         skips_blocks: Whether one step may miss a new term.
     """
 

@@ -40,11 +40,6 @@ def matches_by_value(
 
     A vector of numbers identifies a sample. A single number or text, such as a label, only confirms the order of the
     items, or tells samples apart where it stands in the batch under the name that it has in the item.
-
-    Args:
-        items: What :func:`value_leaves` found in each of them.
-        batch: Made of them.
-        num_rows: Number of rows, if that is known.
     """
     shared = [path for path in items[0] if all(path in item for item in items)][:_MAX_LEAVES]
     columns = list(islice(_columns(batch), 2 * _MAX_LEAVES))

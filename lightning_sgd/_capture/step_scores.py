@@ -79,8 +79,6 @@ class CheckedLoss:
 
     Args:
         loss: A scalar; in a trial it may have no graph.
-        recorder: Of its forward pass.
-        checks: Of the run.
         found: Receives the results. In manual optimization, those of several losses add up.
     """
 

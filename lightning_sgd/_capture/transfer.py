@@ -40,11 +40,7 @@ def around_transfer(
 
 
 class BatchTransfer:
-    """Follows one batch at a time. Not a context manager, because no single call of Lightning spans the hooks.
-
-    Args:
-        plugin: Name of the class, for the warning.
-    """
+    """Follows one batch at a time. Not a context manager, because no single call of Lightning spans the hooks."""
 
     def __init__(self, plugin: str) -> None:
         self._plugin = plugin

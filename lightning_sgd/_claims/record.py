@@ -55,7 +55,6 @@ def over(statistic: Statistic, *path: str | int, of: str | None = None, **where:
     """Reduce the matching records to one number.
 
     Args:
-        statistic: Reduction, such as ``fmean``, ``median`` or ``max``.
         path: Keys and indices that lead to the number in a record, or to a list of them, such as one for each seed.
         of: Key of the list of records, if the file holds more than that list.
         where: Values that the fields of a record must have; a tuple lists several.
@@ -78,7 +77,6 @@ def tuned(
 
     Args:
         choose: ``min`` or ``max``.
-        statistic: Reduction applied per value of ``by``.
         path: Keys and indices that lead to the number in a record.
         by: The field that is tuned.
         where: Values that the other fields must have.
@@ -193,11 +191,7 @@ class Claim:
         return Judgement(verdict, found, "; ".join(x.otherwise for x in missed))
 
     def values(self, folder: Path) -> list[float]:
-        """Compute the numbers from the result file in a folder.
-
-        Raises:
-            LookupError: If there is no such file, or not all that the numbers need.
-        """
+        """Compute the numbers from the result file in a folder."""
         content = _read(result_file(folder, self.script))
         return [finding.query(content) for finding in self.findings]
 
@@ -239,11 +233,7 @@ class Expected:
 
 
 def result_file(folder: Path, script: str) -> Path:
-    """Find the numbers that a script has written.
-
-    Raises:
-        LookupError: If there are none.
-    """
+    """Find the numbers that a script has written."""
     for suffix in (".json", ".jsonl", "_quick.json"):
         path = folder / f"{script}{suffix}"
         if path.exists():

@@ -32,7 +32,6 @@ def plain_data(value: Any, *, parse_numbers: bool = False) -> Any:
     A checkpoint that holds OmegaConf containers or NumPy values cannot be loaded with ``weights_only=True``.
 
     Args:
-        value: The value to convert.
         parse_numbers: Also convert numeric strings. YAML parses ``1e-3`` as a string.
 
     Example:
@@ -239,10 +238,6 @@ def _is_a(value: object, kind: Any) -> bool:
 
 def named_calls(text: str) -> list[tuple[str, dict[str, Any]]]:
     """Parse names with optional keyword arguments, joined by ``+``, as used in configs in place of objects.
-
-    Raises:
-        SyntaxError: If the text cannot be read.
-        ValueError: If it holds anything but names and literals.
 
     Example:
         >>> named_calls("bucketing(bucket_size=3)+krum")

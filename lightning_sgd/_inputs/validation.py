@@ -63,7 +63,6 @@ class Words(str):
     __slots__ = ()
 
     def __repr__(self) -> str:
-        """Return the bare text."""
         return str(self)
 
 
@@ -72,13 +71,9 @@ def expect(condition: bool, argument: str, expected: str, got: object, remedy: s
 
     Args:
         condition: What must be true.
-        argument: Name of the argument as the user spells it.
         expected: What the argument should be, continuing "to be …".
         got: The actual value, or :class:`Words` that describe it.
         remedy: One sentence that tells the user what to change.
-
-    Raises:
-        ValueError: If ``condition`` is false.
 
     Example:
         >>> expect(False, "alpha", "in (0, 1)", 2.0, "Try the default, 0.05.")
@@ -100,13 +95,8 @@ def expect_one_of(
     The command line checks such arguments by their types; Python does not.
 
     Args:
-        value: What the user gave.
         choices: A ``Literal``, or a union of them, possibly with ``None``.
-        argument: Name of the argument as the user spells it.
         remedy: Advice to show if there is no close match.
-
-    Raises:
-        ValueError: If the value is none of the choices.
 
     Example:
         >>> expect_one_of("bf16", Literal["full", "bfloat16"], "wire_dtype")

@@ -18,11 +18,7 @@ class MissingTargetError(RuntimeError):
 
 
 def require(owner: object, name: str) -> Any:
-    """Return an attribute that Lightning does not promise to keep.
-
-    Raises:
-        MissingTargetError: If there is none.
-    """
+    """Return an attribute that Lightning does not promise to keep."""
     try:
         return getattr(owner, name)
     except AttributeError as error:

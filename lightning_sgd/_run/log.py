@@ -58,8 +58,6 @@ def log_metrics(trainer: Trainer, values: Mapping[str, float], num_uncounted: in
     and drop values that do not fall on ``log_every_n_steps``.
 
     Args:
-        trainer: Provides the loggers.
-        values: Values by metric key.
         num_uncounted: 1 in the hooks of a batch that stepped, which Lightning counts only after them.
     """
     step = max(0, num_stepped_batches(trainer) + num_uncounted - 1)
@@ -92,7 +90,6 @@ def reporting(trainer: Trainer, failure: str) -> Iterator[None]:
     """Turn errors in the block into one warning per run, so that a reporting failure never stops training.
 
     Args:
-        trainer: The running trainer.
         failure: Description of what failed. It starts the warning.
     """
     try:
@@ -112,16 +109,7 @@ def log_folder(trainer: Trainer) -> str:
 
 
 def save_file(folder: str, name: str, content: bytes) -> str:
-    """Write a file atomically, creating its directory if needed, and return its path.
-
-    Args:
-        folder: Local, or the URL of a file system that fsspec knows.
-        name: Name of the file.
-        content: What to write.
-
-    Raises:
-        OSError: If that is not possible; remote file systems may raise other errors.
-    """
+    """Write a file atomically, creating its directory if needed, and return its path."""
     if is_remote(folder):
         files, path = get_filesystem(folder), f"{folder.rstrip('/')}/{name}"
         files.makedirs(folder, exist_ok=True)
@@ -143,9 +131,7 @@ def record_figure(trainer: Trainer, key: str, file: str) -> None:
     """Store where a figure is; to be called on rank 0.
 
     Args:
-        trainer: Provides the log directory.
         key: Name of the figure in a logger, which begins like the metrics that it belongs to.
-        file: Path or URL of the figure.
     """
     record = _record(trainer)
     record["figures"][key] = file if is_remote(file) else str(Path(file).absolute())

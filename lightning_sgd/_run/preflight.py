@@ -63,10 +63,6 @@ def preflight(trainer: Trainer, plugin: object) -> None:
 
     Every callback and strategy calls this in ``on_train_start``, on all ranks.
 
-    Args:
-        trainer: The trainer.
-        plugin: The callback or strategy that calls.
-
     Raises:
         ValueError: If ranks with models of their own would wait for each other without end.
         RuntimeError: If a rank does not arrive here.
@@ -88,11 +84,7 @@ def _is_ours(plugin: object) -> bool:
 
 
 def examine_run(trainer: Trainer) -> Iterator[Finding]:
-    """Examine batches, schedules, intervals of monitors, and what a resumed run would need.
-
-    Args:
-        trainer: In ``on_train_start``, on all ranks.
-    """
+    """Examine batches, schedules, intervals of monitors, and what a resumed run would need."""
     # The collectives come first: all ranks come here, whatever they find below.
     yield _about_batches(trainer)
     check_folders(trainer)
@@ -128,9 +120,6 @@ def refuse_unequal(counts: Sequence[float], needed: float = math.inf) -> None:
     Args:
         counts: Batches of an epoch, by rank; infinite where that is not known.
         needed: Batches until ``max_steps``.
-
-    Raises:
-        ValueError: If they differ before the training ends.
     """
     fewest = min(counts)
     expect(
@@ -223,7 +212,6 @@ def about_schedule(scheduler: Any, interval: str, num_calls: float) -> Finding:
     """Say whether a learning-rate scheduler is called as often as it plans.
 
     Args:
-        scheduler: The scheduler.
         interval: ``step`` or ``epoch``, as Lightning was told.
         num_calls: Calls by the end of the run; infinite where that is not known.
     """
@@ -300,11 +288,7 @@ def _about_beginnings(trainer: Trainer) -> Iterator[Finding]:
 
 
 def about_position(loaders: Iterable[object]) -> Finding:
-    """Say whether the training loaders can continue in the middle of an epoch.
-
-    Args:
-        loaders: All of them.
-    """
+    """Say whether the training loaders can continue in the middle of an epoch."""
     forgetful = [type(loader) for loader in loaders if not _keeps_position(loader)]
     if not forgetful:
         return Finding("ok", "data", "the training loader resumes in the middle of an epoch")
@@ -320,11 +304,7 @@ def _keeps_position(loader: object) -> bool:
 
 
 def about_random_states(trainer: Trainer) -> Finding:
-    """Say whether checkpoints hold the random generators, from which dropout draws.
-
-    Args:
-        trainer: With its callbacks and strategy.
-    """
+    """Say whether checkpoints hold the random generators, from which dropout draws."""
     plugins = (*trainer.callbacks, trainer.strategy)  # type: ignore[attr-defined]  # set by a connector
     keepers = [type(each).__name__ for each in plugins if isinstance(each, KeepsRandomStates)]
     if keepers:

@@ -87,13 +87,7 @@ class CutsGradients(Protocol):
 
 
 def refuse_cut_gradients(trainer: Trainer, name: str, remedy: str) -> None:
-    """Raise if per-layer gradients will not be available at the optimizer step.
-
-    Args:
-        trainer: The trainer, whose strategy is set up.
-        name: Name of the plug-in.
-        remedy: What to use instead.
-    """
+    """Raise if per-layer gradients will not be available at the optimizer step."""
     strategy = trainer.strategy
     cuts = isinstance(strategy, CutsGradients) and strategy.cuts_gradients
     got = Words(f"{type(strategy).__name__}, which shards them")

@@ -79,8 +79,6 @@ class PendingRandomStates:
     they are restored before the iterator is created.
 
     Args:
-        trainer: Its hooks are watched until the first batch.
-        states: The result of :func:`random_states`.
         checkpoint: As Lightning reads it; tells whether it was written between two epochs.
     """
 

@@ -17,7 +17,6 @@ def expect_tail_start(start: int | float, argument: str) -> None:
 
     Args:
         start: A step if it is an ``int``, a fraction if it is a ``float``.
-        argument: Name of the argument as the user spells it.
     """
     is_share = isinstance(start, float)
     valid = 0 <= start < 1 if is_share else is_whole(start)
@@ -29,10 +28,6 @@ def is_before_tail(trainer: Trainer, start: float) -> bool:
     """Return whether the current batch precedes the tail.
 
     For manual optimization, whose batches may make any number of steps.
-
-    Args:
-        trainer: The running trainer.
-        start: Fraction of the run before the tail.
     """
     is_before = num_batches_done(trainer) <= start * count_steps(trainer)
     # Lightning ends the training at whichever comes first.
@@ -45,9 +40,7 @@ def num_steps_before_tail(trainer: Trainer, start: int | float, argument: str) -
     To be called in ``on_train_start``.
 
     Args:
-        trainer: The running trainer.
         start: A step if it is an ``int``, a fraction if it is a ``float``.
-        argument: Name of the argument as the user spells it.
 
     Raises:
         ValueError: If ``start`` is a fraction and the length of the run is unknown.

@@ -38,9 +38,6 @@ COMMANDS = {**TRAINING_COMMANDS, **OWN_COMMANDS}
 def asks_for_text(argv: Sequence[str]) -> bool:
     """Return whether this is a ``lightning-sgd`` call that needs no torch: catalogue, report, help or usage error.
 
-    Args:
-        argv: As in ``sys.argv``.
-
     Example:
         >>> asks_for_text(["bin/lightning-sgd", "list"]), asks_for_text(["train.py", "list"])
         (True, False)
@@ -55,9 +52,6 @@ def fast_imports(argv: Sequence[str]) -> Iterator[None]:
     """Pause garbage collection during imports if the running program is ``lightning-sgd``.
 
     Modules live until exit, so scanning their objects for garbage only slows startup.
-
-    Args:
-        argv: As in ``sys.argv``.
     """
     if not _is_ours(argv):
         yield

@@ -49,10 +49,6 @@ def printable(text: object) -> str:
 def spell(text: str, encoding: str) -> str:
     r"""Write signs that an encoding does not have with signs that it has.
 
-    Args:
-        text: Any text.
-        encoding: Name of the encoding.
-
     Example:
         >>> spell("α₁ ≤ ½ – naïve", "ascii")
         'alpha_1 <= 1/2 - naive'

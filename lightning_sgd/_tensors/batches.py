@@ -378,11 +378,6 @@ def find_places(
 ) -> BatchPlaces:
     """Locate inputs and targets: by the user's keys, by conventional names, or by elimination.
 
-    Args:
-        batch: Any batch.
-        input_key: Index, key or attribute of the inputs, with dots between nested ones.
-        target_key: The same for the targets.
-
     Raises:
         ValueError: If a key is not in the batch, or is needed because the batch is ambiguous.
 
@@ -470,11 +465,7 @@ class ModelCall:
         forward_fn: Callable[[Any, Any], Any] | None = None,
         argument: str = "forward_fn",
     ) -> ModelCall:
-        """Match the fields of a batch to the signature of ``forward``, unless ``forward_fn`` is given.
-
-        Raises:
-            ValueError: If the signature cannot be satisfied; the message asks for ``argument``.
-        """
+        """Match the fields of a batch to the signature of ``forward``, unless ``forward_fn`` is given."""
         if forward_fn is not None:
             return cls(module, forward_fn, {}, argument)
         fields = children(value_at(batch, inputs[:-1]))

@@ -20,8 +20,6 @@ def block_size(like: Tensor, num_rows: int, on_cpu: int) -> int:
     """Return how many columns to process at a time: on an accelerator a power of two, at least 64.
 
     Args:
-        like: Any tensor on the device.
-        num_rows: Rows of a block.
         on_cpu: Columns per block on a CPU.
 
     Example:

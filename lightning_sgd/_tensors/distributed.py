@@ -23,13 +23,7 @@ MAX_BYTES = 2**20
 
 
 def gather(tensor: Tensor, num_ranks: int, group: dist.ProcessGroup | None = None) -> Tensor:
-    """Gather a tensor of the same shape from every rank, stacked along a new first dimension in order of rank.
-
-    Args:
-        tensor: The local tensor.
-        num_ranks: Number of ranks.
-        group: The process group. Defaults to all ranks.
-    """
+    """Gather a tensor of the same shape from every rank, stacked along a new first dimension in order of rank."""
     if num_ranks == 1:
         return tensor[None]
     # Not by Lightning's `all_gather`, which calls what torch has deprecated.
@@ -44,12 +38,7 @@ def gather(tensor: Tensor, num_ranks: int, group: dist.ProcessGroup | None = Non
 
 
 def gather_numbers(trainer: Trainer, numbers: list[float]) -> list[list[float]]:
-    """Gather an equally long list of numbers from every rank, in float64.
-
-    Args:
-        trainer: Provides the world size and device.
-        numbers: The local values.
-    """
+    """Gather an equally long list of numbers from every rank, in float64."""
     return gather(_numbers(trainer, numbers), trainer.world_size).tolist()
 
 
@@ -57,12 +46,7 @@ def gather_within(trainer: Trainer, numbers: list[float], seconds: float) -> lis
     """Gather numbers like :func:`gather_numbers`, with a timeout independent of the process group's.
 
     Args:
-        trainer: Provides the world size and device.
-        numbers: The local values.
         seconds: How long to wait for the other ranks.
-
-    Raises:
-        RuntimeError: If a rank does not join in time.
     """
     own = _numbers(trainer, numbers)
     if trainer.world_size == 1:
@@ -83,12 +67,7 @@ def gather_within(trainer: Trainer, numbers: list[float], seconds: float) -> lis
 
 
 def gather_texts(trainer: Trainer, text: str) -> list[str]:
-    """Gather a string from every rank.
-
-    Args:
-        trainer: Provides the world size and device.
-        text: The local string, at most 1 MiB.
-    """
+    """Gather a string from every rank."""
     device = trainer.strategy.root_device
     contents = gather_bytes(text.encode(), trainer.world_size, device)
     return [content.decode(errors="replace") for content in contents]
@@ -106,9 +85,6 @@ def gather_bytes(
 
     Args:
         content: The local bytes.
-        num_ranks: Number of ranks.
-        device: Device used by the group's backend.
-        group: The process group. Defaults to all ranks.
         limit: Maximum accepted length, so that a corrupt length from a peer cannot exhaust memory.
 
     Raises:
@@ -137,7 +113,6 @@ def reduce_max(trainer: Trainer, numbers: list[float]) -> list[float]:
     """Return the element-wise maximum across ranks.
 
     Args:
-        trainer: Provides the world size and device.
         numbers: The local values. Must have the same length on every rank.
     """
     if trainer.world_size == 1:
@@ -153,8 +128,6 @@ def reduce_sum(tensor: Tensor, num_ranks: int, group: dist.ProcessGroup | None =
 
     Args:
         tensor: Must have the same shape on every rank.
-        num_ranks: Number of ranks.
-        group: The process group. Defaults to all ranks.
     """
     if num_ranks > 1:
         with collective():
@@ -167,8 +140,6 @@ def reduce_mean(tensor: Tensor, num_ranks: int, group: dist.ProcessGroup | None 
 
     Args:
         tensor: Must have the same shape on every rank.
-        num_ranks: Number of ranks.
-        group: The process group. Defaults to all ranks.
     """
     return reduce_sum(tensor, num_ranks, group).div_(num_ranks)
 

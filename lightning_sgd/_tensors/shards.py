@@ -151,11 +151,7 @@ def is_fsdp_unit(module: nn.Module) -> bool:
 
 
 def refuse_flattened_model(module: nn.Module, name: str) -> None:
-    """Raise if the weights of individual layers are not accessible.
-
-    Raises:
-        ValueError: If the parameters were flattened by FSDP1 or partitioned by DeepSpeed.
-    """
+    """Raise if the weights of individual layers are not accessible."""
     if any(map(is_flattened, module.parameters())):
         raise deliberate(
             ValueError(
@@ -166,11 +162,7 @@ def refuse_flattened_model(module: nn.Module, name: str) -> None:
 
 
 def refuse_sharded_model(module: nn.Module, name: str, remedy: str) -> None:
-    """Raise if no rank holds the full model.
-
-    Raises:
-        ValueError: If parameters are sharded.
-    """
+    """Raise if no rank holds the full model."""
     if any(is_sharded(param) or is_flattened(param) for param in module.parameters()):
         raise deliberate(
             ValueError(

@@ -187,7 +187,6 @@ class Aggregator(ABC):
         Args:
             gram: Inner products of the kept rows less the ``reference``, of shape (n, n), in double precision, on the
                 CPU; with the previous output as the last row where the rule uses it.
-            num_byzantine: How many of these rows may be faulty.
 
         Returns:
             Matrix of shape (m, n) in double precision.
@@ -241,7 +240,6 @@ class Aggregator(ABC):
 
         Args:
             block: Some columns of the mixed rows, of shape (m, s).
-            num_byzantine: How many rows may be faulty.
 
         Returns:
             Tensor of shape (s,).
@@ -256,11 +254,6 @@ class Aggregator(ABC):
         return {} if self._previous is None else {"previous": self._previous}
 
     def load_state_dict(self, state: Mapping[str, object]) -> None:
-        """Restore what :meth:`state_dict` returned.
-
-        Args:
-            state: Result of :meth:`state_dict`.
-        """
         previous = state.get("previous")
         self._previous = previous.clone() if isinstance(previous, Tensor) else None
 
@@ -274,7 +267,6 @@ class GramRule(Aggregator):
 
         Args:
             gram: Inner products of the rows less the ``reference``, of shape (n, n) in double precision.
-            num_byzantine: How many of these rows may be faulty.
         """
 
     def _matrix(self, gram: Tensor, num_byzantine: int) -> Tensor:

@@ -31,7 +31,6 @@ class Attack(ABC):
         Args:
             honest: Rows of the honest workers, of shape (n − f, s); unused if the scope is ``"own"``.
             own: Rows that the faulty workers would have sent without the attack, of shape (f, s).
-            generator: Source of randomness.
 
         Returns:
             Tensor of the shape, type and device of ``own``.
@@ -42,9 +41,4 @@ class Attack(ABC):
         return {}
 
     def load_state_dict(self, state: Mapping[str, object]) -> None:
-        """Restore what :meth:`state_dict` returned.
-
-        Args:
-            state: Result of :meth:`state_dict`.
-        """
         expect(not state, "state", "empty", dict(state), "It belongs to another attack.")

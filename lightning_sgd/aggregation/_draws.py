@@ -30,9 +30,7 @@ class Draws:
         return lambda: float(torch.rand((), generator=generator, dtype=torch.float64))
 
     def state_dict(self) -> dict[str, int]:
-        """Return the seed and the number of calls."""
         return {"seed": self.seed, "num_calls": self.num_calls}
 
     def load_state_dict(self, state: Mapping[str, int]) -> None:
-        """Restore what :meth:`state_dict` returned."""
         self.seed, self.num_calls = state["seed"], state["num_calls"]

@@ -78,11 +78,7 @@ class Mimic(Attack):
         return {"num_calls": self.num_calls, **learned}
 
     def load_state_dict(self, state: Mapping[str, object]) -> None:
-        """Restore what :meth:`state_dict` returned.
-
-        Args:
-            state: Result of :meth:`state_dict`.
-        """
+        """Restore what :meth:`state_dict` returned."""
         num_calls, mean, direction = (state.get(k) for k in ("num_calls", "mean", "direction"))
         assert isinstance(num_calls, int)
         self.num_calls = num_calls

@@ -92,11 +92,7 @@ class PreAggregated(Aggregator):
         }
 
     def load_state_dict(self, state: Mapping[str, object]) -> None:
-        """Restore what :meth:`state_dict` returned.
-
-        Args:
-            state: Result of :meth:`state_dict`.
-        """
+        """Restore what :meth:`state_dict` returned."""
         super().load_state_dict(state)
         states = cast("Sequence[Mapping[str, object]]", state["steps"])
         for step, its_state in zip(self.steps, states, strict=True):

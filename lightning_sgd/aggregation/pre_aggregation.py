@@ -89,11 +89,7 @@ class PreAggregator(ABC):
         return {}
 
     def load_state_dict(self, state: Mapping[str, object]) -> None:
-        """Restore what :meth:`state_dict` returned.
-
-        Args:
-            state: Result of :meth:`state_dict`.
-        """
+        """Restore what :meth:`state_dict` returned."""
         expect(not state, "state", "empty", dict(state), "It belongs to another pre-aggregation.")
 
     def __repr__(self) -> str:
@@ -175,11 +171,7 @@ class Bucketing(PreAggregator):
         return {"draws": self.draws.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, object]) -> None:
-        """Restore what :meth:`state_dict` returned.
-
-        Args:
-            state: Result of :meth:`state_dict`.
-        """
+        """Restore what :meth:`state_dict` returned."""
         self.draws.load_state_dict(cast("Mapping[str, int]", state["draws"]))
 
     def __repr__(self) -> str:

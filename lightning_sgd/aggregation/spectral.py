@@ -128,11 +128,7 @@ class SpectralFilter(GramRule):
         return {"draws": self.draws.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, object]) -> None:
-        """Restore what :meth:`state_dict` returned.
-
-        Args:
-            state: Result of :meth:`state_dict`.
-        """
+        """Restore what :meth:`state_dict` returned."""
         self.draws.load_state_dict(cast("Mapping[str, int]", state["draws"]))
 
 

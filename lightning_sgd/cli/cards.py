@@ -30,9 +30,6 @@ RAISED = dict(zip("0123456789+-=intkᵀ*", "⁰¹²³⁴⁵⁶⁷⁸⁹⁺⁻⁼
 def to_terminal_markdown(card: str) -> str:
     r"""Write Markdown without MyST's directives and roles, and with formulas in Unicode.
 
-    Args:
-        card: Text of a card.
-
     Example:
         >>> print(to_terminal_markdown(r"{class}`~lightning_sgd.MaSS` needs $\eta_1 \le 1$."))
         `MaSS` needs `η₁ ≤ 1`.
@@ -47,9 +44,6 @@ def to_terminal_markdown(card: str) -> str:
 
 def formula(tex: str) -> str:
     r"""Write a formula in Unicode, as far as that goes without a typesetter.
-
-    Args:
-        tex: The formula in TeX.
 
     Example:
         >>> print(formula(r"\gamma = \frac{1-\alpha}{1+\alpha},\quad w_{t+1} = u_t - \tilde\kappa^2 g_t"))

@@ -64,10 +64,6 @@ def is_unknown_strategy(strategy: object) -> bool:
 def about_strategy(strategy: str, given: Setting | None = None) -> str:
     """Write a sentence about an unknown strategy, with the nearest name of Lightning's and of ours.
 
-    Args:
-        strategy: The name.
-        given: The setting that it comes from, for its place.
-
     Example:
         >>> about_strategy("dpd")
         "unknown strategy 'dpd': did you mean 'ddp'?"

@@ -43,15 +43,7 @@ def takes_plain_values(hint: Any) -> bool:
 
 
 def resolve(name: str, classes: Sequence[type]) -> object | None:
-    """Resolve the bare name of a known class, or any import path.
-
-    Args:
-        name: What the user wrote.
-        classes: The known classes.
-
-    Raises:
-        UsageError: If the module exists but fails to import.
-    """
+    """Resolve the bare name of a known class, or any import path."""
     if "." not in name:
         return next((cls for cls in classes if cls.__name__ == name), None)
     module, _, attribute = name.rpartition(".")

@@ -44,11 +44,7 @@ complete -o default -F _lightning_sgd lightning-sgd
 
 
 def print_completion(own: Mapping[str, argparse.ArgumentParser]) -> None:
-    """Print the script.
-
-    Args:
-        own: The parsers of the commands that are not Lightning's, by name.
-    """
+    """Print the script."""
     lightnings = _training_parsers()
     parsers = {**lightnings, **own}
     options = {name: _options(parser) for name, parser in parsers.items()}

@@ -34,13 +34,7 @@ CLASS_KEYS = ("class_path", "init_args", "dict_kwargs")
 def find_misspelling(
     parser: ArgumentParser, settings: Sequence[Setting], command: str
 ) -> str | None:
-    """Write a sentence about the first misspelt name; ``None`` if every name is known.
-
-    Args:
-        parser: The parser of the command.
-        settings: Everything that the user gave.
-        command: The command, for hints.
-    """
+    """Write a sentence about the first misspelt name; ``None`` if every name is known."""
     for setting in settings:
         if complaint := _Walk(setting, settings, command).check(parser, 0):
             return complaint

@@ -75,9 +75,6 @@ def examine_machine() -> Iterator[Finding]:
 def about_lightning(installed: str) -> Finding:
     """Look a version of lightning up in the advisories.
 
-    Args:
-        installed: The version, such as ``2.6.6``.
-
     Example:
         >>> about_lightning("2.6.2").level, about_lightning("2.6.6").level
         ('problem', 'ok')
@@ -106,9 +103,6 @@ def about_lightning(installed: str) -> Finding:
 
 def about_torch(installed: str) -> list[Finding]:
     """Warn of a version of torch in which ``weights_only=True`` is no protection.
-
-    Args:
-        installed: The version, such as ``2.10.0+cpu``.
 
     Example:
         >>> [each.level for each in about_torch("2.9.1+cu128")], about_torch("2.10.0+cpu")
@@ -154,12 +148,7 @@ def about_shared_memory(free: int | None) -> Finding:
 
 
 def examine_config(file: str, dry_run: bool = True) -> Iterator[Finding]:
-    """Instantiate a config and check its data loader, strategy, plug-ins and memory.
-
-    Args:
-        file: The config.
-        dry_run: Whether to train for two steps, which the last two checks need.
-    """
+    """Instantiate a config and check its data loader, strategy, plug-ins and memory."""
     from lightning_sgd.cli.dry_run import about_warnings
     from lightning_sgd.cli.training import Preview
 
@@ -255,12 +244,7 @@ def _about_loader(built: CommandLine) -> Finding:
 
 
 def about_strategy(trainer: Trainer, ranks: int | None = None) -> Finding:
-    """Say whether the strategy of a trainer suits its number of ranks and its devices.
-
-    Args:
-        trainer: The configured trainer.
-        ranks: Number of ranks. Default: the trainer's world size.
-    """
+    """Say whether the strategy of a trainer suits its number of ranks and its devices."""
     from lightning.pytorch.accelerators import CPUAccelerator
 
     from lightning_sgd.strategies import (

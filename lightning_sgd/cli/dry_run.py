@@ -87,11 +87,7 @@ def dry_run(built: CommandLine) -> list[Finding]:
 
 
 def dry_run_on_ranks(*words: str) -> list[Finding]:
-    """Make the dry run in a new process, which Lightning may start again for each further rank.
-
-    Args:
-        *words: Options of ``lightning-sgd fit``.
-    """
+    """Make the dry run in a new process, which Lightning may start again for each further rank."""
     with tempfile.TemporaryDirectory() as folder:
         log = Path(folder, "log")
         with log.open("wb") as output:

@@ -34,11 +34,6 @@ def nearest(word: str, candidates: Iterable[str]) -> str | None:
 def did_you_mean(word: str, candidates: Iterable[str], otherwise: str) -> str:
     """Return a spelling suggestion for an unknown ``word``.
 
-    Args:
-        word: What the user wrote.
-        candidates: The valid names.
-        otherwise: Text to return if there is no close match.
-
     Example:
         >>> did_you_mean("fitt", ["fit", "test"], "see `lightning-sgd --help`")
         "did you mean 'fit'?"

@@ -23,11 +23,7 @@ CONFIG = "config.yaml"
 
 
 class ContinueLog(Callback):
-    """Carry over the logged metrics when a run resumes from a checkpoint in its own log folder.
-
-    Args:
-        trainer: The trainer, before its loggers have written anything.
-    """
+    """Carry over the logged metrics when a run resumes from a checkpoint in its own log folder."""
 
     def __init__(self, trainer: Trainer) -> None:
         self.rows: list[tuple[CSVLogger, list[dict[str, Any]]]] = []

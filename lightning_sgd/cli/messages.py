@@ -35,11 +35,6 @@ CHECKED_PACKAGES = ("torch.optim.", "lightning.")
 def one_line(message: str, settings: Sequence[Setting], command: str) -> str:
     r"""Reduce a jsonargparse error to one line.
 
-    Args:
-        message: The message, of any number of lines.
-        settings: The user's settings, used to locate the offending value.
-        command: The command that was given.
-
     Example:
         >>> one_line('Parser key "seed":\n  Expected a <class \'int\'>. Got value: x', [], "fit")
         "invalid value 'x' for 'seed': expected int"
@@ -93,9 +88,6 @@ def told_by_constructor(error: BaseException) -> str | None:
     """Return a constructor's validation message if a traceback would add nothing.
 
     This applies to checks in this package, Lightning and ``torch.optim``. Errors in user code return ``None``.
-
-    Args:
-        error: The exception, which jsonargparse wraps for nested objects.
     """
     # Where a value may be of several types, jsonargparse lists what each of them says, and keeps one as the cause.
     while not (listed := LISTED.search(str(error))) and not HOUSE_FORM.match(str(error)):

@@ -39,12 +39,7 @@ _GUIDES = {
 
 
 def print_methods(kind: Kind | None = None, as_json: bool = False) -> None:
-    """Print the methods and their classes.
-
-    Args:
-        kind: Show only methods with a class of this kind.
-        as_json: Print JSON for programs, in ASCII.
-    """
+    """Print the methods and their classes."""
     chosen = [
         method
         for method in CATALOGUE
@@ -126,14 +121,7 @@ class Card(Markdown):
 
 
 def named_method(name: str) -> Method:
-    """Find the method that a user has named.
-
-    Args:
-        name: Key or title of the method, or one of its public names, in any case.
-
-    Raises:
-        UsageError: If no method has that name.
-    """
+    """Find the method that a user has named."""
     method = find(name)
     if method is None:
         names = [text for one in CATALOGUE for text in (one.key, one.title, *one.symbols)]
@@ -160,9 +148,5 @@ def print_card(name: str) -> None:
 
 
 def read_card(method: Method) -> str:
-    """Read the card of a method from the installed package.
-
-    Args:
-        method: The method.
-    """
+    """Read the card of a method from the installed package."""
     return (files("lightning_sgd") / "cards" / f"{method.key}.md").read_text(encoding="utf-8")

@@ -24,9 +24,6 @@ def print_plan(run_folder: str | None, as_json: bool, **given: Any) -> None:
         run_folder: Folder of a run that tells what is not given.
         as_json: Print JSON for programs, in ASCII.
         **given: Attributes of :class:`Training`; ``None`` for what is not given.
-
-    Raises:
-        UsageError: If an input is missing, the ranks do not fill whole nodes, or the run cannot be read.
     """
     known = {name: value for name, value in given.items() if value is not None}
     run = {} if run_folder is None else read_training(run_folder, known.get("latency", LATENCY))

@@ -27,9 +27,6 @@ def read_training(run_folder: str, latency: float) -> dict[str, Any]:
     Args:
         run_folder: The folder, or one above it.
         latency: Seconds per message; the rest of what ranks waited gives the bandwidth.
-
-    Raises:
-        UsageError: If the run cannot be read.
     """
     try:
         log = read_run(find_runs(Path(run_folder))[0])

@@ -253,12 +253,7 @@ def _fsdp_volume(run: Training) -> float:
 
 
 def choose_plan(today: Training, known_batch: int) -> tuple[Plan, Plan]:
-    """Return the recommended plan, and the baseline: exact gradients with the current batch size.
-
-    Args:
-        today: The run as it is configured.
-        known_batch: Samples of a step in the run that was measured, perhaps on other ranks.
-    """
+    """Return the recommended plan, and the baseline: exact gradients with the current batch size."""
     plans = list_plans(today, known_batch)
     quickest: dict[StrategyName, Plan] = {}
     for plan in sorted(plans, key=lambda plan: plan.seconds, reverse=True):

@@ -56,9 +56,6 @@ def read_quantity(text: str, units: Mapping[str, float], least: int) -> float:
         units: What each unit stands for, in small letters.
         least: Smallest integer that is allowed; 0 for any positive number.
 
-    Raises:
-        argparse.ArgumentTypeError: If it is no such number.
-
     Example:
         >>> read_quantity("25.6M", COUNT, 1), read_quantity("10gbit", BITS, 0)
         (25600000, 10000000000.0)

@@ -22,12 +22,7 @@ class Decision(NamedTuple):
 
 
 def explain(plan: Plan, today: Plan) -> list[Decision]:
-    """Return each decision with its formula and its paper.
-
-    Args:
-        plan: What was decided.
-        today: DDP with the batch of today.
-    """
+    """Return each decision with its formula and its paper."""
     training, choice, scale = plan.training, plan.choice, plan.training.noise_scale
     method = plan.method
     why = f"ranks wait {method.waiting} = {_time(choice.waiting)} per step"

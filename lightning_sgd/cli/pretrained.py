@@ -56,21 +56,13 @@ class SafeTensors(Mapping[str, Tensor]):
 
 
 def find_weight_files(path: Path) -> list[Path]:
-    """Return the files with the weights of a folder or a shard index; any other file is returned as it is.
-
-    Raises:
-        UsageError: If there are no weights, several models, or missing shards.
-    """
+    """Return the files with the weights of a folder or a shard index; any other file is returned as it is."""
     file = _main_file(path) if path.is_dir() else path
     return _shards(file) if file.name.endswith(INDEX) else [file]
 
 
 def read_adapter_config(weights: Path) -> dict[str, Any]:
-    """Return the settings that peft has saved beside an adapter's weights; none for other files.
-
-    Raises:
-        UsageError: If they cannot be read.
-    """
+    """Return the settings that peft has saved beside an adapter's weights; none for other files."""
     file = weights.with_name("adapter_config.json")
     if not (weights.name.startswith("adapter_model") and file.exists()):
         return {}

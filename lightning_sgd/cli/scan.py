@@ -75,10 +75,6 @@ def scan(config: str, ckpt_path: str, reference: Sequence[str] = (), device: str
         ckpt_path: The weights: a file, or an address that fsspec knows. No code that it names is run.
         reference: Files with the weights of clean models, or folders of such files, to compare those predictions with.
         device: Where the model runs, such as ``cuda:1``.
-
-    Raises:
-        UsageError: If a file cannot be read or does not fit the model, there are too few clean models, or the device is
-            not available.
     """
     check_config(config)
     clean, place = _files(reference), _device(device)

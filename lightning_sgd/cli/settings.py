@@ -65,15 +65,7 @@ def _option(path: KeyPath) -> str:
 
 
 def read_settings(words: Sequence[str], command: str) -> list[Setting]:
-    """Read all settings from the command line and its config files, in the order they are applied.
-
-    Args:
-        words: Command-line arguments.
-        command: The command, whose section is taken if a config file has one.
-
-    Raises:
-        UsageError: If a config file is missing or is not valid YAML.
-    """
+    """Read all settings from the command line and its config files, in the order they are applied."""
     settings: list[Setting] = []
     for name, value in _options(words):
         if name in {"-c", "--config"}:
@@ -85,12 +77,7 @@ def read_settings(words: Sequence[str], command: str) -> list[Setting]:
 
 
 def peek_settings(words: Sequence[str], command: str) -> list[Setting]:
-    """Read the settings ahead of the parser. Return an empty list on errors, which are reported later.
-
-    Args:
-        words: Command-line arguments.
-        command: The command.
-    """
+    """Read the settings ahead of the parser. Return an empty list on errors, which are reported later."""
     configs = [value for name, value in _options(words) if name in {"-c", "--config"}]
     # A pipe, as the shell makes it for `<(…)`, can be read only once.
     if not all(value.startswith("{") or Path(value).is_file() for value in configs):
@@ -102,12 +89,7 @@ def peek_settings(words: Sequence[str], command: str) -> list[Setting]:
 
 
 def check_configs(words: Sequence[str]) -> None:
-    """Validate the config files before the parser reads them.
-
-    Raises:
-        UsageError: If a file is not valid YAML, has a duplicate key, is too large or too deeply nested, or would be
-            read in the wrong encoding.
-    """
+    """Validate the config files before the parser reads them."""
     for name, value in _options(words):
         # Not a pipe, as the shell makes it for `<(…)`: it can be read only once.
         is_config = name in {"-c", "--config"} and value

@@ -96,7 +96,6 @@ class PredictionFile(Callback):
 
     Args:
         path: Output file. An existing file is replaced when prediction ends.
-        data: The data module that decodes labels and units.
     """
 
     def __init__(self, path: str, data: TableDataModule) -> None:

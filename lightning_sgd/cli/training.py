@@ -69,10 +69,6 @@ class Parser(LightningArgumentParser):
     def error(self, message: str, ex: Exception | None = None) -> NoReturn:
         """Report a mistake in the settings.
 
-        Args:
-            message: What is wrong, in several lines.
-            ex: The exception behind it.
-
         Raises:
             UsageError: Always, except in the parsers of nested classes, whose callers handle the error.
         """
@@ -108,12 +104,6 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
       describe the same run. Other commands preserve both and log to a subfolder;
     * model options on the command line override the values in a checkpoint;
     * options cannot be abbreviated, and usage errors are reported in one line.
-
-    Args:
-        args: Command-line arguments. Defaults to ``sys.argv[1:]``.
-
-    Raises:
-        UsageError: If the settings cannot be parsed or a constructor rejects them.
     """
 
     def __init__(self, args: list[str] | None = None) -> None:

@@ -104,9 +104,6 @@ def inspect(file: str) -> None:
 
     Args:
         file: A Lightning checkpoint, a saved ``state_dict``, a safetensors file or a Hugging Face folder.
-
-    Raises:
-        UsageError: If the file cannot be read or holds no weight matrix.
     """
     files = find_weight_files(Path(file))
     checkpoint, config = _read_shards(files), read_adapter_config(files[0])
@@ -179,14 +176,7 @@ def _measure(
 
 
 def read_checkpoint(file: Path) -> object:
-    """Read a safetensors or ``torch.save`` file without running code that it names.
-
-    Args:
-        file: The file.
-
-    Raises:
-        UsageError: If that is not possible.
-    """
+    """Read a safetensors or ``torch.save`` file without running code that it names."""
     refuse_distributed(file)
     if file.is_dir():
         raise UsageError(

@@ -180,7 +180,6 @@ class DigitsDataset(Dataset[Batch]):
     Args:
         images: Images of shape (n, 1, 8, 8).
         labels: Labels of shape (n,).
-        batch_format: Whether a batch is a tuple or a dictionary.
     """
 
     def __init__(self, images: Tensor, labels: Tensor, batch_format: str = "tuple") -> None:

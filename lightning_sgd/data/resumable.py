@@ -156,7 +156,6 @@ class RepeatableSampler(RandomSampler):
     for one process.
 
     Args:
-        data_source: The data set.
         seed: Random seed for shuffling. Defaults to the ``seed_everything`` seed, or 0.
     """
 

@@ -94,9 +94,6 @@ class FreshBatches(Dataset[Batch]):
 
     Args:
         teacher: Shape (r, d).
-        activation: The teacher's activation function.
-        batch_size: Number of samples per batch.
-        noise_std: Standard deviation of the noise on y.
         seed: Random seed, combined with the batch index.
     """
 
@@ -128,10 +125,7 @@ class BatchNumbers(DistributedSampler[Batch]):
     It subclasses ``DistributedSampler`` so that Lightning keeps it and calls ``set_epoch``.
 
     Args:
-        dataset: The dataset of batches.
         num_batches: Batches per epoch and rank.
-        num_ranks: Number of ranks.
-        rank: Rank of this process.
     """
 
     def __init__(self, dataset: FreshBatches, num_batches: int, num_ranks: int, rank: int) -> None:

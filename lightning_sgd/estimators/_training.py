@@ -46,13 +46,7 @@ def train(
     """Train a module on tensors, and return what it logged in each epoch.
 
     Args:
-        module: The model, which stops training automatically.
-        rows: Tensors by their keys in a batch.
-        held_out: The same for validation.
-        batch_size: Rows of a batch.
-        seed: Random seed for shuffling.
         verbose: If positive, show a progress bar and Lightning's messages.
-        settings: Further arguments of the Trainer.
     """
     history = History()
     own = {

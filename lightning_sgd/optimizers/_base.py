@@ -168,9 +168,7 @@ class GroupwiseOptimizer(Optimizer):
         """Return the fastest permitted implementation that works, and warn if it is not the requested one.
 
         Args:
-            kernels: The implementations.
             group: Its ``foreach``, ``fused`` and ``differentiable`` settings restrict the choice.
-            kind: What the tensors have in common.
             obstacle: Why these settings rule the fused kernel out.
         """
         foreach, fused = group["foreach"], group["fused"]
@@ -205,9 +203,6 @@ class GroupwiseOptimizer(Optimizer):
 
         Settings missing from the state keep their constructor values. If the state comes from a different optimizer,
         the compatible entries are loaded and a warning lists the rest.
-
-        Args:
-            state_dict: The result of an optimizer's ``state_dict()``.
 
         Raises:
             ValueError: If a state does not have the shape of its parameter, or a setting is out of range.

@@ -45,8 +45,6 @@ def translate(
     From an unrelated optimizer only the learning rate is kept, to stay consistent with the scheduler's state.
 
     Args:
-        state_dict: What the other optimizer has saved.
-        optimizer: The optimizer to load it into.
         relative: The optimizer whose states mean the same.
     """
     saved_groups = state_dict["param_groups"]

@@ -63,7 +63,6 @@ def local_rows(rows: Tensor, param: Tensor) -> Tensor:
 
     Args:
         rows: Tensor of shape ``(n, *param.shape)``, full or sharded.
-        param: The parameter.
     """
     if is_sharded(param) and not is_sharded(rows):
         from torch.distributed.tensor import distribute_tensor
@@ -126,10 +125,6 @@ def global_squared_norms(params: Iterable[Tensor], dtypes: Iterable[torch.dtype]
     One all-reduce for each dimension of each mesh, however many tensors there are: one under FSDP2. All ranks must come
     here with the same parameters.
 
-    Args:
-        params: Parameters with gradients.
-        dtypes: Accumulation and output dtype for each parameter.
-
     Returns:
         Scalar tensors, bitwise identical on all ranks.
     """
@@ -152,7 +147,6 @@ def sum_over_shards(values: list[Tensor], buckets: Iterable[AddsUp | None]) -> l
     All ranks must come here with as many values of the same shapes, in the same order.
 
     Args:
-        values: Tensors of numbers.
         buckets: Where the parts behind each lie, see :func:`bucket_of`; a value without a bucket stays.
     """
     sums = list(values)

@@ -180,8 +180,6 @@ def check_stages(inner_steps: int, inner_lr_decay: InnerDecay, lambda_w: float |
     """Validate the stage settings, and warn about those that have no effect.
 
     Args:
-        inner_steps: Steps of a stage.
-        inner_lr_decay: Learning rate decay within a stage.
         lambda_w: Strength, or ``None`` for the default.
     """
     is_count = isinstance(inner_steps, int) and is_whole(inner_steps, least=1)

@@ -32,15 +32,7 @@ class TensorType(NamedTuple):
 
 
 def refuse_complex(params: Iterable[Tensor], name: str) -> None:
-    """Reject complex parameters.
-
-    Args:
-        params: The parameters of a group.
-        name: Name of the optimizer, for the message.
-
-    Raises:
-        ValueError: If a parameter is complex.
-    """
+    """Reject complex parameters."""
     for param in params:
         if param.is_complex():
             raise ValueError(
@@ -50,16 +42,7 @@ def refuse_complex(params: Iterable[Tensor], name: str) -> None:
 
 
 def refuse_sharded(params: Iterable[Tensor], name: str, remedy: str) -> None:
-    """Reject sharded parameters: a ``DTensor``, or part of an FSDP1 flat parameter.
-
-    Args:
-        params: The parameters of a group.
-        name: Name of the caller, for the message.
-        remedy: What to use instead.
-
-    Raises:
-        ValueError: If a parameter is sharded.
-    """
+    """Reject sharded parameters: a ``DTensor``, or part of an FSDP1 flat parameter."""
     for param in params:
         if is_sharded(param):
             raise ValueError(
@@ -69,16 +52,7 @@ def refuse_sharded(params: Iterable[Tensor], name: str, remedy: str) -> None:
 
 
 def refuse_flattened(params: Iterable[Tensor], name: str, remedy: str) -> None:
-    """Reject parameters flattened by FSDP1, for update rules that need per-layer norms.
-
-    Args:
-        params: The parameters of a group.
-        name: Name of the caller, for the message.
-        remedy: What to use instead.
-
-    Raises:
-        ValueError: If a parameter is flattened.
-    """
+    """Reject parameters flattened by FSDP1, for update rules that need per-layer norms."""
     if any(map(is_flattened, params)):
         raise ValueError(
             f"Expected `params` of {name} to be per-layer tensors, got shards that FullyShardedDataParallel or "
@@ -87,15 +61,7 @@ def refuse_flattened(params: Iterable[Tensor], name: str, remedy: str) -> None:
 
 
 def refuse_sparse(params: Iterable[Tensor], name: str) -> None:
-    """Reject sparse gradients.
-
-    Args:
-        params: Parameters, with or without gradients.
-        name: Name of the caller, for the message.
-
-    Raises:
-        ValueError: If a gradient is sparse.
-    """
+    """Reject sparse gradients."""
     if any(
         (grad := param.grad) is not None and grad.layout is not torch.strided for param in params
     ):
@@ -114,8 +80,6 @@ def tensors_by_type(
     share their memory.
 
     Args:
-        optimizer: Owner of the states.
-        group: One of its parameter groups.
         *state_names: Keys of per-parameter state tensors of the parameter's shape and dtype.
 
     Returns:
@@ -160,13 +124,7 @@ def _by_type(owners: list[Tensor], lists: Lists) -> dict[TensorType, tuple[list[
 
 
 def scalar_states(optimizer: Optimizer, params: list[Tensor], name: str) -> list[Tensor]:
-    """Return one number per parameter, in single precision at least; zero where it does not exist yet.
-
-    Args:
-        optimizer: Owner of the states.
-        params: Some of its parameters.
-        name: Key of the state.
-    """
+    """Return one number per parameter, in single precision at least; zero where it does not exist yet."""
     states = [optimizer.state[param] for param in params]
     for param, state in zip(params, states, strict=True):
         if name not in state:
@@ -178,11 +136,6 @@ def scalar_buffer(optimizer: Optimizer, params: list[Tensor], name: str) -> Tens
     """Return :func:`scalar_states` as one tensor, of which the states are views: to change it is to change them.
 
     States that are not yet, or no longer, neighbours in memory are moved.
-
-    Args:
-        optimizer: Owner of the states.
-        params: Some of its parameters, of one device and dtype.
-        name: Key of the state.
     """
     values = scalar_states(optimizer, params, name)
     # torch knows of a view which tensor it is a part of, under a private name; a view that was replaced has another
@@ -208,9 +161,6 @@ def scalar_buffer(optimizer: Optimizer, params: list[Tensor], name: str) -> Tens
 def scalar_dtype(param: Tensor) -> torch.dtype:
     """Return the dtype of a parameter's scalar state: its own dtype, but at least float32.
 
-    Args:
-        param: The parameter.
-
     Example:
         >>> scalar_dtype(torch.zeros(1, dtype=torch.bfloat16))
         torch.float32
@@ -219,13 +169,7 @@ def scalar_dtype(param: Tensor) -> torch.dtype:
 
 
 def restore_scalar_states(optimizer: Optimizer, state_dict: Mapping[str, Any], *names: str) -> None:
-    """Restore the precision of scalar state, which ``Optimizer.load_state_dict`` casts to the parameter's dtype.
-
-    Args:
-        optimizer: It has just loaded ``state_dict``.
-        state_dict: What it has loaded.
-        *names: Keys of the states of :func:`scalar_states`.
-    """
+    """Restore the precision of scalar state, which ``Optimizer.load_state_dict`` casts to the parameter's dtype."""
     for param, name, saved in _saved_states(optimizer, state_dict, names):
         # As numbers of Python, too: tools that convert checkpoints write some numbers so.
         number = torch.as_tensor(saved)
@@ -233,13 +177,7 @@ def restore_scalar_states(optimizer: Optimizer, state_dict: Mapping[str, Any], *
 
 
 def restore_wide_states(optimizer: Optimizer, state_dict: Mapping[str, Any], *names: str) -> None:
-    """Undo the same for states that have a type of their own, whatever the type of the parameter.
-
-    Args:
-        optimizer: It has just loaded ``state_dict``.
-        state_dict: What it has loaded.
-        *names: Keys of the states.
-    """
+    """Undo the same for states that have a type of their own, whatever the type of the parameter."""
     for param, name, saved in _saved_states(optimizer, state_dict, names):
         if optimizer.state[param][name].dtype != saved.dtype:
             optimizer.state[param][name] = saved.to(param.device, copy=True)

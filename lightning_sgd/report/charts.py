@@ -38,14 +38,7 @@ TYPES = {".svg": "image/svg+xml", ".png": "image/png"}
 
 
 def draw(panel: Panel) -> str:
-    """Plot a panel against optimizer steps and return it as a data URL.
-
-    Args:
-        panel: What to draw.
-
-    Raises:
-        ModuleNotFoundError: If matplotlib is not installed.
-    """
+    """Plot a panel against optimizer steps and return it as a data URL."""
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(WIDTH, HEIGHT))
@@ -104,10 +97,6 @@ def _draw_as_count(axes: Axes) -> None:
 def spread(names: Sequence[str], limit: int) -> Sequence[str]:
     """Select evenly spaced names, including the first and the last.
 
-    Args:
-        names: The names to select from.
-        limit: How many to keep, at least 2.
-
     Example:
         >>> spread("abcdefg", 3)
         ['a', 'd', 'g']
@@ -146,11 +135,7 @@ def _draw_band(axes: Axes, centre: Series, error: Series) -> None:
 
 
 def as_svg(figure: Figure) -> bytes:
-    """Render a figure as deterministic SVG.
-
-    Args:
-        figure: The figure.
-    """
+    """Render a figure as deterministic SVG."""
     from matplotlib import rc_context
 
     file = io.BytesIO()
@@ -164,10 +149,6 @@ def embedded(folder: Path, file: str) -> str | None:
     """Return a plug-in's saved figure as a data URL, or ``None`` if it is not in the run folder.
 
     The file is looked for in the folder of the run by its name, because a run can be moved, and then by its path.
-
-    Args:
-        folder: Folder of the run.
-        file: SVG or PNG, as it is recorded.
     """
     for path in (folder / Path(file).name, folder / file):
         if path.suffix in TYPES:

@@ -21,15 +21,7 @@ MAX_EXPANDED = 2**20
 
 
 def read_config(folder: Path, name: str = CONFIG) -> tuple[str, Mapping[str, object]]:
-    """Return a run's config as text and parsed. Both are empty if no config was saved.
-
-    Args:
-        folder: Folder of the run.
-        name: Name of the file in the folder.
-
-    Raises:
-        ReportError: If the file is invalid or unreadable.
-    """
+    """Return a run's config as text and parsed. Both are empty if no config was saved."""
     file = folder / name
     try:
         text = read_text(file, MAX_BYTES, folder)
@@ -39,15 +31,7 @@ def read_config(folder: Path, name: str = CONFIG) -> tuple[str, Mapping[str, obj
 
 
 def parse(text: str, file: Path) -> Mapping[str, object]:
-    """Parse a YAML mapping, with a limit on alias expansion.
-
-    Args:
-        text: The YAML.
-        file: Where it comes from, for the message.
-
-    Raises:
-        ReportError: If the YAML is invalid, nested too deeply or too large after alias expansion.
-    """
+    """Parse a YAML mapping, with a limit on alias expansion."""
     try:
         tree = load(text, file)
     except yaml.YAMLError as error:
@@ -56,16 +40,7 @@ def parse(text: str, file: Path) -> Mapping[str, object]:
 
 
 def load(text: str, file: Path) -> object:
-    """Parse YAML with a limit on alias expansion, preserving the position of syntax errors.
-
-    Args:
-        text: The YAML.
-        file: Where it comes from, for the message.
-
-    Raises:
-        ReportError: If it is nested too deeply, expands too far, or holds a value that cannot be made or shown.
-        If the text is not valid YAML.
-    """
+    """Parse YAML with a limit on alias expansion, preserving the position of syntax errors."""
     try:
         # Not the loader in C: its recursion has no limit, and a hundred thousand brackets crash Python.
         loader = yaml.SafeLoader(text)

@@ -47,9 +47,6 @@ def read_csv(path: Path, folder: Path | None = None) -> tuple[dict[str, Series],
 
     Returns:
         The metrics, and notes on irregularities in the file.
-
-    Raises:
-        ReportError: If the file holds no metrics or cannot be read.
     """
     table = _Table(path)
     try:

@@ -22,9 +22,6 @@ MAX_LABEL = 60
 def as_label(name: str) -> str:
     r"""Escape a label so that matplotlib neither parses it as math nor omits it from the legend.
 
-    Args:
-        name: A metric name or any other text.
-
     Example:
         >>> print(as_label("loss in $"))
         loss in \$
@@ -36,9 +33,6 @@ def as_label(name: str) -> str:
 def drawable(values: NDArray[np.float64]) -> NDArray[np.float64]:
     """Replace what cannot be drawn by NaN.
 
-    Args:
-        values: The values.
-
     Example:
         >>> drawable(np.array([1.0, np.inf, 1e308])).tolist()
         [1.0, nan, nan]
@@ -48,12 +42,7 @@ def drawable(values: NDArray[np.float64]) -> NDArray[np.float64]:
 
 
 def label_steps(axes: Axes, fontsize: str | None = None) -> None:
-    """Label the x axis and use integer ticks, even for a single value at step 0.
-
-    Args:
-        axes: Where curves are drawn over the optimizer steps.
-        fontsize: Font size of the label. Defaults to matplotlib's.
-    """
+    """Label the x axis and use integer ticks, even for a single value at step 0."""
     from matplotlib.ticker import MaxNLocator
 
     axes.set_xlabel("optimizer step", fontsize=fontsize)

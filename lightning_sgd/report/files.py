@@ -78,10 +78,6 @@ def read_binary(file: Path, limit: int, folder: Path | None = None) -> bytes:
         file: The file.
         limit: Largest size in bytes.
         folder: If given, reject symlinks that point outside this folder.
-
-    Raises:
-        FileNotFoundError: If it is absent.
-        ReportError: If the file is rejected, too large or unreadable.
     """
     with open_binary(file, folder) as opened:
         content = opened.read(limit + 1)
@@ -97,10 +93,6 @@ def read_text(file: Path, limit: int = MAX_TEXT, folder: Path | None = None) -> 
         file: The file.
         limit: Largest size in bytes.
         folder: If given, reject symlinks that point outside this folder.
-
-    Raises:
-        FileNotFoundError: If it is absent.
-        ReportError: If the file is rejected, too large, unreadable or not text.
     """
     content = read_binary(file, limit, folder)
     try:
@@ -115,9 +107,6 @@ def encoding_of(sample: bytes, file: Path) -> str:
     Args:
         sample: The leading bytes. The last character may be truncated.
         file: Where they come from, for the message.
-
-    Raises:
-        ReportError: If the bytes are not text.
 
     Example:
         >>> from pathlib import Path
@@ -136,24 +125,12 @@ def encoding_of(sample: bytes, file: Path) -> str:
 
 
 def not_text(file: Path) -> ReportError:
-    """Make the error for a file that holds no text.
-
-    Args:
-        file: The file.
-    """
+    """Make the error for a file that holds no text."""
     return ReportError(f"'{file}' is not UTF-8, UTF-16 or cp1252 text: save it as UTF-8")
 
 
 def write_file(file: Path, content: bytes) -> None:
-    """Write a file atomically. An existing symlink is replaced, not followed.
-
-    Args:
-        file: Destination path.
-        content: What to write.
-
-    Raises:
-        ReportError: If that is not possible.
-    """
+    """Write a file atomically. An existing symlink is replaced, not followed."""
     try:
         with atomic_path(file) as part, part.open("xb") as opened:
             opened.write(content)

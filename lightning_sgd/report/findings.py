@@ -55,14 +55,7 @@ class Findings:
 
 
 def read_findings(folder: Path) -> Findings:
-    """Read the messages of plug-ins beside the metrics; empty if there are none that can be read.
-
-    Args:
-        folder: Folder of the run.
-
-    Raises:
-        ReportError: If the file is rejected.
-    """
+    """Read the messages of plug-ins beside the metrics; empty if there are none that can be read."""
     try:
         found = json.loads(read_text(folder / FINDINGS, folder=folder))
     except ReportError:  # it is a ValueError too
@@ -87,9 +80,6 @@ def add_finding(folder: Path, name: str, sentence: str, figures: Mapping[str, st
         name: Name of the command or plug-in that produced it.
         sentence: What was found.
         figures: File by key; the keys begin with the name and a slash.
-
-    Raises:
-        ReportError: If ``findings.json`` is rejected or cannot be written.
     """
     known = read_findings(folder)
     plugins = {**known.plugins, name: {"end": sentence}}

@@ -115,14 +115,7 @@ class Part:
 
 
 def page(run: Run) -> str:
-    """Render the HTML report.
-
-    Args:
-        run: The run to report on.
-
-    Raises:
-        ModuleNotFoundError: If matplotlib or Jinja2 is not installed.
-    """
+    """Render the HTML report."""
     import jinja2
 
     found = sections(run.metrics, run.findings)

@@ -26,24 +26,12 @@ FEW = 40  # so many points are marked one by one; more are the noisy losses of s
 
 
 def can_plot(metrics: Mapping[str, Series]) -> bool:
-    """Tell whether there is a loss or an accuracy.
-
-    Args:
-        metrics: All metrics of a run.
-    """
+    """Tell whether there is a loss or an accuracy."""
     return any(belongs(name) for name in metrics for belongs in PANELS.values())
 
 
 def draw_plot(metrics: Mapping[str, Series], title: str) -> bytes:
-    """Draw losses and accuracies over the optimizer steps, as a PNG.
-
-    Args:
-        metrics: All metrics of a run, with a loss or an accuracy among them.
-        title: What was trained.
-
-    Raises:
-        ModuleNotFoundError: If matplotlib is not installed.
-    """
+    """Draw losses and accuracies over the optimizer steps, as a PNG."""
     from matplotlib.figure import Figure
 
     panels = {label: choose(metrics, belongs) for label, belongs in PANELS.items()}
@@ -64,12 +52,7 @@ def draw_plot(metrics: Mapping[str, Series], title: str) -> bytes:
 
 
 def choose(metrics: Mapping[str, Series], belongs: Callable[[str], bool]) -> dict[str, Series]:
-    """Choose the metrics of one panel, in the order training, validation, test, others.
-
-    Args:
-        metrics: All metrics of a run.
-        belongs: Predicate that selects the panel's metrics by name.
-    """
+    """Choose the metrics of one panel, in the order training, validation, test, others."""
     splits = list(COLOURS)
     order = {name: splits.index(_split(name)) if _split(name) in splits else 3 for name in metrics}
     return {name: metrics[name] for name in sorted(order, key=order.__getitem__) if belongs(name)}

@@ -42,14 +42,8 @@ def choose_run(runs: Sequence[Path]) -> tuple[RunLog, list[ReplicaLog]]:
     The newest log may be that of a restarted replica, which lacks the earlier steps. Of the replicas that have
     reached the same step, the one that has logged for longest is chosen.
 
-    Args:
-        runs: The result of ``find_runs``, newest first.
-
     Returns:
         The chosen run, and the latest log of each replica by id; none unless ``runs`` has several logs of replicas.
-
-    Raises:
-        ReportError: If no log of the newest run can be read.
     """
     folders = [run for run in runs if _is_replica(run) and run.parents[1] == runs[0].parent.parent]
     if len(folders) < 2 or folders[0] != runs[0]:

@@ -96,14 +96,7 @@ def compare(runs: Sequence[str | Path], console: Console | None = None) -> None:
 
 
 def renew_page(folder: Path) -> str:
-    """Regenerate a run's HTML report. Return its path, or the reason it was skipped.
-
-    Args:
-        folder: Folder of the run.
-
-    Raises:
-        ReportError: If the run cannot be read or the report cannot be written.
-    """
+    """Regenerate a run's HTML report. Return its path, or the reason it was skipped."""
     log = read_run(folder)
     return _page(log, describe_run(log.config), *_findings(log))
 

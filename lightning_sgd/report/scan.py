@@ -70,18 +70,7 @@ class Scan:
 
 
 def save_scan(scan: Scan, checkpoint: Path) -> list[str]:
-    """Save the table, figure and HTML report in the run folder, or next to a standalone checkpoint.
-
-    Args:
-        scan: What was found.
-        checkpoint: The file that was scanned.
-
-    Returns:
-        Lines that give each output's path, or the reason it was skipped.
-
-    Raises:
-        ReportError: If a file cannot be written.
-    """
+    """Save the table, figure and HTML report in the run folder, or next to a standalone checkpoint."""
     places = [checkpoint.parent, checkpoint.parent.parent]
     run = next((folder for folder in places if (folder / METRICS).is_file()), None)
     folder = run or checkpoint.parent

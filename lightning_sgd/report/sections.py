@@ -65,9 +65,6 @@ class Section:
 def in_words(name: str) -> str:
     """Turn a class name into a heading.
 
-    Args:
-        name: In camel case.
-
     Example:
         >>> in_words("TailIndexMonitor"), in_words("LocalSGDStrategy")
         ('Tail index monitor', 'Local SGD strategy')
@@ -78,12 +75,7 @@ def in_words(name: str) -> str:
 
 
 def sections(metrics: Mapping[str, Series], findings: Findings) -> list[Section]:
-    """Make one section for each plug-in with a message, or, without messages, for each monitor with metrics.
-
-    Args:
-        metrics: All metrics of the run.
-        findings: The stored plug-in messages. May be empty.
-    """
+    """Make one section for each plug-in with a message, or, without messages, for each monitor with metrics."""
     known = _plugins()
     said, figures = findings.plugins, findings.figures
     names = list(said) or [name for name, plugin in known.items() if plugin.kind == "callback"]
@@ -108,9 +100,6 @@ def panels(metrics: Mapping[str, Series]) -> list[Panel]:
 
     ``a/b`` is the main curve among ``a/b/c`` for all ``c``, and ``a/b_error`` the width of a band around it. Without a
     chart are metrics that never change.
-
-    Args:
-        metrics: The metrics to group.
 
     Example:
         >>> from lightning_sgd.report.series import Series
@@ -138,9 +127,6 @@ def panels(metrics: Mapping[str, Series]) -> list[Panel]:
 def constant(series: Series) -> float | None:
     """Find the value of a metric that was constant, or logged once; NaN if it never was a number.
 
-    Args:
-        series: At least one value.
-
     Example:
         >>> from lightning_sgd.report.series import Series
         >>> constant(Series([0, 1], [3.0, 3.0])), constant(Series([0, 1], [3.0, 4.0]))
@@ -153,12 +139,7 @@ def constant(series: Series) -> float | None:
 
 
 def others(metrics: Mapping[str, Series], taken: Iterable[Section]) -> dict[str, Series]:
-    """List the metrics that are in no section.
-
-    Args:
-        metrics: All metrics of the run.
-        taken: The sections.
-    """
+    """List the metrics that are in no section."""
     gone = {key for section in taken for key in section.metrics}
     return {key: series for key, series in metrics.items() if key not in gone}
 

@@ -55,9 +55,6 @@ def find_runs(path: Path) -> list[Path]:
 
     Returns:
         Folders of runs, or the file that was given.
-
-    Raises:
-        ReportError: If there is none.
     """
     try:
         if not path.exists():
@@ -80,14 +77,7 @@ def find_runs(path: Path) -> list[Path]:
 
 
 def read_run(run: Path) -> RunLog:
-    """Read what was stored of a run.
-
-    Args:
-        run: One of the results of :func:`find_runs`.
-
-    Raises:
-        ReportError: If there are no metrics, or they cannot be read.
-    """
+    """Read what was stored of a run."""
     try:
         log = READERS[_kind(run)](run) if run.is_dir() else _read_csv_logger(run)
         return replace(log, metrics=without_duplicates(log.metrics))

@@ -83,9 +83,6 @@ def is_test(name: str) -> bool:
 def summarise(series: Series) -> Summary:
     """Find first, last and extreme values; NaN never counts as an extreme.
 
-    Args:
-        series: Values of one metric, at least one.
-
     Example:
         >>> summarise(Series(steps=[1, 2, 3], values=[5.0, 2.0, float("nan")])).lowest
         Extreme(value=2.0, step=2)
@@ -158,9 +155,6 @@ def describe(spec: object, *, is_brief: bool = False) -> str:
 def describe_groups(config: Mapping[str, object]) -> str:
     """Describe the parameter groups of a run; empty if all parameters were trained alike.
 
-    Args:
-        config: Content of ``config.yaml``.
-
     Example:
         >>> describe_groups({"param_groups": [{"params": "^head", "lr": 0.1}], "decay_norms_and_biases": False})
         '^head: lr=0.1; norms and biases: weight_decay=0'
@@ -180,10 +174,6 @@ def describe_groups(config: Mapping[str, object]) -> str:
 
 def describe_run(config: Mapping[str, object], *, is_brief: bool = False) -> dict[str, str]:
     """Describe what was trained and how, as far as the config tells; Lightning's own choices are left out.
-
-    Args:
-        config: Content of ``config.yaml``.
-        is_brief: As for :func:`describe`.
 
     Example:
         >>> describe_run({"model": {"class_path": "my.Net"}, "seed_everything": 1})
@@ -214,9 +204,6 @@ def _describe_parts(config: Mapping[str, object], is_brief: bool = False) -> dic
 
 def describe_settings(config: Mapping[str, object]) -> dict[str, str]:
     """Describe all settings that may distinguish two runs, those of :func:`describe_run` first.
-
-    Args:
-        config: Content of ``config.yaml``.
 
     Example:
         >>> trainer = {"precision": "16-mixed", "callbacks": [{"class_path": "my.EMA"}]}

@@ -35,11 +35,7 @@ VERSION = re.compile(r"version_[0-9]+")
 
 
 def settings_table(settings: Mapping[str, str]) -> Table:
-    """Make a table with name and value of each setting.
-
-    Args:
-        settings: What was trained and how.
-    """
+    """Make a table with name and value of each setting."""
     table = Table(box=None, show_header=False, padding=(0, 2, 0, 0))
     table.add_column(style="bold")
     table.add_column(overflow="fold")
@@ -53,9 +49,6 @@ def metrics_table(metrics: Mapping[str, Series]) -> Table | None:
 
     A best value is shown where a direction is known. Of many metrics the losses and accuracies come before the others,
     and the caption says how many are left out.
-
-    Args:
-        metrics: All metrics of a run.
     """
     names = [name for name in metrics if not is_test(name)]
     shown = _most_important(names)
@@ -74,11 +67,7 @@ def metrics_table(metrics: Mapping[str, Series]) -> Table | None:
 
 
 def events_table(events: Sequence[Event]) -> Table | None:
-    """Make a table of the latest joins and losses of replicas; ``None`` if there are none.
-
-    Args:
-        events: All events of a run, oldest first.
-    """
+    """Make a table of the latest joins and losses of replicas; ``None`` if there are none."""
     if not events:
         return None
     shown = event_table(events, MAX_EVENTS)
@@ -92,11 +81,7 @@ def events_table(events: Sequence[Event]) -> Table | None:
 
 
 def replicas_table(logs: Sequence[ReplicaLog]) -> Table | None:
-    """Make a table of the steps that each replica has logged since its latest start; ``None`` without replicas.
-
-    Args:
-        logs: The latest log of each replica.
-    """
+    """Make a table of the steps that each replica has logged since its latest start; ``None`` without replicas."""
     table = Table(header_style="bold")
     table.add_column("Latest log of each replica", style="cyan")
     for heading in ("First step", "Last step"):
@@ -128,12 +113,7 @@ def run_labels(folders: Sequence[Path]) -> list[str]:
 
 
 def comparison(names: Sequence[str], runs: Sequence[Mapping[str, Series]]) -> Table | None:
-    """Make a table with a column for each run: the best value of losses and accuracies, the last one of others.
-
-    Args:
-        names: Names of the runs.
-        runs: Their metrics.
-    """
+    """Make a table with a column for each run: the best value of losses and accuracies, the last one of others."""
     table = Table(header_style="bold")
     table.add_column("Metric", style="cyan")
     table.add_column("Value")
@@ -151,12 +131,7 @@ def comparison(names: Sequence[str], runs: Sequence[Mapping[str, Series]]) -> Ta
 
 
 def differences(names: Sequence[str], settings: Sequence[Mapping[str, str]]) -> Table | None:
-    """Make a table of the settings that are not the same in all runs; ``None`` if there is none.
-
-    Args:
-        names: Names of the runs.
-        settings: What was trained in each, and how.
-    """
+    """Make a table of the settings that are not the same in all runs; ``None`` if there is none."""
     table = Table(header_style="bold")
     table.add_column("Setting", no_wrap=True)
     for name in names:
@@ -198,11 +173,7 @@ def _value(kind: str, series: Series) -> float | None:
 
 
 def results_panel(metrics: Mapping[str, Series]) -> Panel | None:
-    """Show the last value of each metric of the test set; ``None`` if the run was not tested.
-
-    Args:
-        metrics: All metrics of a run.
-    """
+    """Show the last value of each metric of the test set; ``None`` if the run was not tested."""
     results = {name: float(series.values[-1]) for name, series in metrics.items() if is_test(name)}
     if not results:
         return None

@@ -57,13 +57,7 @@ class Draw:
         return normalized_weights(weights, norm, largest).float()
 
     def part(self, values: Tensor, rank: int, num_ranks: int) -> Tensor:
-        """Select the part of a rank.
-
-        Args:
-            values: One for each sample of the draw.
-            rank: Number of the rank.
-            num_ranks: Number of ranks.
-        """
+        """Select the part of a rank."""
         if num_ranks == 1:
             return values
         size = len(self.indices) // num_ranks

@@ -20,7 +20,6 @@ class DrawNumbers:
 
     Args:
         num_samples: Size of the data set [N].
-        seed: Of the generator.
     """
 
     def __init__(self, num_samples: int, seed: int) -> None:

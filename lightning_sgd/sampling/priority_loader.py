@@ -159,11 +159,7 @@ class PriorityDataLoader(DataLoader[Any]):
 
 
 def check_rows(rows: BatchRows) -> None:
-    """Reject a batch whose rows do not belong to one sample each.
-
-    Raises:
-        ValueError: Names what the ``collate_fn`` did.
-    """
+    """Reject a batch whose rows do not belong to one sample each."""
     if not rows.problem:
         return
     remedy = (
@@ -183,9 +179,6 @@ def with_priorities(
         loader: The loader of the user; one that has a priority sampler already keeps it.
         make_sampler: Called with data set, batch size and whether to drop an incomplete batch.
         num_ranks: Number of ranks that share the data.
-
-    Raises:
-        ValueError: If it cannot be taken apart.
     """
     checked = _checked(loader)
     if isinstance(checked, PriorityDataLoader):

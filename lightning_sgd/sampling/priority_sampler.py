@@ -299,16 +299,7 @@ class PriorityBatchSampler:
 def check_sampler_settings(
     warmup_epochs: float, draw_every_n_batches: int = 1, **table_settings: Any
 ) -> None:
-    """Reject settings that are out of range.
-
-    Args:
-        warmup_epochs: Uniform epochs at the start.
-        draw_every_n_batches: Batches that are drawn at a time.
-        **table_settings: Those of :class:`PriorityTable`.
-
-    Raises:
-        ValueError: Names the setting and the remedy.
-    """
+    """Reject settings that are out of range."""
     check_table_settings(**table_settings)
     expect(
         warmup_epochs >= 0,

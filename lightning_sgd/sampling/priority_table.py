@@ -95,11 +95,7 @@ class PriorityTable:
         self.rebuild(1)
 
     def rebuild(self, num_updates_per_epoch: int) -> None:
-        """Let old scores decay, and enter them into the tree; once per epoch.
-
-        Args:
-            num_updates_per_epoch: The unit of the half-life.
-        """
+        """Let old scores decay, and enter them into the tree; once per epoch."""
         seen = self._measured_at >= 0
         known = torch.from_numpy(self._scores[seen])
         if len(known):

@@ -33,11 +33,7 @@ class Selection(ABC):
 
     @abstractmethod
     def prepare(self, batch_size: int) -> None:
-        """Begin a run.
-
-        Args:
-            batch_size: Samples per rank in the data loader.
-        """
+        """Begin a run."""
 
     @property
     @abstractmethod
@@ -65,11 +61,7 @@ class Selection(ABC):
 
     @abstractmethod
     def observe(self, scores: Tensor) -> None:
-        """Learn from the scores of the rows of all ranks.
-
-        Args:
-            scores: The known ones.
-        """
+        """Learn from the scores of the rows of all ranks."""
 
     @abstractmethod
     def describe(self) -> str:
@@ -81,11 +73,7 @@ class Selection(ABC):
 
     @abstractmethod
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore what was learnt.
-
-        Args:
-            state: From :meth:`state_dict`.
-        """
+        """Restore what was learnt."""
 
 
 @check_arguments

@@ -104,12 +104,7 @@ class SumTree:
         self.set_array(where, new)
 
     def set_array(self, indices: Indices, weights: Floats) -> None:
-        """Like :meth:`set`, for NumPy arrays and without validation.
-
-        Args:
-            indices: Leaf indices.
-            weights: Their weights.
-        """
+        """Like :meth:`set`, for NumPy arrays and without validation."""
         self._leaves[indices] = weights
         nodes = indices + self._capacity if self._num_levels else indices
         for _ in range(self._num_levels):
@@ -169,11 +164,7 @@ class SumTree:
         return torch.from_numpy(indices), torch.from_numpy(self._leaves[indices] / self.total)
 
     def find_array(self, masses: Floats) -> Indices:
-        """Find leaves as :meth:`find` does, for a NumPy array.
-
-        Args:
-            masses: Non-negative cumulative masses.
-        """
+        """Find leaves as :meth:`find` does, for a NumPy array."""
         left_over = np.minimum(masses, math.nextafter(self.total, 0.0))
         tops: Indices = self._running[1:].searchsorted(left_over, "right")
         if not self._num_levels:

@@ -10,11 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 
 class _PowerSGD(DDPStrategy):
-    """DDP with torch's PowerSGD hook at rank 4, which Lightning would register on GPUs only.
-
-    Args:
-        start_method: As in ``DDPStrategy``.
-    """
+    """DDP with torch's PowerSGD hook at rank 4, which Lightning would register on GPUs only."""
 
     def __init__(self, start_method: Literal["popen", "fork"] = "popen") -> None:
         # One bucket: the hook chains collectives in callbacks, whose order across buckets can differ between ranks.

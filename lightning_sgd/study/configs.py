@@ -59,11 +59,7 @@ def parse(config: Config) -> _Parsed:
 
 
 def read_mapping(path: Path, *, checks_commas: bool = False) -> Config:
-    """Read a YAML file with the checks and the loader of ``fit``. ``checks_commas`` also rejects decimal commas.
-
-    Raises:
-        InputError: If the file is unreadable, repeats a key or holds no mapping.
-    """
+    """Read a YAML file with the checks and the loader of ``fit``. ``checks_commas`` also rejects decimal commas."""
     try:
         text = path.read_text(encoding="utf-8-sig")
         check_configs(["--config", str(path)])
@@ -127,9 +123,6 @@ def overridden(config: Config, overrides: Mapping[str, Any]) -> Config:
 
     A value replaces the old one whole. LightningCLI would merge them, so that one optimizer inherits the arguments
     of another. A key that ends in ``+`` appends to a list, a number indexes a list, and ``init_args`` may be left out.
-
-    Raises:
-        InputError: If a key leads through something that has no entries.
 
     Example:
         >>> overridden({"optimizer": "SGD"}, {"optimizer.lr": 0.1, "trainer.callbacks+": "RankMonitor"})

@@ -40,9 +40,6 @@ class IDXDataModule(ImagesInMemory):
         dirichlet_alpha: Divide each class among the workers in proportions drawn from a Dirichlet distribution of this
             concentration; smaller is less IID. Each accumulated batch of each rank is a worker, and samples with
             replacement.
-
-    Raises:
-        ValueError: If an argument is out of range, or a file is missing or damaged.
     """
 
     def __init__(
@@ -151,9 +148,6 @@ class TextDataModule(ResumableDataModule):
         path: A text file, read as bytes. By default, the language reference that ships with Python.
         batch_size: Training samples per batch and rank.
         length: Bytes per sample.
-
-    Raises:
-        ValueError: If an argument is out of range, or the file is unreadable or too short.
     """
 
     def __init__(self, path: str | None = None, batch_size: int = 16, length: int = 32) -> None:

@@ -120,11 +120,7 @@ def built_in() -> dict[str, Path]:
 
 
 def read_study(path: Path, idx_folder: Path | None = None) -> Study:
-    """Read and check a study file; ``idx_folder`` replaces the folder of an ``IDXDataModule``.
-
-    Raises:
-        InputError: If the file is not a valid study.
-    """
+    """Read and check a study file; ``idx_folder`` replaces the folder of an ``IDXDataModule``."""
     content = _checked(read_mapping(path, checks_commas=True), STUDY_KEYS, f"'{path}'")
     for key in ("config", "methods"):
         _require(bool(content.get(key)), f"expected the key '{key}' in the study file '{path}'")

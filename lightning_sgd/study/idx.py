@@ -24,11 +24,7 @@ Split = Literal["train", "t10k"]
 
 
 def find_files(folder: str | Path, split: Split) -> list[Path]:
-    """Return the image file and the label file of a split; each may be gzipped.
-
-    Raises:
-        InputError: If the folder or a file is missing.
-    """
+    """Return the image file and the label file of a split; each may be gzipped."""
     folder = Path(folder).expanduser()
     if not folder.is_dir():
         raise InputError(f"The Fashion-MNIST folder '{folder}' does not exist. {REMEDY}")
@@ -42,11 +38,7 @@ def find_files(folder: str | Path, split: Split) -> list[Path]:
 
 
 def read_split(folder: str | Path, split: Split) -> tuple[Tensor, Tensor]:
-    """Return uint8 images of shape (n, height, width) and int64 labels of shape (n,).
-
-    Raises:
-        InputError: If a file is missing or damaged.
-    """
+    """Return uint8 images of shape (n, height, width) and int64 labels of shape (n,)."""
     image_file, label_file = find_files(folder, split)
     images, labels = _read(image_file, num_dims=3), _read(label_file, num_dims=1)
     if len(images) != len(labels):

@@ -141,7 +141,6 @@ class WarmupCosine(LambdaLR):
     """Raise the learning rate linearly, then decay it to zero along a cosine, at every step.
 
     Args:
-        optimizer: The optimizer to schedule.
         num_steps: Length of the schedule; keep it equal to ``trainer.max_steps``.
         warmup: Fraction of the steps that warm up.
     """

@@ -21,10 +21,6 @@ class Recorder(Callback):
     """Record the validation curve, the training time without validation, the traffic and the last metrics.
 
     The record lives in a file, because ranks may be processes whose state never reaches the caller.
-
-    Args:
-        file: Where rank 0 keeps the record.
-        metric: Key of the validation metric.
     """
 
     def __init__(self, file: Path, metric: str) -> None:

@@ -148,9 +148,6 @@ def agree_on_weights(
 
     Args:
         exchange: Connects all ranks, which must call this together.
-        module: Its parameters are compared.
-        optimizers: Their states are sent along with the weights.
-        step: Optimizer steps so far.
 
     Returns:
         Ranks that had other weights than the majority.

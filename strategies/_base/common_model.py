@@ -237,12 +237,7 @@ class MeanModel(CommonModel):
 
     Args:
         exchange: Connects the ranks; ``None`` on one rank, whose ``model_to_average`` is the mean.
-        optimizers: The parameters of each make one replica.
-        parameters: Parameters of the module.
-        buffers: Returns the buffers of the module by name.
         model_to_average: Returns this rank's model as it enters the mean; ``None`` for the parameters themselves.
-        buffer_policy: What happens to the buffers when models are averaged.
-        state_policy: What happens to the optimizer state in a round.
     """
 
     def __init__(
@@ -330,7 +325,6 @@ class MeanModel(CommonModel):
         """Continue training from the mean of the weights; buffers and optimizer state as the policies say.
 
         Args:
-            replica: Parameters of one optimizer.
             measure: Whether to return the distance of this rank's weights from the mean.
         """
         moved = None
@@ -468,10 +462,7 @@ class AgreedBuffers(CommonModel):
 
     Args:
         exchange: Connects the ranks; ``None`` on one rank, where nothing happens.
-        buffers: Returns the buffers of the module by name.
         rule: How floating-point buffers are combined; of integers and masks the most frequent value is taken.
-        step: Returns the optimizer steps so far.
-        parameters: Parameters of the module.
     """
 
     exchange: AllToAll | None

@@ -18,12 +18,7 @@ from lightning_sgd.strategies._comm.replica_groups import Counterparts
 
 
 class DriftCorrection:
-    """The corrections of one optimizer's gradients. They are zero in the first round.
-
-    Args:
-        peers: Connects the replicas.
-        replica: Parameters of the optimizer.
-    """
+    """The corrections of one optimizer's gradients. They are zero in the first round."""
 
     def __init__(self, peers: Counterparts, replica: Replica) -> None:
         self.peers, self.replica = peers, replica

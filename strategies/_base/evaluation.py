@@ -26,10 +26,6 @@ class Evaluation:
 
     Lightning calls a strategy's hooks after those of the user, at both ends of a phase, so swaps in the two would not
     nest. The phases are wrapped instead.
-
-    Args:
-        method: Provides the common model.
-        layout: Reshards the module.
     """
 
     def __init__(self, method: Method, layout: ReplicaLayout) -> None:

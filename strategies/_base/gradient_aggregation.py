@@ -60,7 +60,6 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         """Combine the rows of all workers in this rank's shard of the columns.
 
         Args:
-            replica: Parameters of one optimizer.
             columns: Tensor of shape (N, s) for N workers, rank by rank, without the factor of a GradScaler.
             absent: For each rank, the number of its rows that are no gradients; these are NaN.
 
@@ -89,8 +88,6 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         """Check, and return, the combination of all shards.
 
         Args:
-            replica: Parameters of one optimizer.
-            rows: What this rank sent.
             result: Tensor of shape (ns,).
         """
         return result

@@ -38,11 +38,7 @@ def user_hooks(trainer: Trainer, names: Iterable[str]) -> list[str]:
 
 
 class GradientReads(TorchFunctionMode):
-    """Warns once when user code accesses the ``grad`` of a parameter; involves no device.
-
-    Args:
-        message: The warning.
-    """
+    """Warns once when user code accesses the ``grad`` of a parameter; involves no device."""
 
     def __init__(self, message: str) -> None:
         super().__init__()
@@ -88,7 +84,6 @@ class LocalGradientCheck:
     """Warns about code that gets averaged gradients under DDP, but here runs before they are combined.
 
     Args:
-        trainer: At the start of training.
         moves_gradients: Whether the strategy takes the gradients out of the module after each backward pass.
     """
 

@@ -31,7 +31,6 @@ class FollowedBuffers:
         )
 
     def __call__(self) -> Mapping[str, Tensor]:
-        """Look the buffers up."""
         for name, new in self.module.named_buffers(remove_duplicate=False):
             if (old := self._buffers.get(name)) is None:
                 continue

@@ -19,7 +19,6 @@ class MasterWeightCheck:
     """Warns if the optimizer holds a tensor that equals a changing parameter after each of its first steps.
 
     Args:
-        name: Of the strategy.
         combines_state: Whether copies in ``optimizer.state`` follow the weights, so that they do no harm.
     """
 

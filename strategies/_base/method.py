@@ -188,7 +188,6 @@ class Method(ABC):
         """Average over the ranks a model that a callback put in place, such as weight averaging's.
 
         Args:
-            state: State dictionary of that model on this rank.
             exchange: Connects all ranks, which call this together.
         """
 

@@ -29,10 +29,7 @@ class OuterRounds:
     """The rounds of one replica.
 
     Args:
-        common_model: Connects the ranks, and averages buffers and optimizer states.
-        replica: Parameters of one optimizer.
         make: Builds the outer optimizer; ``None`` for an average.
-        num_fragments: Number of fragments that are exchanged one by one.
         means: What averages each fragment; empty if there is no other replica.
     """
 
@@ -130,11 +127,7 @@ def read_outer_settings(
     fragments: int,
     period: int | Mapping[int, int] | None,
 ) -> MakeOptimizer | None:
-    """Return what builds the outer optimizer; ``None`` for an average.
-
-    Raises:
-        ValueError: If a setting is out of range, or needs another period.
-    """
+    """Return what builds the outer optimizer; ``None`` for an average."""
     make = read_outer_optimizer(outer_optimizer, lr)
     if lr is not None and outer_optimizer not in ("nesterov", "adam"):
         warn_no_effect("`outer_lr` applies only to 'nesterov' and 'adam'; remove it.")

@@ -94,12 +94,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         return [] if self.common_model is None else self.common_model.replicas
 
     def average(self, replica: Replica, *, measure: bool = False) -> Tensor | None:
-        """Continue on all ranks from the mean of their weights.
-
-        Args:
-            replica: Parameters of one optimizer.
-            measure: Whether to return the distance of this rank's weights from the mean.
-        """
+        """Continue on all ranks from the mean of their weights."""
         assert self.common_model is not None
         return self.common_model.average(replica, measure=measure)
 

@@ -30,10 +30,6 @@ class Replica:
     The list changes only in :meth:`update`, during a step of that optimizer. Validation and checkpoints therefore see
     the parameters that all other state belongs to, and ``toggle_optimizer`` does not count as freezing.
 
-    Args:
-        index: Position of the optimizer.
-        optimizer: Its parameters make the replica.
-
     Attributes:
         num_steps: Optimizer steps so far, including those that a GradScaler skipped.
         num_since: Steps since the ranks last had the same weights.
@@ -142,11 +138,6 @@ class GradientReplica(Replica):
     """The parameters of one optimizer, and the gradients of this rank's workers as rows of a matrix.
 
     Args:
-        index: Position of the optimizer.
-        optimizer: Its parameters make the replica.
-        num_shards: Number of shards of a row.
-        names: Names of the parameters by ``id``, in the order of the module.
-        count_buckets: As of ``FlatGradients``.
         inside: The ranks of this replica, if it has several. Each exchanges one slice of consecutive shards.
 
     Attributes:
@@ -289,10 +280,7 @@ class GradientReplica(Replica):
         Args:
             exchange: Connects all ranks, which must call this together.
             parts: Tensor of shape (n, …), part by part.
-            num_rows: Number of this rank's workers.
             note: A number for all ranks.
-            block: As in :meth:`AllToAll.all_to_all`.
-            into: Receives the parts.
 
         Returns:
             The parts from all ranks for this one, and for each rank a hash of which parameters have a gradient, and its
@@ -363,7 +351,6 @@ class GradientReplica(Replica):
 
         Args:
             exchange: Connects all ranks, which must call this together.
-            metadata: From :meth:`scatter`.
             is_enough: Maps the number of ranks that have a gradient of a parameter to the decision.
         """
         hashes = [used for used, _ in metadata]
@@ -385,10 +372,6 @@ def combine_masks(
 
     Args:
         exchange: Connects all ranks, which must call this together.
-        mine: Which parameters have a gradient on this rank.
-        hashes: For each rank a hash of the same.
-        step: Optimizer steps so far.
-        device: What the backend communicates from.
         is_enough: Maps the number of ranks that have a gradient of a parameter to the decision.
     """
     # In nearly all steps the hashes are equal, and no mask is exchanged.

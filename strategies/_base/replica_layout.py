@@ -88,11 +88,7 @@ def expect_ranks_per_replica(value: object) -> None:
 
 
 def replica_size(ranks_per_replica: RanksPerReplica, num_nodes: int, ranks_per_node: int) -> int:
-    """Return the number of ranks in a replica.
-
-    Raises:
-        ValueError: If it does not divide the world size.
-    """
+    """Return the number of ranks in a replica."""
     size = ranks_per_node if ranks_per_replica == "node" else ranks_per_replica
     world_size = num_nodes * ranks_per_node
     if world_size % size:

@@ -45,11 +45,7 @@ def send_frames(thing: Any, send: Callable[[Tensor], object], limit: int) -> Non
 
 
 def receive_frames(receive: Callable[[Tensor], object], limit: int) -> Iterator[memoryview]:
-    """Yield the frames of :func:`send_frames`; each is valid until the next.
-
-    Raises:
-        UnreadableError: If the sender announces more than the limit.
-    """
+    """Yield the frames of :func:`send_frames`; each is valid until the next."""
     frame = torch.empty(0, dtype=torch.uint8, device="cpu")
     total, num_received = torch.tensor([0]), 0
     while True:

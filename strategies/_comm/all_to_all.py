@@ -39,7 +39,6 @@ class AllToAll(Collectives):
     rank and are slower than direct messages, and only tagged messages can leave before the metadata have been checked.
 
     Args:
-        timeout: How long a rank waits for the others.
         group: The ranks to connect. Default: all ranks.
         device: The device of this rank. Default: the CPU.
     """
@@ -82,7 +81,6 @@ class AllToAll(Collectives):
         Args:
             send: Contiguous tensors by destination rank; this rank's own is copied. If one rank sends to all ranks,
                 all must, and tensors of one size.
-            receive: Contiguous tensors by source rank.
             numbers: At most two integers, which are sent to all ranks.
             purpose: The same on all ranks.
             step: Optimizer steps so far; the same on all ranks.

@@ -102,7 +102,6 @@ class Collectives:
     ``purpose`` and ``step``, the optimizer steps so far, must be the same on all ranks.
 
     Args:
-        timeout: How long a rank waits for the others.
         group: The ranks to connect, which all construct this object together; NCCL reuses it. Default: all ranks.
         in_background: Use a second group for exchanges that overlap with others.
         device: The device of this rank. Default: the CPU.
@@ -242,9 +241,6 @@ class Collectives:
 
         Args:
             outgoing: Buffers that must not be touched before :meth:`wait_send_recv`.
-            send: Destination ranks.
-            receive: Buffers by source rank.
-            step: Optimizer steps so far.
         """
         sent = [self._to_wire(buffer, step, is_async=True) for buffer in outgoing]
         wires = {peer: list(map(self._empty_wire, each, sent)) for peer, each in receive.items()}

@@ -66,11 +66,7 @@ class _Transfer:
         return reads | (selectors.EVENT_WRITE if self.outgoing else 0)
 
     def advance(self, connection: socket.socket, events: int) -> bool:
-        """Read and write what is possible at once; return whether the message is the expected one so far.
-
-        Raises:
-            OSError: If the connection is closed.
-        """
+        """Read and write what is possible at once; return whether the message is the expected one so far."""
         if events & selectors.EVENT_WRITE:
             _advance(self.outgoing, connection.send)
         if events & selectors.EVENT_READ:
@@ -86,9 +82,6 @@ class Connections:
     The start is trusted: addresses and secrets are exchanged in the store of the process group.
 
     Args:
-        rank: This rank.
-        num_ranks: Number of ranks.
-        store: Store that all ranks share.
         seconds: How long to wait for the other ranks at the start.
 
     Attributes:

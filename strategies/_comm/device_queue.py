@@ -35,11 +35,6 @@ class DeviceQueue:
     NCCL's ``wait`` only orders the device's queue. The host would block at its next read, where it can notice nothing,
     until the watchdog ends the process without a diagnosis or an emergency checkpoint.
 
-    Args:
-        device: The device of this rank.
-        reports: Where ranks report their failures.
-        timeout: Timeout of the process groups.
-
     Attributes:
         stopwatch: Times waits on the device, so that the computation queued before them does not count.
     """

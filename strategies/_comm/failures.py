@@ -33,9 +33,6 @@ class FailureReports:
     store (rank 0, except with ``torchrun``). One rank reads all reports, and stores its diagnosis for the others.
 
     Args:
-        rank: This rank.
-        num_ranks: Number of ranks.
-        store: Store that all ranks share.
         seconds: How long to wait for the reports of other ranks.
     """
 

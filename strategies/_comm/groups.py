@@ -28,8 +28,6 @@ def group_for(
 
     Args:
         role: Tells apart groups of the same ranks that are in use at the same time.
-        ranks: Its members.
-        timeout: How long a rank waits for the others.
         backend: Default: that of the default group.
     """
     key = (role, tuple(ranks), timeout, backend)

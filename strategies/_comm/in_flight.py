@@ -102,9 +102,6 @@ def start_messages(
     """Start all receives, then all sends.
 
     Args:
-        send: Buffers by destination rank.
-        receive: Buffers by source rank.
-        group: The process group, within which ranks are numbered.
         first_tag: Tag of the first message of each pair; gloo matches messages by tag.
     """
     # Receives first: gloo tells the sender that a receiver is ready, and that notice would queue behind the

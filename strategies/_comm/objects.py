@@ -161,9 +161,6 @@ def broadcast(
     """Send a container from one rank to all, which get it on the CPU.
 
     Args:
-        thing: What the source sends.
-        source: Rank within the group that sends.
-        device: What the backend of the group communicates from.
         group: The ranks; all by default.
         limit: Largest size that is accepted, in bytes.
 

@@ -45,7 +45,6 @@ class ReplicaGroup(Collectives):
 
         Args:
             flags: Equally many on all ranks with the same ``layout``.
-            step: Optimizer steps so far.
             layout: Hash of the parameters, which must be the same on all ranks.
         """
         same_layout, same_flags = self.meet(
@@ -148,12 +147,9 @@ class Counterparts(Collectives):
     two NCCL groups in flight can deadlock.
 
     Args:
-        timeout: How long a rank waits for the others.
-        group: These ranks.
         inside: The ranks of this replica; ``None`` if it has one.
         is_sharded: Whether each rank of a replica passes its own shard instead.
         in_background: Whether asynchronous exchanges overlap with training.
-        device: The device of this rank.
     """
 
     def __init__(
@@ -182,7 +178,6 @@ class Counterparts(Collectives):
             packed: Tensor of shape (n, …), which may be overwritten.
             combine: Maps such a tensor to one of its rows. In the background, it runs in a thread and on the CPU.
             purpose: The same on all ranks.
-            step: Optimizer steps so far.
         """
         pending = PendingPacked(step=step, purpose=purpose)
         run = partial(self._all_reduce_messages, combine=combine, pending=pending)

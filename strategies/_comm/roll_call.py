@@ -17,10 +17,7 @@ class RollCall:
     writes its progress to the store, which needs no reply. The first rank with an event reads it for all.
 
     Args:
-        rank: This rank.
         num_ranks: Number of ranks; they must synchronize between construction and the first step.
-        store: Store of the process group.
-        timeout: How long to wait for a straggler.
     """
 
     def __init__(self, rank: int, num_ranks: int, store: Store, timeout: timedelta) -> None:

@@ -48,11 +48,7 @@ class PackedPeers(Peers, Protocol):
 
 
 class ExactMean:
-    """Averages one fragment of the weights, round after round.
-
-    Args:
-        peers: Connects the replicas.
-    """
+    """Averages one fragment of the weights, round after round."""
 
     def __init__(self, peers: Peers) -> None:
         self.peers = peers
@@ -62,9 +58,7 @@ class ExactMean:
         """Replace packed weights by their mean.
 
         Args:
-            flat: This replica's weights.
             origin: The same weights at the start of the round, identical in all replicas.
-            step: Optimizer steps so far.
         """
         self.peers.all_reduce_mean(flat, Purpose.ROUND, step)
 
@@ -96,10 +90,6 @@ class CompressedMean(ExactMean):
 
     Each rank quantizes its displacement. Rank i averages the i-th parts of all ranks in float32 or better, and
     quantizes the result. Every rank decodes the same bytes, so replicas agree bitwise.
-
-    Args:
-        peers: Connects the replicas.
-        compression: Format of the blocks.
     """
 
     peers: PackedPeers
@@ -175,9 +165,7 @@ class CompressedMean(ExactMean):
         self._residuals = {}
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the rounding errors."""
         return dict(self._residuals)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the rounding errors."""
         self._residuals = {key: residual.clone() for key, residual in state.items()}

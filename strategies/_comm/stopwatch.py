@@ -51,9 +51,6 @@ class Stopwatch:
 
     The CPU runs ahead of a GPU: it starts an exchange and goes on, and the GPU waits. So the ends of an interval are
     marks in the queue of the device, which are read when it has passed them.
-
-    Args:
-        new_event: Makes a mark.
     """
 
     def __init__(self, new_event: Callable[[], Event]) -> None:

@@ -542,12 +542,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
         return super().reduce(tensor, group, reduce_op) if usual is None else usual
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:  # noqa: A002  # as in the base
-        """Decide by majority if metrics are robust; else as DDP does.
-
-        Args:
-            decision: Decision of this rank.
-            all: Whether DDP asks for all ranks, or for any.
-        """
+        """Decide by majority if metrics are robust; else as DDP does."""
         if self.robust_metrics and self.world_size > 1 and not self._has_failed:
             return RobustReduce().decide(decision, self.root_device)
         return super().reduce_boolean_decision(decision, all)

@@ -16,7 +16,6 @@ class OverlappedAggregation:
     """Lets a :class:`BucketScatter` watch the last backward pass of each optimizer step.
 
     Args:
-        exchange: Connects the ranks, with gloo on CPUs.
         is_wanted: Whether anything leaves early. Shards consist of the same columns in any case.
     """
 

@@ -86,7 +86,6 @@ class ShardedRule:
     products, which are left out once all ranks know of it.
 
     Args:
-        rule: Combines the rows.
         drops_more: Whether rows that are not finite are dropped also if there are more than the rule expects.
     """
 

@@ -21,9 +21,7 @@ class SimulatedAttack:
     more is sent.
 
     Args:
-        attack: Makes the rows of faulty workers from those of the honest ones.
         ranks: Ranks that attack, with all their micro-batches; on one device, the micro-batches that attack.
-        num_ranks: Number of ranks.
     """
 
     def __init__(self, attack: Attack, ranks: Sequence[int], num_ranks: int) -> None:

@@ -64,13 +64,6 @@ class Coordinator:
     ``history`` then differs, and one side receives the state of the other in the next quorum. With a large model, a
     replica that is behind first sits out until a background transfer has brought it most of that state.
 
-    Args:
-        trainer: The trainer.
-        membership: This replica's place in the job.
-        model: Stages the exchanges.
-        due_fragment: Returns the fragment that is due at the current step.
-        is_signalled: Tells whether this rank was told to stop.
-
     Attributes:
         settings: What must be the same in all replicas, by name.
         first_batch: Checksum of this replica's first batch.

@@ -22,11 +22,7 @@ SLOW_SECONDS = 2.0
 
 
 class DataPosition:
-    """Lets the data loader follow a fit loop that has jumped ahead.
-
-    Args:
-        trainer: The trainer.
-    """
+    """Lets the data loader follow a fit loop that has jumped ahead."""
 
     def __init__(self, trainer: Trainer) -> None:
         self.trainer = trainer

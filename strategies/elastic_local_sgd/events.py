@@ -105,11 +105,7 @@ def describe_partition(member: Member, others: Sequence[Member]) -> str:
 
 
 class CommittedSteps:
-    """Counts the steps of all replicas that no round has committed, those of absent replicas included.
-
-    Args:
-        num_replicas: Live or not.
-    """
+    """Counts the steps of all replicas that no round has committed, those of absent replicas included."""
 
     def __init__(self, num_replicas: int) -> None:
         self.num_replicas, self.step, self.num_lost = num_replicas, 0, 0
@@ -141,7 +137,6 @@ class Wait:
     """The time that a replica has left to meet the others, and what it waits for.
 
     Args:
-        replica_id: Of this replica.
         seconds: Until it gives up.
 
     Attributes:

@@ -39,11 +39,7 @@ _pending: WeakSet[Future[Any]] = WeakSet()
 
 
 def import_torchft() -> Any:
-    """Import torchft, which is optional.
-
-    Raises:
-        ImportError: If it is missing or broken.
-    """
+    """Import torchft, which is optional."""
     is_quiet = "RUST_LOG" not in os.environ
     os.environ.setdefault("RUST_LOG", "warn")  # read on import; it would log every connection
     try:
@@ -98,7 +94,6 @@ class Lighthouse:
     replica from different peers, and cannot be used again after a timeout.
 
     Args:
-        url: Of the lighthouse.
         address: Where this replica's key-value store listens. Default: :func:`own_address`.
         name: Unique to this start of the replica.
         progress: Returns another value whenever training has advanced; called in a thread.

@@ -40,7 +40,6 @@ class Link:
 
     Args:
         inside: The ranks of this replica; ``None`` if it has one.
-        is_sharded: Whether each of them holds a shard of the model.
         traffic: Where bytes and messages are counted.
 
     Attributes:
@@ -162,11 +161,7 @@ class Link:
         self._run("recv", *_messages(peer, piece))
 
     def largest(self, numbers: Sequence[int]) -> list[int]:
-        """Return the maximum of each number over all ranks of all replicas; not counted.
-
-        Raises:
-            LinkError: If this or an earlier operation has failed on a rank of this replica.
-        """
+        """Return the maximum of each number over all ranks of all replicas; not counted."""
         # One hop, where a ring all-reduce takes two per replica.
         rows = torch.tensor([0, *numbers]).expand(self.num_ranks, -1)
         values = self._all_to_all(rows).amax(dim=0)

@@ -40,11 +40,7 @@ class Quorums:
     """All ranks of this replica call it together. Rank 0 asks, and reports to the others a few times per second.
 
     Args:
-        trainer: The trainer.
-        membership: This replica's place in the job.
-        link: Connects the replicas, and the ranks of this one.
         name: Unique to this start of the replica.
-        is_signalled: Tells whether this rank was told to stop.
     """
 
     def __init__(

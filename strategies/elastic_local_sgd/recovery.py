@@ -44,10 +44,6 @@ class Recovery:
     Its own are the random generators, the data module, the measurements of monitors, the clock of ``Timer``, and the
     files of checkpoint callbacks.
 
-    Args:
-        trainer: Inside an optimizer step, or at the end of training.
-        model: The state of the rounds.
-
     Attributes:
         prefetch: This rank's end of a background transfer, if there is one.
     """

@@ -100,7 +100,6 @@ class Roster:
     """The roles in a quorum.
 
     Args:
-        quorum: The replicas that the lighthouse has admitted, in any order.
         min_to_prefetch: If so many are up to date, they train while the others receive their state. ``None``: never.
 
     Attributes:

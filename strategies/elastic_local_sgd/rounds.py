@@ -57,12 +57,7 @@ class CommittedModel(MeanModel):
 
     Args:
         exchange: Connects the ranks of this replica; ``None`` if it has one.
-        link: Connects the replicas.
-        module: What is trained.
-        optimizer: Its only optimizer.
         make_outer: Builds the outer optimizer; ``None`` for an average.
-        num_fragments: Number of fragments that are exchanged one by one.
-        compression: Format of the displacements.
         buffer_policy: ``average`` or ``local``.
     """
 

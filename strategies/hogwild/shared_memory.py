@@ -29,9 +29,6 @@ def shared_folder(exchange: Collectives, num_bytes: int) -> Iterator[Path]:
     Args:
         exchange: Connects the ranks, which all come here.
         num_bytes: How much they will put there.
-
-    Raises:
-        ValueError: If there is too little space, or a rank does not see the folder.
     """
     place = MEMORY if Path(MEMORY).is_dir() else tempfile.gettempdir()
     free = shutil.disk_usage(place).free
@@ -55,7 +52,6 @@ class SharedFile:
     """A file in memory that all ranks map, in regions that read as zeros and take no memory until they are allocated.
 
     Args:
-        path: In a :func:`shared_folder`.
         sizes: Bytes of each region, the same on all ranks.
     """
 
@@ -92,7 +88,6 @@ class SharedTensors:
 
     Args:
         exchange: Connects the ranks, which all come here with tensors of the same layout.
-        path: Name of a file in a :func:`shared_folder`.
         tensors: Tensors on the CPU; all ranks get the values of rank 0.
     """
 
@@ -143,7 +138,6 @@ class Presence:
 
     Args:
         exchange: Connects the ranks, which all come here.
-        folder: From :func:`shared_folder`.
     """
 
     def __init__(self, exchange: Collectives, folder: Path) -> None:

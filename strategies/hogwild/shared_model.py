@@ -28,9 +28,6 @@ class SharedModel:
 
     Args:
         exchange: Connects the ranks, which all come here.
-        module: Its parameters are shared.
-        optimizers: Optimizers whose states are shared, too.
-        buffers: Whether buffers are shared.
 
     Attributes:
         board: What ranks tell each other.

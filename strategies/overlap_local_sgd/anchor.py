@@ -30,10 +30,7 @@ class Anchor:
     """The anchor of a fragment of one replica: the mean of the models one round ago, and the one being computed.
 
     Args:
-        mean: Averages the fragment over the replicas.
         holders: The ranks that hold the same anchor; the first one saves it.
-        replica: Parameters of one optimizer.
-        fragment: Which fragment, of how many.
         pullback: Fraction of the way back to the anchor [α].
         momentum: Momentum of the anchor [β].
         scales_with_lr: Whether the velocity stays in proportion to the learning rate.

@@ -48,9 +48,6 @@ class DelayedRounds:
 
     Args:
         means: What averages each fragment; empty for a single replica, whose model is the mean.
-        replica: Parameters of one optimizer.
-        make: Builds the outer optimizer.
-        num_fragments: Number of fragments that are exchanged one by one.
 
     Attributes:
         moved: For each fragment the distance of this rank's model from the shared weights at its last boundary.

@@ -36,12 +36,6 @@ class SlicedReplica(Replica):
     In a step it lists slices of them, each a parameter with one dimension, and makes and finds the states of slices.
     Between steps these states are under the parameters.
 
-    Args:
-        index: Position of the optimizer.
-        optimizer: Its parameters make the replica.
-        exchange: Connects all ranks.
-        names: Names of the parameters by ``id``.
-
     Attributes:
         has_slices: Whether the optimizer lists slices at the moment.
     """
@@ -96,11 +90,7 @@ class SlicedReplica(Replica):
 
     @torch.no_grad()
     def begin_step(self, *, has_scaler: bool) -> None:
-        """Average the gradients over the ranks, and let the optimizer step the slices of this rank.
-
-        Args:
-            has_scaler: Whether a GradScaler looks for gradients that are not finite.
-        """
+        """Average the gradients over the ranks, and let the optimizer step the slices of this rank."""
         if self._has_nothing_to_train():
             return
         row, used = self._reduce_scatter()

@@ -47,10 +47,8 @@ class SignVote:
     in the next.
 
     Args:
-        rank: This rank.
         num_ranks: Number of ranks [n].
         ties: What counts where votes are equal: a coin, or the outcome of the last vote.
-        error_feedback: Whether to keep what a step leaves out.
         feedback_rule: What a step takes from the residual: its ``scaled`` signs, or one ``vote``.
         weights: Of the ranks' votes, if they are not equal.
 

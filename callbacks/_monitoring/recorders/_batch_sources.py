@@ -110,7 +110,6 @@ class Source(ABC):
         return {"earlier": [row.cpu() for row in self.rows]}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restore :meth:`state_dict`."""
         self.rows = list(state_dict["earlier"])
 
     def _choose_coordinates(self, params: dict[str, nn.Parameter], device: torch.device) -> None:
@@ -197,7 +196,6 @@ class Successive(Source):
         return bool(reduce_max(trainer, [float(abs(correction) > variance / 4)])[0])
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the last gradients and the moving sums."""
         return super().state_dict() | {"recent": self._recent.cpu()}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:

@@ -118,7 +118,6 @@ class Examples(Source):
         return {"earlier": [self._squares.cpu()]}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restore :meth:`state_dict`."""
         (self._squares,), self._is_checked = state_dict["earlier"], True
 
     def _after_layer(

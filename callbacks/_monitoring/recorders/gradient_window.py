@@ -131,7 +131,6 @@ class GradientWindow(Recorder):
         return replace(sample, rows=sample.rows * _noisy_columns(sample.rows))
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the window and the norms."""
         device = self._squares[-1].device if self._squares else torch.device("cpu")
         return {
             "rows": self._stacked(),
@@ -145,7 +144,6 @@ class GradientWindow(Recorder):
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restore :meth:`state_dict`."""
         state = deepcopy(state_dict)
         self._rows = deque(state["rows"], maxlen=NUM_STEPS)
         self.num_recorded, self._widths = state["num_rows"], state["widths"]

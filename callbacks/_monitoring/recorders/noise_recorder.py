@@ -216,7 +216,6 @@ class NoiseRecorder(Recorder):
         return {key: mean_noise(x) for key, x in columns if x[0] and (any(x[1:]) or not key)}
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the source and the sums."""
         return {
             **{name.lstrip("_"): getattr(self, name) for name in SAVED.split()},
             "source": self.source,

@@ -96,11 +96,9 @@ class Collected(Recorder):
         return True
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the reason."""
         return {"rejection": self.reason} if self.reason else {}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restore :meth:`state_dict`."""
         self.reason = state_dict.get("rejection")
 
 

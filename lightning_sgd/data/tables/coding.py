@@ -170,15 +170,7 @@ def _most_frequent(labels: Counter[str | None], most: int) -> list[str]:
 
 
 class TargetCoding:
-    """Encode the target column, and decode model outputs to its labels or units.
-
-    Args:
-        name: The column.
-        task: Regression, classification or ranking.
-        classes: Names of the classes, in order.
-        mean: Mean used to standardize a regression target.
-        std: Standard deviation used to standardize a regression target.
-    """
+    """Encode the target column, and decode model outputs to its labels or units."""
 
     def __init__(
         self,

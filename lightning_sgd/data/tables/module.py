@@ -209,9 +209,6 @@ class TableDataModule(ResumableDataModule):
     def predictions(self, outputs: Tensor | Sequence[Tensor]) -> dict[str, NDArray[Any]]:
         """Decode a model's outputs for this table to the original labels or units.
 
-        Args:
-            outputs: The result of ``Trainer.predict``: logits or standardized regression values.
-
         Returns:
             Columns by name, ready for ``pandas.DataFrame``: those in ``ignore`` unchanged, the target, and for classes
             the probability of each, as ``target=class``.

@@ -29,10 +29,6 @@ def read_table(source: Any, version: int = VERSION) -> Table:
         source: A file, ``sklearn:`` with the name of a data set, or a table in memory: a DataFrame, a dictionary of
             columns, an array of shape (n, d), or ``(X, y)``.
         version: The version of the typing rules.
-
-    Raises:
-        ValueError: If the source is not a valid table. The message names the line and column.
-        ImportError: If a library is missing.
     """
     from_typed = version1.from_memory if version == 1 else from_memory
     if not isinstance(source, str):

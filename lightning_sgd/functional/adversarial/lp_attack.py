@@ -236,9 +236,6 @@ class LpAttack:
         """Wrap a module for external attacks, such as AutoAttack, that pass inputs within ``bounds``.
 
         The wrapper normalizes inputs with ``mean`` and ``std``. The module is set to evaluation mode.
-
-        Args:
-            module: Maps inputs to outputs.
         """
         return nn.Sequential(_Normalization(self.mean, self.std), module).eval()
 
@@ -302,10 +299,6 @@ def _expect_within(bounds: tuple[float, float], values: Tensor, dtype: torch.dty
 
 def expect_adversary(attack: object, argument: str) -> None:
     """Reject anything but an untargeted attack, and warn if ``eps`` covers the whole input range.
-
-    Args:
-        attack: What the user gave.
-        argument: Name of the argument as the user spells it.
 
     Raises:
         ValueError: If it is no attack, or one with targets of its own.

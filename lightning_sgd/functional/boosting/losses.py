@@ -60,10 +60,6 @@ class BoostingLoss(ABC):
     def initial_score(self, targets: Tensor, weights: Tensor | None = None) -> Tensor:
         """Compute the constant score with the smallest loss [c0], shape (O,).
 
-        Args:
-            targets: Those of all training data.
-            weights: Of the same rows.
-
         Raises:
             ValueError: If the loss cannot use these targets.
         """

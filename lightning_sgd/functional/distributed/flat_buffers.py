@@ -175,9 +175,6 @@ def _copy(into: Sequence[Tensor], source: Sequence[Tensor]) -> None:
 def consensus_distance(squared: Sequence[float]) -> float:
     r"""Return the RMS distance of n models from their mean, :math:`\sqrt{\frac1n \sum_i \|x_i - \bar x\|^2}`.
 
-    Args:
-        squared: For each rank the squared distance of its model from the mean.
-
     Example:
         >>> consensus_distance([9.0, 9.0])
         3.0

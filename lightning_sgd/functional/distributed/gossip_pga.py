@@ -118,12 +118,7 @@ class AdaptivePeriod:
         self.value, self.reference = initial, math.nan
 
     def update(self, step: int, loss: float) -> None:
-        """Update the period by the mean loss over the ranks at a global average [F].
-
-        Args:
-            step: Optimizer steps so far.
-            loss: Mean loss, the same on all ranks.
-        """
+        """Update the period by the mean loss over the ranks at a global average [F]."""
         if not (math.isfinite(loss) and loss > 0):
             return
         # From the first loss and not from 0, with which the first mean would be half of it.

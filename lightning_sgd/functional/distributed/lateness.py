@@ -15,9 +15,6 @@ LATE_SECONDS = 0.1
 def usual_work(work: Sequence[float]) -> float:
     """Return what most ranks need, the lower median: of two ranks the faster one.
 
-    Args:
-        work: Seconds by rank.
-
     Example:
         >>> usual_work([5.0, 2.0]), usual_work([2.0, 3.0, 9.0])
         (2.0, 3.0)

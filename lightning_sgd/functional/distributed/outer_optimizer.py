@@ -215,13 +215,7 @@ class OuterOptimizer:
     def step(
         self, tensors: Sequence[Tensor], means: Sequence[Tensor], fragment: int = 0
     ) -> list[Tensor]:
-        """Move a fragment, and return its new weights, one per parameter.
-
-        Args:
-            tensors: Parameters.
-            means: Means over the ranks of the fragment's rows of each.
-            fragment: Index of the fragment.
-        """
+        """Move a fragment, and return its new weights, one per parameter."""
         return self._step(tensors, means, fragment, overwrites=False)
 
     @torch.no_grad()

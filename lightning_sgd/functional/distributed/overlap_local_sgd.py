@@ -118,10 +118,6 @@ def effective_step(pullback: float, momentum: float) -> float:
 def velocity_scale(lr: float, previous: float) -> float:
     """Return the factor that keeps a velocity in proportion to the learning rate, if both learning rates are positive.
 
-    Args:
-        lr: Current learning rate.
-        previous: Learning rate one round ago.
-
     Example:
         >>> velocity_scale(0.05, 0.1), velocity_scale(0.1, 0.0)
         (0.5, 1.0)

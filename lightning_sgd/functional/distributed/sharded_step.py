@@ -101,11 +101,6 @@ class SliceTable:
     ) -> Tensor:
         """Copy tensors into a new matrix, with zeros for what is missing.
 
-        Args:
-            tensors: Of any strides.
-            dtype: Type of the matrix.
-            device: Where it is made.
-
         Returns:
             Tensor of shape (n, s).
         """

@@ -52,11 +52,7 @@ def ends_in_activation(model: Callable[[Tensor], object], inputs: Tensor) -> boo
 
 
 def read_outputs(model: Callable[[Tensor], object], inputs: Tensor, is_activated: bool) -> Tensor:
-    """Return a model's outputs, or the argument of its final activation, in the shape (n, K) and at least float32.
-
-    Raises:
-        ValueError: If the model is no classifier.
-    """
+    """Return a model's outputs, or the argument of its final activation, in the shape (n, K) and at least float32."""
     final = _FinalActivation()
     with final if is_activated else nullcontext():
         outputs = logits_of(model(inputs))

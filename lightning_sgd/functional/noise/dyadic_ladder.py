@@ -46,12 +46,7 @@ class LadderSums:
 
     @classmethod
     def empty(cls, levels: int, device: torch.device | str = "cpu") -> LadderSums:
-        """Create the statistics of no samples.
-
-        Args:
-            levels: Number of doublings.
-            device: Device of the tensors.
-        """
+        """Create the statistics of no samples."""
         shapes = ((levels + 1,), (levels + 1,), (2 * levels + 2, 2 * levels + 2), (), (), ())
         return cls(*(torch.zeros(shape, dtype=torch.float64, device=device) for shape in shapes))
 
@@ -104,12 +99,7 @@ def pooled_sums(samples: Tensor, levels: int) -> tuple[LadderSums, Tensor]:
 
 
 def stream_sums(chunks: Iterable[Tensor], levels: int) -> LadderSums:
-    """Sum over a stream of chunks of any sizes; samples that fill no block at the end are dropped.
-
-    Args:
-        chunks: The parts of the sequence, in order.
-        levels: Number of doublings.
-    """
+    """Sum over a stream of chunks of any sizes; samples that fill no block at the end are dropped."""
     sums, rest = LadderSums.empty(levels), torch.empty(0)
     for chunk in chunks:
         expect(isinstance(chunk, Tensor), "samples", "tensors", chunk, "Use `torch.tensor`.")
@@ -123,10 +113,6 @@ def pack_nonzero(rows: Tensor, block: int) -> tuple[Tensor, Tensor]:
     """Move each column's nonzero entries to the top, and split them into complete blocks and a remainder.
 
     Sums that add mostly zeros hardly grow, which would inflate the index. Both results are padded with zeros.
-
-    Args:
-        rows: Shape (samples, coordinates).
-        block: Number of rows in a block.
 
     Example:
         >>> [part.tolist() for part in pack_nonzero(torch.tensor([[1, 0], [0, 0], [2, 4], [3, 0]]), 2)]

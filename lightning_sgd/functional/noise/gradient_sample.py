@@ -65,11 +65,7 @@ class Columns(ABC):
     num_coordinates: int
 
     def of(self, tensors: Sequence[Tensor]) -> Tensor:
-        """Map a gradient to its columns, shape (s,).
-
-        Args:
-            tensors: One tensor for each parameter, in order.
-        """
+        """Map a gradient to its columns, shape (s,)."""
         parts = [self.part(number, tensor) for number, tensor in enumerate(tensors)]
         # One type for a row, although parameters may have several.
         wide = wide_dtype(parts)
@@ -143,30 +139,18 @@ def pair_differences(rows: Tensor) -> Tensor:
 
 
 def wide_dtype(tensors: Iterable[Tensor]) -> torch.dtype:
-    """Return float64 if the real numbers of one of the tensors have it, else float32.
-
-    Args:
-        tensors: Tensors of floating-point or complex types.
-    """
+    """Return float64 if the real numbers of one of the tensors have it, else float32."""
     is_wide = any(x.dtype in (torch.float64, torch.complex128) for x in tensors)
     return torch.float64 if is_wide else torch.float32
 
 
 def num_reals(tensor: Tensor) -> int:
-    """Return the number of real numbers in a tensor: a complex number is two.
-
-    Args:
-        tensor: Tensor of a floating-point or complex type.
-    """
+    """Return the number of real numbers in a tensor: a complex number is two."""
     return tensor.numel() * (2 if tensor.is_complex() else 1)
 
 
 def flattened(tensor: Tensor) -> Tensor:
-    """Flatten a tensor to real numbers, with the zeros of sparse tensors, without a graph.
-
-    Args:
-        tensor: Dense or sparse tensor.
-    """
+    """Flatten a tensor to real numbers, with the zeros of sparse tensors, without a graph."""
     tensor = tensor.detach()
     dense = tensor.to_dense() if tensor.layout != torch.strided else tensor
     return (torch.view_as_real(dense.resolve_conj()) if dense.is_complex() else dense).flatten()

@@ -105,20 +105,12 @@ def _estimates(squares: Tensor, total: Tensor, m: int, b: int) -> tuple[Tensor, 
 
 
 def total_noise(looks: Sequence[GradientNoise]) -> GradientNoise:
-    """Sum the estimates over several points.
-
-    Args:
-        looks: Estimates of at least one point.
-    """
+    """Sum the estimates over several points."""
     return GradientNoise(*(sum(column) for column in zip(*map(astuple, looks), strict=True)))
 
 
 def weighted_noise(estimates: Sequence[GradientNoise]) -> GradientNoise:
-    """Sum estimates weighted by their degrees of freedom, so that a small sample does not drown out a large one.
-
-    Args:
-        estimates: Estimates of at least one point.
-    """
+    """Sum estimates weighted by their degrees of freedom, so that a small sample does not drown out a large one."""
     most = max(each.num_pairs for each in estimates)
     return total_noise([_scaled(each, each.num_pairs / most) for each in estimates])
 
@@ -136,9 +128,6 @@ def _scaled(noise: GradientNoise, weight: float) -> GradientNoise:
 
 def noise_scale(noise: GradientNoise) -> NoiseScale:
     """Divide noise by signal, in samples.
-
-    Args:
-        noise: Estimates of one point, or summed over several.
 
     Example:
         >>> generator = torch.Generator().manual_seed(0)
@@ -197,9 +186,6 @@ def _with_replacement(noise: GradientNoise, num_samples: float) -> GradientNoise
 def power_of_two(samples: float) -> int:
     """Round to the nearest power of two, in logarithms, at least 1.
 
-    Args:
-        samples: A finite number.
-
     Example:
         >>> power_of_two(100.0), power_of_two(0.3)
         (128, 1)
@@ -209,10 +195,6 @@ def power_of_two(samples: float) -> int:
 
 def factors_towards(scale: float, batch_size: float) -> list[float]:
     """List the powers of two by which a batch comes nearer to the noise scale, beginning with 1.
-
-    Args:
-        scale: The noise scale, a finite number.
-        batch_size: Present number of samples in a step.
 
     Example:
         >>> factors_towards(scale=230, batch_size=64), factors_towards(scale=20, batch_size=64)
@@ -227,11 +209,6 @@ def steps_ratio(scale: float, batch_size: float, new_batch_size: float) -> float
     """Compute the number of steps at another batch size over that at this one, each with its best learning rate.
 
     Its inverse is the ratio of the best learning rates.
-
-    Args:
-        scale: The noise scale.
-        batch_size: Present number of samples in a step.
-        new_batch_size: New number of samples in a step.
 
     Example:
         >>> steps_ratio(scale=100, batch_size=100, new_batch_size=200)

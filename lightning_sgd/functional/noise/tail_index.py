@@ -163,10 +163,6 @@ def dyadic_tail_index(
 def default_levels(num_samples: int, min_blocks: int = MIN_BLOCKS) -> int:
     """Choose the largest number of doublings that leaves ``min_blocks`` blocks, at least one and at most 12.
 
-    Args:
-        num_samples: Length of the sequence.
-        min_blocks: Smallest number of blocks.
-
     Example:
         >>> default_levels(64), default_levels(10**6)
         (2, 12)
@@ -175,11 +171,7 @@ def default_levels(num_samples: int, min_blocks: int = MIN_BLOCKS) -> int:
 
 
 def tail_index_of(sums: LadderSums) -> TailIndexResult:
-    """Compute the index from the sums of a ladder.
-
-    Args:
-        sums: Result of one pass over the samples.
-    """
+    """Compute the index from the sums of a ladder."""
     fit = LadderFit(sums)
     profile = [_inverse(*fit.combine(row)) for row in fit.local_weights()]
     return TailIndexResult(
@@ -206,9 +198,6 @@ def _logs(values: Tensor) -> tuple[Tensor, Tensor]:
 
 def largest_divisor(num: int) -> int:
     """Find the largest divisor up to the square root, the length of the paper's sums.
-
-    Args:
-        num: Number of samples.
 
     Example:
         >>> largest_divisor(1200), largest_divisor(1201)

@@ -24,10 +24,6 @@ NUM_VALUES = 67
 def powers_of_two(device_type: str, dtype: torch.dtype) -> Tensor:
     """Return different values by which a linear step can be scaled without rounding.
 
-    Args:
-        device_type: For example ``"cpu"`` or ``"cuda"``.
-        dtype: Floating-point type.
-
     Example:
         >>> powers_of_two("cpu", torch.float32)[:8]
         tensor([ 1.,  2.,  4.,  8., 16., 32., 64.,  1.])
@@ -37,10 +33,6 @@ def powers_of_two(device_type: str, dtype: torch.dtype) -> Tensor:
 
 def signs(device_type: str, dtype: torch.dtype) -> Tensor:
     """Return values by which a step that does not depend on scale can be mirrored.
-
-    Args:
-        device_type: For example ``"cpu"`` or ``"cuda"``.
-        dtype: Floating-point type.
 
     Example:
         >>> signs("cpu", torch.float32)[:4]
@@ -153,9 +145,6 @@ def small_by_shape(tensors: list[Tensor]) -> tuple[list[list[int]], list[int]]:
     """Sort tensors into those that are worth copying together and those that are not.
 
     The answer depends on shapes and strides alone, so a resumed run rounds as the first one did.
-
-    Args:
-        tensors: Tensors of one device and dtype.
 
     Returns:
         Places of small contiguous tensors, in portions of equal shape, and the places of all others.

@@ -206,10 +206,6 @@ def fused_mass_works(device_type: str, dtype: torch.dtype) -> bool:
 
     The answer is found by making one step of which the result is known: u = 1, g = 2, γ = ½, r = ⅕, η1 = 0.125
     leads to u = 0.675 with stored buffer 1.2, and multiples of these to multiples.
-
-    Args:
-        device_type: For example ``"cpu"`` or ``"cuda"``.
-        dtype: Floating-point type of parameters, gradients and buffers.
     """
     one = powers_of_two(device_type, dtype)
     param, grad, buffer = one.clone(), one * 2, one * 0

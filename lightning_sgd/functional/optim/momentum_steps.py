@@ -238,10 +238,6 @@ def fused_sgd_works(device_type: str, dtype: torch.dtype) -> bool:
     """Check that torch's kernel makes the step w = 1, g = 2, m = 1, μ = ½, η = d = ⅛ → m = 21/8, w = 43/64.
 
     Multiples of these lead to multiples.
-
-    Args:
-        device_type: For example ``"cpu"`` or ``"cuda"``.
-        dtype: Floating-point type of all tensors.
     """
     one = powers_of_two(device_type, dtype)
     param, buffer = one.clone(), one.clone()
@@ -254,12 +250,7 @@ def fused_sgd_works(device_type: str, dtype: torch.dtype) -> bool:
 @cache
 @torch.compiler.assume_constant_result  # type: ignore[untyped-decorator]  # torch has no annotations here
 def fused_adam_works(device_type: str, dtype: torch.dtype) -> bool:
-    """Check that torch's kernel makes the first step w = 1, g = 2, β₁ = β₂ = ½, ε = √2, η = ¼ → w = 7/8.
-
-    Args:
-        device_type: For example ``"cpu"`` or ``"cuda"``.
-        dtype: Floating-point type of all tensors.
-    """
+    """Check that torch's kernel makes the first step w = 1, g = 2, β₁ = β₂ = ½, ε = √2, η = ¼ → w = 7/8."""
     # A step of Adam is the same for g and 2g up to ε, so scaled copies would not scale it: signs tell the elements
     # apart.
     one = signs(device_type, dtype)

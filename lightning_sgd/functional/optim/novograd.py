@@ -370,10 +370,6 @@ def fused_novograd_works(device_type: str, dtype: torch.dtype) -> bool:
 
     The answer is found by one step of which the result is known: w = 1, g = 2, m = ½ with β₁ = ½, a = ¼, b = λ = ⅛
     leads to m = ⅞ and w = 57/64, and multiples of these to multiples.
-
-    Args:
-        device_type: For example ``"cpu"`` or ``"cuda"``.
-        dtype: Floating-point type of parameters, gradients and momenta.
     """
     one = powers_of_two(device_type, dtype)
     param, grad, momentum = one.clone(), one * 2, one / 2

@@ -327,12 +327,7 @@ def _move_(
 @cache
 @torch.compiler.assume_constant_result  # type: ignore[untyped-decorator]  # torch has no annotations here
 def fused_signprox_works(device_type: str, dtype: torch.dtype) -> bool:
-    """Return whether torch's kernel, here and now, updates the averages and leaves the parameters.
-
-    Args:
-        device_type: For example ``"cpu"`` or ``"cuda"``.
-        dtype: Floating-point type of parameters, gradients and averages.
-    """
+    """Return whether torch's kernel, here and now, updates the averages and leaves the parameters."""
     one = powers_of_two(device_type, dtype)
     param, grad, average = one.clone(), one * 2, one * 4
     settings = SignProxSettings(Penalty(), False, 0.5, 1.0, False)

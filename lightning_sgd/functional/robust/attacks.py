@@ -89,10 +89,6 @@ def flip_exponent_bit(values: Tensor, bit: int) -> Tensor:
 def maximize(function: Callable[[float], float], num_evaluations: int) -> float:
     """Search the best argument from 0 to infinity with steps that double while they improve, and then shrink.
 
-    Args:
-        function: Function to maximize.
-        num_evaluations: Number of times it may be called.
-
     Example:
         >>> round(maximize(lambda x: -abs(x - 5.3), 30), 1)
         5.3

@@ -57,10 +57,6 @@ def rejected(
 def by_rank(values: Sequence[float], num_ranks: int) -> list[float]:
     """Average over the workers of each rank.
 
-    Args:
-        values: One value per worker, rank by rank.
-        num_ranks: Number of ranks.
-
     Example:
         >>> by_rank([1.0, 0.0, 1.0, 1.0], num_ranks=2)
         [0.5, 1.0]

@@ -55,9 +55,6 @@ def most_frequent(rows: Tensor) -> Tensor:
 def is_majority(votes: Sequence[bool]) -> bool:
     """Return whether more than half of the votes are true.
 
-    Args:
-        votes: One vote per rank.
-
     Example:
         >>> is_majority([True, True, False]), is_majority([True, False])
         (True, False)
@@ -67,9 +64,6 @@ def is_majority(votes: Sequence[bool]) -> bool:
 
 def majority(values: Sequence[Value]) -> Value | None:
     """Return the value of more than half of the ranks; ``None`` if there is none.
-
-    Args:
-        values: One value per rank.
 
     Example:
         >>> majority(["a", "b", "a"]), majority(["a", "b"])

@@ -91,7 +91,6 @@ class Factor:
 
         Args:
             value: Of the factor, neither 0 nor infinite.
-            counts: Of the batch.
             guess: Returns the hypothesis that this batch suggests by itself.
             divides: Whether it is the inverse of a number that divides a sum. An integer there is no schedule.
 
@@ -212,8 +211,6 @@ def first_hypothesis(
     """Return what the value of a factor suggests: a count that it equals, or that leaves a rounder number.
 
     Args:
-        value: Of the factor.
-        counts: Of the batch.
         sizes: Of the leading one, two, … dimensions of the elements that it scales; empty unless they are a bare sum.
         is_division: Whether the step divides by its inverse.
         is_whole: Whether it scales all terms, so that a wrong guess cannot change the ranking.
@@ -250,7 +247,6 @@ def unpadded_fractions(
 
     Args:
         targets: Number of each sample's elements that count, of shape (b,).
-        sizes: Number of all its elements.
         lengths: Of the samples before they were collated, for each field in which they differ.
         history: Of this term, updated in place.
 
@@ -297,7 +293,6 @@ def must_check_padding(history: dict[str, Any], size: int, divides: bool) -> boo
     """Count a batch, and return whether it needs :func:`unpadded_fractions`, which waits for the device.
 
     Args:
-        history: Of the term.
         size: Number of its elements per sample.
         divides: Whether the step divides by that number.
     """

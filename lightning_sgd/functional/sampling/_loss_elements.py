@@ -104,10 +104,7 @@ class RowLoss:
     """A call of a function in ``RULES``, whose rows each belong to one sample.
 
     Args:
-        function: The loss function.
-        arguments: By name.
         ids: The sample of each element, broadcastable to them; ``None`` if row i is sample i.
-        num_samples: Samples of the batch.
     """
 
     def __init__(

@@ -122,11 +122,6 @@ def presample_threshold(num_candidates: int, batch_size: int) -> float:
 def gradient_variance(norms: Tensor, probabilities: Tensor, mean_norm: float) -> float:
     r"""Variance of one weighted draw, :math:`\frac{1}{N^2}\sum_i \|g_i\|^2/p_i - \|\bar g\|^2`, at β = 1.
 
-    Args:
-        norms: Norm of the gradient of each sample.
-        probabilities: With which each is drawn.
-        mean_norm: Norm of the mean gradient.
-
     Example:
         >>> norms = torch.tensor([1.0, 2.0, 3.0, 4.0])
         >>> gradient_variance(norms, torch.full((4,), 0.25), 2.5)

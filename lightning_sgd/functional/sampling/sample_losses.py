@@ -103,13 +103,7 @@ def fold_positions(rule: LossRule, arguments: Arguments, num_samples: int) -> Ar
 
 
 def sample_losses(function: LossFunction, rule: LossRule, arguments: Arguments) -> SampleLosses:
-    """Compute a loss sample by sample.
-
-    Args:
-        function: From ``torch.nn.functional``.
-        rule: What is known about it.
-        arguments: Of the call, by name.
-    """
+    """Compute a loss sample by sample."""
     losses = function(**{**arguments, "reduction": "none"})
     if rule.mass is _cross_entropy_mass and losses.ndim == 1 and all_alike(arguments):
         return SampleLosses(losses)
@@ -122,13 +116,7 @@ def sample_losses(function: LossFunction, rule: LossRule, arguments: Arguments) 
 
 
 def sample_scores(function: LossFunction, rule: LossRule, arguments: Arguments) -> Tensor:
-    """Compute the norm of each loss's gradient with respect to its row of the input; no graph is needed.
-
-    Args:
-        function: From ``torch.nn.functional``.
-        rule: What is known about it.
-        arguments: Of the call, by name.
-    """
+    """Compute the norm of each loss's gradient with respect to its row of the input; no graph is needed."""
     outputs = arguments["input"].detach()
     if rule.score is not None:
         with torch.no_grad():
@@ -186,11 +174,7 @@ def plain_cross_entropy(
 
 
 def all_alike(arguments: Arguments) -> bool:
-    """Return whether every sample is known to have mass one, without a wait for a GPU.
-
-    Args:
-        arguments: Of a cross-entropy.
-    """
+    """Return whether every sample is known to have mass one, without a wait for a GPU."""
     target = arguments["target"]
     return (
         arguments.get("weight") is None

@@ -28,10 +28,6 @@ def is_weight_scale(name: str) -> bool:
 def dequantize(weight: Tensor, scales: Mapping[str, Tensor] | None = None) -> Tensor:
     """Convert a float8 weight to float32, times its scale per tensor or per row; return wider weights as they are.
 
-    Args:
-        weight: The stored weight.
-        scales: The tensors of its layer for which :func:`is_weight_scale` holds.
-
     Raises:
         ValueError: For other formats. Scales per block change the rank, and the size of a block is not stored.
     """

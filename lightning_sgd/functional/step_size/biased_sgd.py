@@ -298,11 +298,6 @@ def expect_problem(problem: object) -> None:
 def golden(function: Callable[[float], float], low: float, high: float) -> float:
     """Find where a function with a single minimum is lowest, by golden-section search.
 
-    Args:
-        function: The function.
-        low: Where to begin.
-        high: Where to end.
-
     Example:
         >>> round(golden(lambda x: (x - 0.3) ** 2, 0.0, 1.0), 6)
         0.3

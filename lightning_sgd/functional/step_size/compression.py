@@ -130,20 +130,13 @@ def compression_sums(gradients: Iterable[Tensor], compress: Compressor) -> Tenso
 
 
 def relative_error(sums: Sequence[float]) -> float:
-    """Divide the length of the error by the length of the gradient; 0 for 0/0.
-
-    Args:
-        sums: From :func:`compression_sums`.
-    """
+    """Divide the length of the error by the length of the gradient; 0 for 0/0."""
     u2, e2, _ = sums
     return math.sqrt(e2 / u2) if u2 > 0 else (0.0 if e2 == 0 else math.inf)
 
 
 def cosine(sums: Sequence[float]) -> float:
     """Compute the cosine between gradient and compressed gradient; 1 where one of them vanishes with the error.
-
-    Args:
-        sums: From :func:`compression_sums`.
 
     Example:
         >>> u, compressed = torch.tensor([3.0, -1.0]), torch.tensor([2.0, -2.0])

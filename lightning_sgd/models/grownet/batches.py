@@ -35,11 +35,7 @@ class Rows(NamedTuple):
 
 
 def read_batch(batch: Batch) -> Rows:
-    """Read a batch: ``x``, ``(x, y)``, ``(x, y, weight)``, ``(x, y, weight, group)``, or a dictionary with these.
-
-    Raises:
-        ValueError: If the batch is none of them.
-    """
+    """Read a batch: ``x``, ``(x, y)``, ``(x, y, weight)``, ``(x, y, weight, group)``, or a dictionary with these."""
     if isinstance(batch, Tensor):
         return Rows(batch)
     if isinstance(batch, Mapping):
@@ -54,11 +50,7 @@ def read_batch(batch: Batch) -> Rows:
 
 
 def read_rows(batch: Batch) -> tuple[Tensor, Labels]:
-    """Read a batch that must have targets: its features, and what a loss needs beside the scores.
-
-    Raises:
-        ValueError: If it has none.
-    """
+    """Read a batch that must have targets: its features, and what a loss needs beside the scores."""
     x, target, weight, group = read_batch(batch)
     remedy = "Use `(x, y)` batches. Targets are optional only for prediction."
     expect(target is not None, "batch", "inputs and targets", Words("inputs alone"), remedy)
@@ -67,12 +59,7 @@ def read_rows(batch: Batch) -> tuple[Tensor, Labels]:
 
 
 def read_targets(loader: Any, device: torch.device) -> tuple[Tensor, Tensor | None]:
-    """Read the targets and weights of all training data, without touching the loader or a random state.
-
-    Args:
-        loader: The training dataloader.
-        device: Its random state is kept.
-    """
+    """Read the targets and weights of all training data, without touching the loader or a random state."""
     # A loader of its own: every rank sees all rows, each once, and the order of the training stays as it is.
     if getattr(loader, "batch_size", None) is not None:
         loader = DataLoader(

@@ -21,7 +21,6 @@ class Ensemble(nn.Module):
     learners.
 
     Args:
-        build: Builds the learner with a given index.
         boost_rate: Whether the learners share a learned rate [α], each has its own, or it is this constant.
         boost_rate_init: Initial value of the learned boost rates.
         seed: Random seed for weight initialization, combined with the learner's index.

@@ -80,12 +80,7 @@ def is_worth_keeping(plan: StagePlan, loader: Any) -> bool:
 
 
 def read_inputs(loader: Any, device: torch.device) -> Tensor | None:
-    """Read the inputs of all training data, or return ``None`` if they are too large.
-
-    Args:
-        loader: The training dataloader, which is not advanced.
-        device: Its random state is kept.
-    """
+    """Read the inputs of all training data, or return ``None`` if they are too large."""
     parts, num_values = [], 0
     workers = worker_settings(loader)
     with random_states_kept([device]):

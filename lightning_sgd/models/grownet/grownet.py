@@ -217,12 +217,7 @@ class GrowNet(DistinctHyperparameters, PhasedModule):
         return self.ensemble.staged(x)
 
     def fit_initial_score(self, targets: Tensor, weights: Tensor | None = None) -> None:
-        """Set the initial score to the best constant for these targets. ``fit`` calls this automatically.
-
-        Args:
-            targets: Targets of the full training set.
-            weights: Optional sample weights.
-        """
+        """Set the initial score to the best constant for these targets. ``fit`` calls this automatically."""
         is_finite = bool(targets.isfinite().all())
         remedy = "Remove the rows without a target."
         expect(is_finite, "targets", "finite numbers", Words("NaN or infinity"), remedy)

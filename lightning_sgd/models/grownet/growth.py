@@ -16,11 +16,7 @@ AVERAGES = {"StochasticWeightAveraging", "WeightAveraging", "TailAveraging"}
 
 
 def expect_growth_possible(trainer: Trainer, module: LightningModule) -> None:
-    """Reject Trainer configurations that assume a fixed set of parameters.
-
-    Raises:
-        ValueError: If the strategy, a callback or the optimizer does not support a growing model.
-    """
+    """Reject Trainer configurations that assume a fixed set of parameters."""
     strategy = trainer.strategy
     # By the very class: subclasses shard parameters, keep them in a buffer, or exchange them in ways of their own.
     expect(

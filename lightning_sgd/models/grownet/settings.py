@@ -36,11 +36,7 @@ NON_NEGATIVE = ("weight_decay", "hessian_floor")
 
 
 def check_settings(settings: Mapping[str, Any]) -> None:
-    """Validate the settings.
-
-    Raises:
-        ValueError: If a setting is out of range.
-    """
+    """Validate the settings."""
     for name, least in COUNTS.items():
         expect_whole(settings[name], least, name, "Omit it to use the default, if there is one.")
     for name in (*POSITIVE, *NON_NEGATIVE):

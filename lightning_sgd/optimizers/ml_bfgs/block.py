@@ -80,13 +80,7 @@ def new_record() -> PairRecord:
 
 
 class Block:
-    """Parameters that share a Hessian, and their gradient, which becomes a direction.
-
-    Args:
-        parts: The slices of memory that hold them.
-        group: The parameter group, with the settings.
-        record: Statistics of its curvature pairs.
-    """
+    """Parameters that share a Hessian, and their gradient, which becomes a direction."""
 
     def __init__(self, parts: list[Slice], group: Group, record: PairRecord) -> None:
         self.parts, self.group, self.record = parts, group, record

@@ -18,12 +18,7 @@ NUM_AUTO_BLOCKS = 8
 
 
 def check_blocks(blocks: Blocks, names: Sequence[str] | None) -> None:
-    """Raise unless ``blocks`` is a known rule or lists of existing parameter names.
-
-    Args:
-        blocks: The setting.
-        names: Names of the parameters of the group, if it was given any.
-    """
+    """Raise unless ``blocks`` is a known rule or lists of existing parameter names."""
     remedy = "Use 'single' for one block, or 'layer' for one block per layer."
     if isinstance(blocks, str):
         expect_one_of(blocks, BlockRule, "blocks", remedy)
@@ -53,13 +48,7 @@ def check_blocks(blocks: Blocks, names: Sequence[str] | None) -> None:
 
 
 def divide(params: list[Tensor], names: Sequence[str] | None, blocks: Blocks) -> list[list[Tensor]]:
-    """Return the parameters of each block; those that a list of names leaves out are in none.
-
-    Args:
-        params: Parameters of one group, in the order of registration.
-        names: Their names, if they have any.
-        blocks: The setting.
-    """
+    """Return the parameters of each block; those that a list of names leaves out are in none."""
     if not isinstance(blocks, str):
         by_name = dict(zip(names or (), params, strict=True))
         return [[by_name[name] for name in block] for block in blocks if block]

@@ -58,12 +58,7 @@ SINGLE_RANKS = Layout()
 
 
 def rank_part(checkpoint: Mapping[str, Any], state: Mapping[str, Any]) -> Checkpoint:
-    """Return what is stored for one rank.
-
-    Args:
-        checkpoint: As Lightning would write it for this rank, with this rank's weights.
-        state: State of the strategy.
-    """
+    """Return what is stored for one rank."""
     own = {
         key: value
         for key, value in checkpoint.items()
@@ -85,9 +80,7 @@ def with_ranks(
     Args:
         checkpoint: Checkpoint of rank 0, with the mean of the weights.
         parts: Parts in order of rank; only that of the writing rank if others have failed.
-        num_ranks: Number of ranks in the training.
         shared: State of the strategy that is the same on all ranks.
-        layout: How the ranks form replicas.
         sharded: Places of the tensors that were sharded.
     """
     content = {"version": VERSION, "num_ranks": num_ranks, "ranks": list(parts)}
@@ -104,8 +97,6 @@ def without_common(
     """Remove what is the same on all ranks from a rank's checkpoint, if all ranks have the same weights.
 
     Args:
-        checkpoint: As Lightning and the callbacks made it for this rank.
-        names: Names of all weights and buffers of the module.
         own: Names of those that differ from rank to rank.
     """
 
@@ -161,10 +152,7 @@ def is_complete(
     """Tell whether the checkpoint has a part for each of the ranks of this training, written by the same strategy.
 
     Args:
-        checkpoint: As it was read.
-        num_ranks: Number of ranks in this training.
         own_keys: What the strategy keeps for each rank.
-        layout: That of this training.
     """
     if KEY not in checkpoint or _layout_of(checkpoint) != layout:
         return False

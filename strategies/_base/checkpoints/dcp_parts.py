@@ -82,15 +82,7 @@ def _name(place: Place) -> str:
 
 
 class PartReader:
-    """Reads what :func:`write_part` wrote.
-
-    Args:
-        root: The checkpoint, which errors name.
-        folder: The part, inside ``root``.
-
-    Raises:
-        ValueError: If a file is missing, damaged or unsafe.
-    """
+    """Reads what :func:`write_part` wrote."""
 
     def __init__(self, root: Path, folder: Path) -> None:
         self.root, self.folder = root, folder

@@ -36,10 +36,6 @@ class Joined(Deferred):
 
     Args:
         shards: The index of the first row and the rows, for each rank.
-        total: Number of rows of the full tensor.
-
-    Raises:
-        ValueError: If rows are missing.
 
     Example:
         >>> Joined([(0, torch.tensor([1, 2])), (2, torch.tensor([3]))], 3).read(slice(1, 3))

@@ -36,9 +36,7 @@ class FolderWriter:
     """Saves one distributed checkpoint. A failure on one rank raises on all, and keeps the previous checkpoint.
 
     Args:
-        path: The checkpoint.
         exchange: Connects the ranks, which all save together; ``None`` if rank 0 saves alone.
-        step: Optimizer steps so far.
     """
 
     def __init__(self, path: Path, exchange: Collectives | None, step: int) -> None:
@@ -50,7 +48,6 @@ class FolderWriter:
 
         Args:
             make_piece: Returns what this rank writes.
-            manifest: Describes the checkpoint, apart from the name of its subfolder.
             started: When this run began; unfinished checkpoints from before then are removed.
         """
         parts = f"parts-{secrets.token_hex(8)}"
@@ -132,7 +129,6 @@ class FolderReader:
     """Presents a distributed checkpoint as the content of a single file, with deferred tensors.
 
     Args:
-        path: The checkpoint.
         weights_only: False allows any object in the part of rank 0, which holds the hyperparameters.
     """
 

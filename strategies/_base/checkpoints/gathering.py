@@ -42,14 +42,7 @@ def gathered(pieces: list[Any], layout: Layout, num_ranks: int, spool: Spool | N
     """Return the checkpoint, with full tensors.
 
     Args:
-        pieces: From :func:`gather_pieces`.
-        layout: How the ranks form replicas.
-        num_ranks: Number of ranks in the training.
         spool: Holds joined shards and copies from the device; ``None`` keeps them in memory.
-
-    Raises:
-        OSError: If a piece could not be stored.
-        RuntimeError: If a shard of the mean model cannot be read.
     """
     for piece in pieces:
         if isinstance(piece, OSError):

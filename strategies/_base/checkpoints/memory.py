@@ -21,8 +21,6 @@ def warn_unless_it_fits(
     """Estimate the size of a single file before the optimizers have any state, and warn if it is too large.
 
     Args:
-        module: Is saved once, as the mean model.
-        optimizers: Their parameters and states are saved for each replica.
         num_copies: Number of replicas that have weights and optimizer states of their own.
         num_vectors: Further copies of the trainable parameters in the state of the strategy, over all ranks.
     """

@@ -76,11 +76,7 @@ def _has_rows(place: Place, tensor: Any) -> bool:
 
 
 def assemble(pieces: Sequence[Piece]) -> tuple[Any, list[Any]]:
-    """Return the common checkpoint and the parts of a replica's ranks, which share the objects of equal tensors.
-
-    Raises:
-        ValueError: If a shard is missing.
-    """
+    """Return the common checkpoint and the parts of a replica's ranks, which share the objects of equal tensors."""
     first = pieces[0]
     tied: dict[object, Joined] = {}
     joined: dict[Place, Any] = {}

@@ -38,8 +38,6 @@ def placed(
     """Return a checkpoint that no file backs, with a ``DTensor`` wherever a sharded module expects one.
 
     Args:
-        checkpoint: What this rank restores.
-        module: Receives the checkpoint.
         sharded: Places of the tensors that were sharded when it was saved.
         position: Index of this rank in its replica, if replicas are sharded as they were then.
         is_mapped: Whether its tensors are mapped from a file.

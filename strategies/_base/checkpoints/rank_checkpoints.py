@@ -66,9 +66,6 @@ class Rank(NamedTuple):
 class RankCheckpoints:
     """Saves and loads the checkpoints of a strategy whose ranks each have a state of their own.
 
-    Args:
-        method: Provides the state through its checkpoint hooks.
-
     Attributes:
         written: The module's state dictionary in the checkpoint that is being collected.
         is_awaited: Whether the ranks have yet to agree that all or none of them load a checkpoint.

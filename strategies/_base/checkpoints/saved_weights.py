@@ -57,7 +57,6 @@ class SavedWeights:
         """Return the checkpoint with this rank's weights in place of the common ones.
 
         Args:
-            checkpoint: As Lightning and the hooks made it.
             own: This rank's values by name; missing entries stay as they are.
             identical: Tensors to leave out, because the common checkpoint holds the value of every rank.
         """
