@@ -27,7 +27,6 @@ class Guard:
     Attributes:
         cause: The error after which the monitor has stopped; ``None`` while it runs.
         is_active: Whether guarded code is running.
-        is_set_up: Whether it belongs to a trainer.
         position: Names the current call of a hook.
         rendezvous: ``None`` on a single rank.
     """

@@ -62,7 +62,6 @@ class LookSchedule:
     first and the final one. The total is thus at most the budget plus those two.
 
     Attributes:
-        every: Interval, in steps or epochs.
         max_overhead: Budget, as a fraction of the training time. ``None`` measures in full at every interval.
         full_every: Intervals between full measurements that take 0.1 s or more.
         has_cheap_look: Whether the monitor has a cheap measurement.

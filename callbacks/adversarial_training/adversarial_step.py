@@ -47,9 +47,6 @@ class AttackedBatch:
 
     Attributes:
         content: The batch as the data loader made it.
-        places: Where its inputs and targets are.
-        rows: The samples.
-        seed: Random seed of the starting points.
         model: Maps inputs for the whole batch to logits.
         all_targets: Targets of the whole batch, aligned with the logits.
     """

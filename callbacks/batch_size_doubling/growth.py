@@ -19,7 +19,6 @@ class Growth:
     Attributes:
         every: Length of a phase, after which the batch size doubles.
         unit: Of ``every`` and of the keys of ``plan``.
-        largest: Largest multiple.
         plan: Multiples by the step or epoch from which they hold; ``None`` doubles.
 
     Example:

@@ -19,7 +19,6 @@ class ScoredBatch:
     """What a training step measured.
 
     Attributes:
-        draw: Of the batch.
         rows: The samples of the rows of this rank.
         labels_are_comparable: Whether a label that differs from the sample's last one is suspicious.
         scores: One for each drawn sample: of this rank at first, of all ranks after :func:`exchange`.

@@ -25,8 +25,6 @@ class Fall(NamedTuple):
     """The fall of one series.
 
     Attributes:
-        first: Value at the beginning.
-        last: Value at the end.
         half_time: Time from which on at least half of the fall has happened.
     """
 
@@ -129,8 +127,6 @@ class Series(NamedTuple):
     """One measure over time.
 
     Attributes:
-        quantity: Name in words.
-        times: Optimizer steps of the values.
         values: Shape (times, matrices).
         alive: Whether each matrix was alive then, of the same shape.
     """
@@ -148,7 +144,6 @@ class RankHistory:
     Attributes:
         keys: The measures, ``frobenius_norm`` among them.
         cheap: The measures that are always taken.
-        times: Optimizer steps of the measurements.
         tables: The values, of shape (measures, matrices); NaN for measures that were not taken.
         full: Whether all measures were taken, by time.
     """

@@ -16,8 +16,6 @@ class Outlook:
     """A measurement, as far as later ones and the figure need it.
 
     Attributes:
-        time: Optimizer step of the measurement.
-        num_steps: Steps of the whole training.
         curve: How the residual will shrink.
         step: Step of the optimizer; ``None`` if it is none of gradient descent.
         probabilities: Of the classes, with cross-entropy: in their measure the next residual is compared.

@@ -34,9 +34,6 @@ class NormalizedLayer:
         names: Layers that share the weight, and the normalisations that follow them.
 
     Attributes:
-        weight: The weight.
-        biases: Those of the layers.
-        norms: The normalisations.
         has_filters: Whether each filter may have a factor of its own.
         target: The norm to be set, a vector with one number, or one per filter; ``None`` before it is known.
         squares: Sum of the squared norms of the gradients at norm 1.
@@ -162,11 +159,9 @@ class Output(NamedTuple):
     """What one call of a module returned.
 
     Attributes:
-        module: Name of the module.
         layer: The layer whose output this is, if nothing has been computed from it yet.
         source: The layer whose output the module got, likewise.
         sample: Some of the elements.
-        ndim: Number of axes.
     """
 
     module: str

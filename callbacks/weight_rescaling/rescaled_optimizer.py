@@ -58,7 +58,6 @@ class RescaledOptimizer:
 
     Attributes:
         num_steps: Steps so far, without those that a GradScaler skipped.
-        num_since: Steps since the norms were set.
     """
 
     def __init__(

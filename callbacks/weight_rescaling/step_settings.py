@@ -19,8 +19,6 @@ class StepSettings(NamedTuple):
 
     Attributes:
         params: For which parameters, by ``id``: the hash of a tensor takes ten times as long.
-        has_decay: Whether weight decay stays.
-        lr_factor: Factor of the learning rate.
     """
 
     params: frozenset[int]

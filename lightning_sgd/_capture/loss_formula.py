@@ -75,8 +75,6 @@ class Formula:
 
     Attributes:
         value: For the batch, detached.
-        node: Its ``grad_fn``.
-        has_graph: Whether gradients flow through it.
         is_data: Whether it comes from the batch by operations without gradients, as a histogram does.
     """
 

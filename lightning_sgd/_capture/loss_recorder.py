@@ -84,7 +84,6 @@ class LossRecorder:
         watches_hooks: Set ``has_hidden_hooks``, for a torch whose graph does not show them.
 
     Attributes:
-        calls: The terms of the loss calls, in order.
         has_hidden_hooks: Whether the step has hooks of its own on saved tensors, which a gradient probe would run.
     """
 

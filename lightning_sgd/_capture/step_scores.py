@@ -38,7 +38,6 @@ class StepScores:
     Attributes:
         scores: Of shape (b,), as far as they are known before the backward pass.
         gradients: Measures the rest.
-        problem: Why the scores or weights are not exact.
         error: Of the capture itself, after which scores and weights may be missing.
         fraction: Of the loss that the scores leave out.
         correction: What the losses of earlier batches must be multiplied by; NaN if they are void.

@@ -121,9 +121,6 @@ class Finding:
 
     Attributes:
         text: Format string for the number.
-        query: Where it comes from.
-        low: Lower end of the band.
-        high: Upper end of the band.
         otherwise: What a number outside of the band means.
         is_control: Whether such a number means that a control does as well, which refutes the claim.
     """
@@ -146,7 +143,6 @@ class Judgement:
     """The outcome of testing a claim.
 
     Attributes:
-        verdict: The result.
         found: The numbers behind it, in words.
         reason: Why it is not a plain "reproduced".
     """
@@ -162,7 +158,6 @@ class Claim:
 
     Attributes:
         method: Key in the catalogue.
-        text: The claim in one sentence.
         script: Name of the reproduction.
         findings: The first with a band is what the paper reports; the others say how far it generalizes.
         untestable: Why the findings cannot decide on the claim; empty if they can.

@@ -23,13 +23,10 @@ class Manifest:
     """What is known of a distributed checkpoint before any part is read.
 
     Attributes:
-        num_ranks: Number of ranks in the training.
         num_parts: Number of ranks that saved; 1 after a failure.
-        ranks_per_replica: Number of ranks in a replica.
         is_sharded: Whether FSDP2 sharded the model.
         has_optimizer_states: False if only weights were saved.
         parts: Name of the subfolder with the parts.
-        version: Of the format.
     """
 
     num_ranks: int

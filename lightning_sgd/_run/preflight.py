@@ -46,7 +46,6 @@ class Finding:
 
     Attributes:
         level: ``problem`` stops a training or endangers its user; ``warning`` may cost something.
-        subject: What was examined.
         text: What was found, and the remedy.
     """
 

@@ -444,7 +444,6 @@ class ModelCall:
     """A model as a function from the main input of a batch to logits.
 
     Attributes:
-        module: The user's module.
         forward: Calls the model, given the module, the inputs and the context as keywords.
         context: Other fields of the batch that the model takes, such as ``attention_mask``.
         argument: Name of the callback argument that overrides how the model is called.

@@ -45,9 +45,7 @@ class Job:
     """A script to run.
 
     Attributes:
-        name: How it is shown.
         arguments: Those of Python: an absolute path, or ``-m`` and a module; then the options.
-        log: The file for all that it prints.
     """
 
     name: str

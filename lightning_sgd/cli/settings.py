@@ -31,7 +31,6 @@ class Setting:
 
     Attributes:
         path: Its key, split at the dots; a number is a position in a list.
-        value: The value, as YAML reads it.
         source: The config file that holds it, ``None`` for the command line.
 
     Example:

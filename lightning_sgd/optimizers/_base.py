@@ -37,8 +37,6 @@ class Kernels(NamedTuple):
     """One update rule in three implementations, and the probe of the fused one.
 
     Attributes:
-        for_loop: Tensor by tensor.
-        foreach: By multi-tensor operations.
         fused: By a private kernel of torch.
         works: Whether the fused kernel gives correct results for a device type and dtype.
     """

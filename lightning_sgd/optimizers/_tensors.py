@@ -20,8 +20,6 @@ class TensorType(NamedTuple):
     """Device, type and alignment that the tensors of one list have in common.
 
     Attributes:
-        device: Where they are.
-        dtype: Type of parameters and states.
         aligned: Whether parameter, gradient and states share their strides. Fused kernels walk through memory and
             silently pair the wrong elements otherwise.
     """

@@ -22,10 +22,7 @@ class Event:
 
     Attributes:
         time: In ISO 8601 format.
-        step: Optimizer step.
-        replica: Id of the replica concerned.
         kind: ``joined``, ``lost``, ``recovered`` or ``rejected``.
-        text: One sentence.
     """
 
     time: str = ""
@@ -40,7 +37,6 @@ class Findings:
     """The plug-in messages and environment of a run.
 
     Attributes:
-        versions: Versions by package name.
         run: Ranks, device, precision, start and end.
         plugins: Start and end message by name of the class.
         figures: File by key.

@@ -30,13 +30,8 @@ class Run:
     """The input of an HTML report.
 
     Attributes:
-        folder: Where the run is.
-        title: What was trained.
-        metrics: All logged metrics.
-        settings: What was trained and how, in words.
         config: Text of the configuration; empty if it was not saved.
         findings: Plug-in messages and versions. Empty if none were saved.
-        notes: Notes on irregularities in the log files.
         name: Heading of the page; by default the name of the folder.
     """
 
@@ -55,9 +50,7 @@ class Picture:
     """An image.
 
     Attributes:
-        text: Alt text.
         address: Data URL.
-        wide: Whether it takes the whole width.
     """
 
     text: str
@@ -89,7 +82,6 @@ class Piece:
     """A piece of a sentence.
 
     Attributes:
-        text: The words.
         address: Link target. Empty for plain text.
         is_code: Whether they are the name of a setting.
     """

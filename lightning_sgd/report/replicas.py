@@ -21,14 +21,7 @@ MAX_REPLICAS = 32
 
 @dataclass(frozen=True, slots=True)
 class ReplicaLog:
-    """The log of a replica's latest start.
-
-    Attributes:
-        replica: The replica's id.
-        folder: Folder of the log.
-        first_step: First logged step.
-        last_step: Last logged step.
-    """
+    """The log of a replica's latest start."""
 
     replica: int
     folder: Path

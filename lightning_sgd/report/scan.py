@@ -38,7 +38,6 @@ class Scan:
 
     Attributes:
         verdict: What was found, and what was compared with what.
-        settings: What was scanned, in words.
         sigmas: The S noise levels.
         level: Index of the noise level at which models are compared.
         shares: Fraction of inputs confidently assigned to each class at each level, shape (S, K).

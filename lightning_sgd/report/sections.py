@@ -21,7 +21,6 @@ class Panel:
     """Curves that belong in one chart.
 
     Attributes:
-        title: What they show.
         main: Name of the highlighted curve, or empty if there is none.
         curves: Curves by name, with the common prefix removed for layers and ranks.
         error: Half width of a band around the main curve, if known.
@@ -39,10 +38,6 @@ class Section:
 
     Attributes:
         plugin: Name of its class.
-        start: Its start message.
-        end: Its closing message.
-        metrics: The metrics that it logged.
-        figures: Files of its figures, by key.
     """
 
     plugin: str

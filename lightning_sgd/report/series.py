@@ -16,7 +16,6 @@ class Series:
     """The values of one metric in the order in which they were logged.
 
     Attributes:
-        steps: Optimizer step of each value.
         values: The values. May contain NaN if training diverged.
     """
 

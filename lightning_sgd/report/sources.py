@@ -29,13 +29,9 @@ class RunLog:
     """What a logger stored of one run.
 
     Attributes:
-        folder: The folder of the run.
         source: The file or folder with the metrics.
         metrics: Sorted by name.
         config_file: The configuration; ``None`` if it was not stored.
-        config_text: Its text.
-        config: Its content.
-        notes: Notes on irregularities in the log files.
     """
 
     folder: Path

@@ -38,8 +38,6 @@ class Summary:
     """One metric in a few numbers.
 
     Attributes:
-        first: The first value.
-        last: The last value.
         lowest: The smallest value; ``None`` if all are NaN.
         highest: The largest value; ``None`` if all are NaN.
     """

@@ -47,7 +47,6 @@ class Method:
     Attributes:
         overrides: Dotted keys of the config, and their values.
         tune: Dotted keys, and the values to try; all combinations run.
-        control: The method to compare with.
         like: A method whose overrides and tuned values apply first.
     """
 

@@ -25,8 +25,6 @@ class Run:
     Attributes:
         label: Study, method, settings and seed.
         settings: The values of the tuned keys.
-        config: The whole config.
-        folder: Where the run writes.
         curve_metric: The metric to record at every validation.
     """
 

@@ -29,8 +29,6 @@ class Header(NamedTuple):
 
     Attributes:
         number: Messages so far on this connection.
-        purpose: Why it is sent.
-        step: Optimizer steps so far.
         layout: Hash of shapes and types of the content.
         length: Bytes of the content.
     """
@@ -85,7 +83,6 @@ class Connections:
         seconds: How long to wait for the other ranks at the start.
 
     Attributes:
-        hosts: Name of the host of each rank.
         lost: Ranks whose connection is closed, each with the reason, to continue "Rank 3 …".
     """
 

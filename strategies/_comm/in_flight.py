@@ -51,8 +51,6 @@ class InFlight:
     """Asynchronous operations that belong together.
 
     Attributes:
-        step: Optimizer steps when they were started.
-        works: Handles to wait for.
         on_device: Whether they run in the queue of a device, as with NCCL.
     """
 

@@ -70,7 +70,6 @@ class NoResult:
 
     Attributes:
         faulty: Workers whose rows are not finite.
-        reason: The reason, in words.
     """
 
     faulty: Sequence[int]

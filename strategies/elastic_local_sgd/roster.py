@@ -32,9 +32,6 @@ class Progress(NamedTuple):
     """Replicas with equal progress have the same shared weights, and are at the same step.
 
     Attributes:
-        step: Optimizer steps so far.
-        num_commits: Exchanges committed so far.
-        num_since: Steps since the last round.
         history: Hash of the initial weights and of every commit since.
     """
 
@@ -52,7 +49,6 @@ class Member:
         replica_id: Index of its data shard.
         name: Unique to this start of the replica.
         settings: Everything that must be the same in all replicas, by name.
-        progress: Its state.
         action: Why it asks.
         has_joined: Whether it has trained with the others since it was started.
         is_patient: Whether it still waits for all replicas to start.

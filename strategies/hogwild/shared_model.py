@@ -28,10 +28,6 @@ class SharedModel:
 
     Args:
         exchange: Connects the ranks, which all come here.
-
-    Attributes:
-        board: What ranks tell each other.
-        presence: Finds ranks that have ended.
     """
 
     def __init__(

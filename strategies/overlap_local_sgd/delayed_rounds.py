@@ -29,11 +29,9 @@ class Travelling:
     """A fragment of the models whose mean is being computed.
 
     Attributes:
-        fragment: Its index.
         tensors: The parameters of which it is a part.
         begun: This rank's values when it began to travel.
         mean: In flight, then the mean over the ranks.
-        is_pending: Whether the mean has yet to arrive.
     """
 
     fragment: int

@@ -50,7 +50,6 @@ class NoiseRecorder(Recorder):
     ``can_draw`` tells whether extra passes could draw whole batches, which then go before per-example gradients.
 
     Attributes:
-        names: The trainable parameters.
         batch_size: Samples of the largest batch since the last :meth:`take`; in manual optimization, of all batches
             of a step.
         rejected: By source, why this run has contradicted its assumptions.

@@ -28,7 +28,6 @@ class Recorder(ABC):
         obstacle: Why the steps of this run are no valid source, equal on all ranks; ``None`` if they are.
         trouble: Why a measurement gave no result, if it did not.
         stride: One step in so many is recorded, to fit the time budget.
-        num_steps: Optimizer steps so far.
         num_recorded: How many of them were recorded.
     """
 

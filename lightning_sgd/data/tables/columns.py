@@ -68,7 +68,6 @@ class Table:
     """Columns of equal length. Text is converted on first use, so ignored columns cannot cause errors.
 
     Attributes:
-        origin: Name for messages.
         columns: Numeric arrays or text cells by name.
         originals: The columns of a typed source, unconverted.
         categorical: Columns that the source declares as categorical.
@@ -76,7 +75,6 @@ class Table:
         index: Columns that the source declares as row labels.
         group: The column that the source declares as the query ID.
         is_sparse: Whether the source omits columns that are all zero.
-        delimiter: The delimiter of a CSV file.
         decimal: The decimal mark, if the user has set it.
         fitted_decimals: The decimal marks of the training table by column.
         locate: Names a row for messages.

@@ -30,7 +30,6 @@ class Layout(NamedTuple):
     """The dialect and header of a file.
 
     Attributes:
-        delimiter: The character between cells.
         names: The cells of the header.
         header_end: The number of lines up to and including the header.
         is_padded: Whether spaces follow the delimiter.

@@ -38,11 +38,7 @@ class TableCoding:
     """The feature and target encodings, with the split that they were fitted on.
 
     Attributes:
-        features: Encoding of the feature columns.
-        target: Encoding of the target column.
         parts: Settings of the split.
-        weight: Name of the column with weights.
-        group: Name of the column with groups.
         fingerprint: Hash that identifies the training table.
         delimiter: Delimiter of the training file.
         decimals: Decimal mark of each numeric column in the training file.

@@ -327,10 +327,8 @@ class _Candidate(NamedTuple):
     """A matrix before the choice.
 
     Attributes:
-        matrix: The matrix.
         sources: Identities of the parameters that it is made from.
         is_embedding: Whether a row is a vector of its own.
-        is_complex: Whether it has complex elements.
     """
 
     matrix: WeightMatrix

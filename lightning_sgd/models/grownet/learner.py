@@ -75,9 +75,6 @@ class LearnerFactory:
         in_features: Number of input features [d].
         hidden_size: Width [m].
         out_features: Number of scores [O].
-        num_hidden_layers: Hidden layers of a learner.
-        norm: Normalisation.
-        penultimate: Activation before the output.
         stack: Whether learners see the features of the one before.
         weak_learner: Factory for a custom learner, called with the input, hidden and output sizes.
     """

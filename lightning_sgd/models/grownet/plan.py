@@ -27,8 +27,6 @@ class StagePlan:
     """The epochs of all stages: each trains a new learner, then all learners together.
 
     Attributes:
-        num_learners: Number of stages.
-        num_learner_epochs: Epochs for each new learner.
         num_corrective_epochs: Epochs for all learners, after it.
         correct_every_n_learners: How many learners are added between two corrective steps; 0 for none at all.
         corrective_start: First stage that may have a corrective step.

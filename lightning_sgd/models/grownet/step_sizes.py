@@ -16,11 +16,8 @@ class StepSizes:
     """Learning rate and weight decay, which decrease as learners are added.
 
     Attributes:
-        lr: Learning rate for a new learner.
         corrective_lr_scale: Learning rate of the corrective step, as a multiple of ``lr``.
         decay_every_n_learners: Number of learners between decays of ``lr`` and ``weight_decay``.
-        lr_decay: Multiplicative factor of each decay.
-        weight_decay: L2 penalty.
     """
 
     lr: float

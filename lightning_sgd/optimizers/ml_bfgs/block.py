@@ -56,7 +56,6 @@ class CurvatureStats(NamedTuple):
     Attributes:
         measured: Mean curvature of the last pairs [μ], in units of ``curvature_scale``; NaN before the first.
         damped: Mean curvature after damping, over the last pairs that entered the history.
-        num_pairs: Number of pairs measured.
         num_negative: Number of pairs with negative curvature.
         num_skipped: Number of pairs that did not enter the history.
         norm_ratio: Norm of the last update direction divided by the gradient norm.

@@ -36,7 +36,6 @@ class Slice:
     """The parameters of a block that share a device and a sharding layout.
 
     Attributes:
-        params: The parameters.
         averages: Moving averages, shape (4, n).
         pairs: Weight differences followed by gradient differences, oldest first, shape (2M, n).
         vector: The gradient, later overwritten by the update direction, shape (n,).
