@@ -51,9 +51,13 @@ def test_weights_only_holds_where_checkpoint_io_has_no_such_argument(tmp_path, m
 
 
 @pytest.mark.ranks
-def test_importing_after_the_standalone_package_keeps_its_logger():
-    code = """
-import pytorch_lightning as pl, lightning_sgd
+@pytest.mark.parametrize(
+    "imports", ["pytorch_lightning as pl, lightning_sgd", "lightning_sgd, pytorch_lightning as pl"]
+)
+def test_users_of_the_standalone_package_keep_its_logger(imports):
+    """The last import sets the logger, which is why this package must not import ``pytorch_lightning`` itself."""
+    code = f"""
+import {imports}
 from lightning_utilities.core import rank_zero
 assert rank_zero.log.name.startswith("pytorch_lightning"), rank_zero.log
 pl.Trainer(accelerator="cpu", strategy="local_sgd", callbacks=lightning_sgd.RankMonitor(), logger=False)
