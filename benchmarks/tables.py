@@ -3,7 +3,7 @@
 Each measurement runs in a forked process. Times are medians of interleaved rounds, and memory is the largest growth of
 the resident set. Needs Linux, pandas and pyarrow.
 
-    python benchmarks/tables.py
+    python benchmarks/tables.py --output docs/results/tables_cpu.md
 """
 
 from __future__ import annotations
@@ -98,6 +98,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--rows", type=int, default=1_000_000, help="rows (default: a million)")
     parser.add_argument("--rounds", type=int, default=5, help="timing rounds (default: 5)")
+    parser.add_argument("--output", type=Path, metavar="FILE", help="save the table as Markdown")
     args = parser.parse_args()
     if START_METHOD != "fork":
         parser.error("this benchmark needs Linux: it forks, and reads memory use from /proc")
@@ -119,14 +120,19 @@ def main() -> None:
                 results[label].append(forked(measure, task, path, small))
         slow = forked(measure, read_without_pyarrow, path, small)
         results["Read and convert without pyarrow (one round)"] = [slow]
-    print(f"{args.rows:,} rows, {size / 1e6:.0f} MB\n")
-    print("| Step | CPU seconds | CPU time / pandas | Wall time / pandas | Peak memory / file |")
-    print("| --- | --- | --- | --- | --- |")
+    lines = [
+        f"{args.rows:,} rows, {size / 1e6:.0f} MB; pandas {pandas.__version__}, pyarrow {pa.__version__}.\n",
+        "| Step | CPU seconds | CPU time / pandas | Wall time / pandas | Peak memory / file |",
+        "| --- | --- | --- | --- | --- |",
+    ]
     pandas_wall, pandas_cpu, _ = np.median(results["`pandas.read_csv`"], axis=0)
     for label, rounds in results.items():
         wall, cpu, _ = np.median(rounds, axis=0)
         ratios = cpu / pandas_cpu, wall / pandas_wall, max(peak for *_, peak in rounds) / size
-        print(f"| {label} | {cpu:.2f} |", *(f"{ratio:.2f} |" for ratio in ratios))
+        lines.append(" ".join([f"| {label} |", *(f"{x:.2f} |" for x in (cpu, *ratios))]))
+    print(text := "\n".join(lines))
+    if args.output:
+        args.output.write_text(text + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":
