@@ -128,6 +128,7 @@ def test_a_metric_key_without_an_explanation_is_refused(tables, monkeypatch):
 
 @pytest.mark.parametrize("page", ["README.md", "docs/start.md"])
 @pytest.mark.filterwarnings("ignore:The number of training batches")
+@pytest.mark.core
 def test_the_first_example_prints_what_its_page_shows(page, folder, caplog, monkeypatch):
     scripts = {"train.py": blocks(page, "python")[0]} | files(page)
     assert page != "README.md" or len(scripts["train.py"].splitlines()) < 15

@@ -8,6 +8,7 @@ import signal
 from contextlib import nullcontext
 from functools import cache
 from importlib import import_module
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -199,21 +200,17 @@ def trainer_with(name, ending, max_epochs, folder):
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")  # of runs that are too short to measure
-@pytest.mark.parametrize("resumes", [False, True], ids=["new", "resumed"])
-@pytest.mark.parametrize("ending", ENDINGS)
 @pytest.mark.parametrize("name", NAMES)
-def test_a_fit_applies_only_listed_patches_and_leaves_none(
-    name, ending, resumes, tmp_path, monkeypatch
-):
-    checkpoint = tmp_path / "first.ckpt" if resumes else None
-    if resumes:
-        (first := trainer_with(name, "returns", 1, tmp_path)).fit(Model("returns"))
-        first.save_checkpoint(checkpoint)
+def test_a_fit_applies_only_listed_patches_and_leaves_none(name, tmp_path, monkeypatch):
+    (first := trainer_with(name, "returns", 1, tmp_path)).fit(Model("returns"))
+    first.save_checkpoint(checkpoint := tmp_path / "first.ckpt")
     applied, apply = [], patches._Patch.apply
     monkeypatch.setattr(patches._Patch, "apply", lambda *x: (applied.append(x[0]), apply(*x)))
-    trainer, model = trainer_with(name, ending, 2, tmp_path), Model(ending)
-    with nullcontext() if ending == "returns" else pytest.raises(FailureError):
-        trainer.fit(model, ckpt_path=checkpoint)
-    assert not {(type(x.owner).__name__, x.name) for x in applied if not is_listed(x, name)}
-    assert not [x.name for x in applied if not (x.is_removed or is_for_good(x))]
-    assert leftovers(trainer, model) == []
+    for case in product(ENDINGS, [None, checkpoint]):
+        ending, start = case
+        trainer, model = trainer_with(name, ending, 2, tmp_path), Model(ending)
+        with nullcontext() if ending == "returns" else pytest.raises(FailureError):
+            trainer.fit(model, ckpt_path=start)
+        assert not {(type(x.owner), x.name) for x in applied if not is_listed(x, name)}, case
+        assert not [x.name for x in applied if not (x.is_removed or is_for_good(x))], case
+        assert leftovers(trainer, model) == [], case

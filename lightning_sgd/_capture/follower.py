@@ -179,7 +179,7 @@ class _Rows:
         self._selects = call.name in _SELECTIONS and index in ([], [0], [1])
 
     def _has_rows(self, origin: Origin) -> bool:
-        """A join takes a stack of views of one item for a whole."""
+        """Return whether an operand has rows; a join takes a stack of views of one item for a whole."""
         return origin.dim is not None and not (self._is_join and len(set(origin.rows)) == 1)
 
     def _owners(self, value: Any) -> Owners | None:

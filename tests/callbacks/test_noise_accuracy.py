@@ -67,6 +67,7 @@ def brute_force(model, data, size):
     ("momentum", "accumulate"), [(0.9, 1), (0.0, 1), (0.0, 2)], ids=["steps", "passes", "micro"]
 )
 @pytest.mark.parametrize("make", [bag, lambda: bag(True), towers], ids=["bag", "sparse", "towers"])
+@pytest.mark.core
 def test_embeddings_and_coupled_losses_count_in_full(make, momentum, accumulate):
     torch.manual_seed(0)
     net, loss, tensors = make()

@@ -96,6 +96,7 @@ WATCHED = {
 
 @pytest.mark.parametrize("name", WATCHED)
 @pytest.mark.parametrize("is_scaled", [False, True], ids=["float32", "GradScaler"])
+@pytest.mark.core
 def test_per_example_gradients_give_the_closed_form(name, is_scaled, caplog):
     module, loader = (make() for make in WATCHED[name])
     scaler = MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", init_scale=256.0))
