@@ -89,10 +89,12 @@ class Follower(TorchFunctionMode):
         """Call the function as it is, and note where its results come from."""
         kwargs = kwargs or {}
         result, name = func(*args, **kwargs), name_of(func)
+        if not args and "tensors" in kwargs:
+            args, kwargs = (kwargs["tensors"],), {k: x for k, x in kwargs.items() if k != "tensors"}
         results = results_of(name, args, result)
         if results and (name != "setitem" or self.origin(args[2])):
             try:
-                found = self._follow(Call(name, func, args, kwargs, results, (), lambda _: None))
+                found = self._follow(Call(name, func, args, kwargs, results, on_host=True))
             except Exception:  # such as an index that cannot be read; the rows are unknown then
                 found = [None] * len(results)
             for each, origin in zip(results, found, strict=True):
@@ -116,10 +118,8 @@ class Follower(TorchFunctionMode):
             rows = [_row_of(*each, order) for each in zip(origin.rows, hints, strict=True)]
             is_usual = origin.dim == 0 and not origin.sizes and rows == list(range(len(order)))
             if not is_usual and None not in rows:
-                found[place] = (
-                    tensor.shape,
-                    origin.spread(torch.tensor(rows, device="cpu"), tensor.ndim),
-                )
+                ids = origin.spread(torch.tensor(rows, device="cpu"), tensor.ndim)
+                found[place] = tensor.shape, ids
         return found
 
     def _follow(self, call: Call) -> Sequence[Origin | None]:
@@ -138,13 +138,8 @@ class Follower(TorchFunctionMode):
         first = self.origin(call.args[0])
         if name == "setitem" and (value := self.origin(call.args[2])) and value.dim is None:
             return [_with_row(first, call.args[0], call.args[1], value.rows[0])]
-        if (
-            name == "getitem"
-            and type(row := call.args[1]) is int
-            and first
-            and first.dim == 0
-            and not first.sizes
-        ):
+        is_row = name == "getitem" and type(row := call.args[1]) is int
+        if is_row and first and first.dim == 0 and not first.sizes:
             return [Origin((first.rows[row],)) if first.rows[row] else None]
         rows = _Rows(call, self.origin, known)
         return [
@@ -255,10 +250,8 @@ class _Rows:
             sizes = torch.tensor(column, device="cpu").bincount(minlength=len(candidates)).tolist()
             return Origin(tuple(candidates), dim, sizes=() if set(sizes) == {1} else tuple(sizes))
         rows = tuple(candidates[k] if k >= 0 else 0 for k in column)
-        for origin in self._numbers:
-            if (
-                origin.sizes and dim is not None
-            ):  # pieces are followed only while they stay in place
+        for origin in self._numbers:  # pieces are followed only while they stay in place
+            if origin.sizes and dim is not None:
                 before = chain.from_iterable(map(repeat, origin.rows, origin.sizes))
                 stay = len(rows) == sum(origin.sizes) and all(map(and_, rows, before))
                 return replace(origin, dim=dim) if stay else None
@@ -269,9 +262,8 @@ def _with_row(origin: Origin | None, target: Tensor, index: Any, item: Candidate
     """Return the origin after an item is written to a row, as in ``padded[i, : len(x)] = x``."""
     entries = as_tuple(index)
     dim = next((k for k, entry in enumerate(entries) if not isinstance(entry, slice)), 0)
-    if type(row := entries[dim]) is not int or (
-        origin and (origin.sizes or origin.dim not in (None, dim))
-    ):
+    has_other_rows = origin and (origin.sizes or origin.dim not in (None, dim))
+    if type(row := entries[dim]) is not int or has_other_rows:
         return None
     rows = list(origin.rows) if origin and origin.dim == dim else [0] * target.shape[dim]
     rows[row] = item & (rows[row] or item) if len(entries) > 1 else item

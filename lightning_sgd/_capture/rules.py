@@ -19,6 +19,7 @@ from lightning_sgd._capture.owners import (
     NOBODY,
     Merge,
     Owners,
+    TensorTable,
     are_alike,
     constant,
     ids_of,
@@ -38,6 +39,7 @@ class Call(NamedTuple):
         results: For ``setitem``, the target.
         parents: The owners of the traced operands.
         owners_of: Looks up those of any argument.
+        on_host: Whether the owners will be read on the host, so that a reshape must not upload them.
     """
 
     name: str
@@ -45,9 +47,10 @@ class Call(NamedTuple):
     args: Sequence[Any]
     kwargs: Mapping[str, Any]
     results: Sequence[Any]
-    parents: Sequence[Owners]
-    owners_of: Callable[[Any], Owners | None]
+    parents: Sequence[Owners] = ()
+    owners_of: Callable[[Any], Owners | None] = TensorTable[Owners]().get
     merge: Merge = merge_ids
+    on_host: bool = False
 
     @property
     def result(self) -> Tensor:
@@ -238,7 +241,8 @@ def _repeat(call: Call) -> Deferred:
 
 
 def _reshape(call: Call) -> Deferred:
-    return _of_first(call, _reshaped, call.result.shape, call.result.device)
+    device = torch.device("cpu") if call.on_host else call.result.device
+    return _of_first(call, _reshaped, call.result.shape, device)
 
 
 def _reshaped(ids: Tensor, source: torch.Size, shape: torch.Size, device: torch.device) -> Tensor:

@@ -78,6 +78,7 @@ def by_columns(items):
     "join",
     [
         torch.cat,
+        lambda items: torch.cat(tensors=items),
         by_columns,
         lambda items: torch.cat(items).relu() * torch.cat([each >= 0 for each in items]),
         lambda items: pad_sequence(items, padding_value=-1),
