@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import reduce
-from itertools import chain, repeat
+from itertools import chain, compress
 from operator import and_
 from typing import Any, TypeAlias
 
@@ -196,15 +196,15 @@ class _Rows:
         differ = ids == SEVERAL
         if not differ.any():
             return ids
-        pairs = list(
-            zip(*(x.expand(ids.shape)[differ].tolist() for x in (one, other)), strict=True)
-        )
-        agreed = {pair: self._common(*pair) for pair in set(pairs)}
+        # One integer per pair: the elements of a piece repeat it, and there may be millions.
+        base = len(self._candidates) - SEVERAL
+        keys = ((one - SEVERAL) * base + other - SEVERAL)[differ]
+        keys, inverse = keys.unique_consecutive(return_inverse=True)
+        pairs = (divmod(key, base) for key in keys.tolist())
+        agreed = [self._common(a + SEVERAL, b + SEVERAL) for a, b in pairs]
         # A row that meets all others, as in a matrix of pairs or a shift by one sample's value, is no MixUp.
-        self._is_aligned &= (
-            SEVERAL not in agreed.values() or one.numel() == other.numel() == ids.numel()
-        )
-        return ids.masked_scatter(differ, torch.tensor([agreed[x] for x in pairs], device="cpu"))
+        self._is_aligned &= SEVERAL not in agreed or one.numel() == other.numel() == ids.numel()
+        return ids.masked_scatter(differ, torch.tensor(agreed, device="cpu")[inverse])
 
     def _common(self, one: int, other: int) -> int:
         if SEVERAL in (one, other):
@@ -235,27 +235,36 @@ class _Rows:
                 else length == 1 and result.shape[dim:][:1] == (1,)
             )
             dim = join_dim(self.call) if self._is_join else dim if keeps else None
-            return self._of_column([owner] * (1 if dim is None else result.shape[dim]), dim)
+            return self._of_column(
+                ids.flatten().expand(1 if dim is None else result.shape[dim]), dim
+            )
         varying = [dim for dim, size in enumerate(ids.shape) if size != 1]
         for dim in varying:
-            column = reduced(ids, [x for x in varying if x != dim], self._merge).flatten().tolist()
-            if SEVERAL not in column:
+            column = reduced(ids, [x for x in varying if x != dim], self._merge).flatten()
+            if column.min() > SEVERAL:
                 return self._of_column(column, dim) if may_differ or len(column) == length else None
         is_mixed = name in ("setitem", "cat") or (is_elementwise(name) and self._is_aligned)
         return _MERGED if is_mixed and result.ndim and name not in STATISTICS else None
 
-    def _of_column(self, column: list[int], dim: int | None) -> Origin | None:
+    def _of_column(self, column: Tensor, dim: int | None) -> Origin | None:
+        """Read the numbers along the dimension of the rows; for concatenated pieces, there is one per element."""
         candidates = self._candidates
-        if self._is_join and self._source is None and min(column) >= 0:
-            sizes = torch.tensor(column, device="cpu").bincount(minlength=len(candidates)).tolist()
+        if self._is_join and self._source is None:
+            if column.min() < 0:
+                return None
+            sizes = column.bincount(minlength=len(candidates)).tolist()
             return Origin(tuple(candidates), dim, sizes=() if set(sizes) == {1} else tuple(sizes))
-        rows = tuple(candidates[k] if k >= 0 else 0 for k in column)
-        for origin in self._numbers:  # pieces are followed only while they stay in place
-            if origin.sizes and dim is not None:
-                before = chain.from_iterable(map(repeat, origin.rows, origin.sizes))
-                stay = len(rows) == sum(origin.sizes) and all(map(and_, rows, before))
-                return replace(origin, dim=dim) if stay else None
-        return Origin(rows, dim) if any(rows) else None
+        pieces = next((each for each in self._numbers if each.sizes), None)
+        if pieces is None or dim is None:
+            rows = tuple(candidates[k] if k >= 0 else 0 for k in column.tolist())
+            return Origin(rows, dim) if any(rows) else None
+        # Pieces are followed only while they stay in place.
+        numbers, counts = column.unique_consecutive(return_counts=True)
+        if counts.tolist() != list(filter(None, pieces.sizes)) or numbers.min() < 0:
+            return None
+        found = (candidates[k] for k in numbers.tolist())
+        stay = all(map(and_, found, compress(pieces.rows, pieces.sizes)))
+        return replace(pieces, dim=dim) if stay else None
 
 
 def _with_row(origin: Origin | None, target: Tensor, index: Any, item: Candidates) -> Origin | None:

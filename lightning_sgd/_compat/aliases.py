@@ -90,6 +90,9 @@ MODULES = {
 """The old module gets every public name of the new one that it lacks."""
 
 NAMES = {
+    "callbacks.priority_sampling.borrowed:avoid_reentrant_checkpoints": (
+        "_capture.loss_listener:avoid_reentrant_checkpoints"
+    ),
     "functional.flat_buffers:accumulation_dtype": "functional.precision:accumulation_dtype",
     "functional.flat_gradients:layout": "strategies._comm.fingerprints:layout",
     "functional.flat_gradients:short_hash": "strategies._comm.fingerprints:short_hash",

@@ -111,3 +111,17 @@ def test_mixed_rows_stay_mixed_after_a_layout_change():
         return (0.3 * x + 0.7 * x[ORDER]).permute(0, 2, 3, 1)
 
     assert FollowedCollate(collate)(images(range(6))).rows.problem
+
+
+def test_python_sees_the_pieces_of_a_long_concatenation_and_not_its_elements(monkeypatch):
+    def collate(items):
+        points = torch.cat(items).float() * torch.cat([each * 2 for each in items])
+        return points, torch.stack(
+            [torch.cat([each, torch.zeros(9000 - len(each))]) for each in items]
+        )
+
+    sizes, tolist = [], torch.Tensor.tolist
+    monkeypatch.setattr(torch.Tensor, "tolist", lambda x: sizes.append(x.numel()) or tolist(x))
+    rows = FollowedCollate(collate)([torch.rand(8000 + k) for k in range(6)]).rows
+    assert rows.layouts[("0",)][1].bincount().tolist() == [8000 + k for k in range(6)]
+    assert max(sizes) <= 6
