@@ -1,4 +1,4 @@
-"""Checkpoints of 0.2.0 and 0.3.0 keep resuming: in mid-recording, with drift correction, with ``keep_average``.
+"""Checkpoints of 0.2.0 to 0.4.0 keep resuming: recorders, drift correction, ``keep_average``, rounds, loss factors.
 
 ``middle.ckpt`` lies inside an epoch, a round and a measurement interval; ``end.ckpt`` is that release's uninterrupted
 run at its end.
@@ -31,6 +31,7 @@ from lightning_sgd import (
     GossipPGAStrategy,
     HardSampleMonitor,
     LocalSGDStrategy,
+    OverlapLocalSGDStrategy,
     TailAveraging,
     TailIndexMonitor,
 )
@@ -50,6 +51,15 @@ class Classification(Regression):
         logit = self.net(batch[0])
         labels = (batch[1][:, 0] > 0).long()
         return torch.nn.functional.cross_entropy(torch.cat([-logit, logit], 1), labels)
+
+
+class WithFactors(Regression):
+    """Has three untraced numbers in its loss: a constant, a schedule and the batch size."""
+
+    def training_step(self, batch, batch_idx):
+        output = self.net(batch[0])
+        error, penalty = (output - batch[1]).square().sum(), output.abs().sum()
+        return (0.7 * error + 0.003 * (1 + self.global_step) * penalty) / len(output)
 
 
 @dataclass
@@ -100,6 +110,18 @@ OF_0_3_0 = {
     "keep_average-local_sgd": Case(KEEP_AVERAGE, partial(LocalSGDStrategy, period=4)),
 }
 CASES |= {name: replace(case, release="ed7cf797") for name, case in OF_0_3_0.items()}
+INT4 = {"period": 4, "compression": "int4"}
+DELAYED = partial(OverlapLocalSGDStrategy, period=4, outer_optimizer="delayed_average")
+OF_0_4_0 = {
+    "local_sgd-int4": Case(strategy=partial(LocalSGDStrategy, **INT4)),
+    "local_sgd-int4-nesterov-fragments": Case(
+        strategy=partial(LocalSGDStrategy, **INT4, outer_optimizer="nesterov", fragments=2)
+    ),
+    "overlap_local_sgd-delayed_average": Case(strategy=DELAYED),
+    "overlap_local_sgd-delayed_average-int4": Case(strategy=partial(DELAYED, **INT4)),
+    "hard_samples-factors": Case(partial(HardSampleMonitor, **MEASURED), module=WithFactors),
+}
+CASES |= {name: replace(case, release="75334aee") for name, case in OF_0_4_0.items()}
 each_case = pytest.mark.parametrize(
     "name",
     [pytest.param(x, marks=[pytest.mark.ranks] if CASES[x].strategy else []) for x in CASES],
