@@ -63,12 +63,14 @@ def test_excerpts_of_results_are_faithful(pages, root):
         assert rows <= results.get(header, rows), header
 
 
-def test_the_changelog_is_short_and_has_this_version(root):
+def test_the_changelog_is_short_per_release_and_has_this_version(root):
     text = (root / "CHANGELOG.md").read_text(encoding="utf-8")
     (version,) = re.findall(r'^version = "(.+)"', (root / "pyproject.toml").read_text(), re.M)
     assert re.findall(r"^## (.+)", text, re.M)[:2] == ["Upgrading", version]
     assert f"\nversion: {version}\n" in (root / "CITATION.cff").read_text(encoding="utf-8")
-    assert len(text.split()) <= 700
+    # One part per release, and one per release to upgrade from.
+    for part in re.split(r"^(?=## |\*\*From )", text, flags=re.M):
+        assert len(part.split()) <= 500, part.partition("\n")[0]
 
 
 def test_the_readme_counts_the_papers(pages, tables, root):

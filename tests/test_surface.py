@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import json
+from types import ModuleType
 
 import pytest
 import torch
@@ -65,6 +66,39 @@ def test_everything_released_still_works():
 )
 def test_a_break_is_noticed(entry):
     assert released.problem(entry)
+
+
+def test_a_new_name_is_public_only_if_it_is_declared():
+    module = ModuleType("lightning_sgd.functional.new")
+    source = '''
+def helper(x): ...
+class Exported:
+    """Call :meth:`run`.
+
+    Attributes:
+        size: In bytes,
+            hidden: is no entry.
+    """
+    size = hidden = 0
+    def run(self, steps=1): ...
+    def hook(self):
+        """Has a docstring, as all methods do."""
+'''
+    exec(source, vars(module))
+    assert not set(released.entries_of(module))
+    module.__all__ = ["Exported"]
+    assert set(released.entries_of(module)) == {
+        "functional.new",
+        "functional.new:Exported()",
+        "functional.new:Exported.size",
+        "functional.new:Exported.run(self, steps=_)",
+    }
+
+
+def test_a_recorded_name_stays_public_without_a_declaration():
+    found = set(released.entries())
+    assert ":LocalSGDStrategy.make_shared_stop(self, exchange)" in found
+    assert "functional.step_size.compression:keep_largest(values, fraction)" in found
 
 
 def class_facts():

@@ -11,9 +11,10 @@ import json
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from importlib import import_module
 from pathlib import Path
+from runpy import run_path
 from typing import Any
 
 from docutils import nodes
@@ -272,9 +273,19 @@ def reference() -> str:
 
 
 def _autodoc(name: str) -> str:
-    is_class = isinstance(getattr(lightning_sgd, name), type)
-    directive, options = ("autoclass", "   :members:\n") if is_class else ("autofunction", "")
+    value, directive, options = getattr(lightning_sgd, name), "autofunction", ""
+    if isinstance(value, type):
+        directive, options = "autoclass", "   :members:\n"
+        module = "" if name in lightning_sgd.__all__ else "estimators"
+        public = _released()["public_members"](value, f"{module}:{name}")
+        if hidden := sorted(x for x in vars(value) if x[0] != "_" and x not in public):
+            options += f"   :exclude-members: +{', '.join(hidden)}\n"
     return f"```{{eval-rst}}\n.. {directive}:: lightning_sgd.{name}\n{options}```\n"
+
+
+@cache
+def _released() -> dict[str, Any]:
+    return run_path(str(DOCS.parent / "tests" / "support" / "released.py"))
 
 
 def _tested() -> dict[str, dict[str, str]]:

@@ -12,9 +12,9 @@ Running this file adds the entries of the importable ``lightning_sgd`` and never
 
 from __future__ import annotations
 
-import ast
 import inspect
 import pkgutil
+import re
 from functools import cache, reduce
 from importlib import import_module
 from pathlib import Path
@@ -28,42 +28,44 @@ ROOT = "lightning_sgd"
 
 
 def entries():
-    """Yield the public surface of the package, as the README defines it."""
+    """Yield the public surface of the package: what it declares, and what a release has made public."""
     found = pkgutil.walk_packages(lightning_sgd.__path__, f"{ROOT}.")
     for path in (ROOT, *(each.name for each in found if "._" not in each.name)):
-        module, short = import_module(path), path[len(ROOT) + 1 :]
-        if short:
-            yield short
-        for name in public_names(module):
-            value = getattr(module, name)
-            if short and name in lightning_sgd.__all__ and value is getattr(lightning_sgd, name):
-                yield f"{short}:{name}"  # described once, at the top level
-            elif not isinstance(value, TypeVar):
-                yield f"{short}:{name}{signature(value)}"
-                yield from (f"{short}:{name}.{member}" for member in members(value))
+        yield from entries_of(import_module(path))
     for plugin in plugins():
         yield from (f":{plugin.name} logs {key}" for key in plugin.metric_keys)
 
 
-def public_names(module):
-    """Return what a module exports, the top-level names that it defines and, in ``functional``, all that it defines."""
-    defined = set()
-    for node in ast.parse(inspect.getsource(module)).body:
-        if isinstance(node, ast.FunctionDef | ast.ClassDef):
-            defined.add(node.name)
-        elif isinstance(node, ast.Assign | ast.AnnAssign):
-            for target in getattr(node, "targets", None) or [node.target]:
-                defined |= {each.id for each in ast.walk(target) if isinstance(each, ast.Name)}
-    if not module.__name__.startswith(f"{ROOT}.functional"):
-        defined &= {*lightning_sgd.__all__, *getattr(lightning_sgd, "ESTIMATORS", ())}
-    return {name for name in defined if name[0] != "_"} | set(getattr(module, "__all__", ()))
+def entries_of(module):
+    """Yield the entries of one module. Recorded names are included, since they may have gained arguments."""
+    short, exported = module.__name__[len(ROOT) + 1 :], getattr(module, "__all__", ())
+    if short and exported:
+        yield short
+    for name in {*exported, *(x for x in vars(module) if f"{short}:{x}" in recorded())}:
+        value = getattr(module, name)
+        if short and name in lightning_sgd.__all__ and value is getattr(lightning_sgd, name):
+            yield f"{short}:{name}"  # described once, at the top level
+        elif not isinstance(value, TypeVar):
+            yield f"{short}:{name}{signature(value)}"
+            for member in public_members(value, f"{short}:{name}"):
+                yield f"{short}:{name}.{member}{signature(getattr(value, member))}"
 
 
-def members(cls):
-    """Yield the public members that a class has from this package, inherited ones included."""
+@cache
+def recorded():
+    """Return the entries without their signatures."""
+    return {line.partition("(")[0] for line in FILE.read_text(encoding="utf-8").splitlines()}
+
+
+def public_members(cls, entry):
+    """Return the members of a class that are recorded, or that its docstring names in a role or under Attributes."""
+    text = inspect.cleandoc(cls.__doc__ or "")
+    declared = set(re.findall(r":(?:meth|attr):`(\w+)`", text))
+    for section in re.findall(r"^Attributes:\n((?: .*\n?)+)", text, re.M):
+        declared |= set(re.findall(r"^    (\w+):", section, re.M))
     ours = [base for base in getattr(cls, "__mro__", ()) if base.__module__.startswith(ROOT)]
-    for name in {name for base in ours for name in vars(base) if name[0] != "_"}:
-        yield f"{name}{signature(getattr(cls, name))}"
+    names = {name for base in ours for name in vars(base) if name[0] != "_"}
+    return {name for name in names if name in declared or f"{entry}.{name}" in recorded()}
 
 
 def signature(value):
