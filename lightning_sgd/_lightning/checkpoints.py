@@ -126,6 +126,14 @@ def read_checkpoint(
     return checkpoint
 
 
+def after_writes(io: CheckpointIO, function: Callable[[], None]) -> None:
+    """Call a function once all checkpoints so far are written; with ``AsyncCheckpointIO``, in its thread."""
+    if is_instance(io, AsyncCheckpointIO) and (executor := require(io, "_executor")) is not None:
+        executor.submit(function)
+    else:
+        function()
+
+
 def make_state_key(callback: Callback, **settings: Any) -> str:
     """Return the key of a callback's state in checkpoints, which tells instances apart by their settings."""
     return str(require(callback, "_generate_state_key")(**settings))

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import signal
+import threading
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
 from lightning.fabric.strategies.launchers.multiprocessing import _disable_module_memory_sharing
+from lightning.fabric.strategies.launchers.subprocess_script import _ChildProcessObserver
+from lightning.fabric.utilities.distributed import _init_dist_connection
 from lightning.pytorch import Trainer
 from lightning.pytorch.accelerators import CPUAccelerator
 from lightning.pytorch.strategies import DDPStrategy, Strategy
@@ -14,16 +19,24 @@ from lightning.pytorch.strategies.launchers import (
     _MultiProcessingLauncher,
     _SubprocessScriptLauncher,
 )
+from lightning.pytorch.trainer.call import _interrupt
+from lightning.pytorch.trainer.states import TrainerFn
+from lightning.pytorch.utilities.exceptions import SIGTERMException
+from torch.multiprocessing.spawn import ProcessExitedException
 
 from lightning_sgd._lightning.bases import in_both_packages
 from lightning_sgd._lightning.loops import progress_trackers
 from lightning_sgd._lightning.model_parallel import materialize
-from lightning_sgd._lightning.namespaces import is_instance
+from lightning_sgd._lightning.namespaces import copies, is_instance
 from lightning_sgd._lightning.patches import Patches, assign, require
+from lightning_sgd._lightning.signals import EXIT_CODE, sigterm_exception
 from lightning_sgd._tensors.shards import full_tensor, is_sharded
 
 if TYPE_CHECKING:
+    from datetime import timedelta
     from subprocess import Popen
+
+    from torch.distributed.distributed_c10d import Store
 
 KEY = "lightning_sgd_progress"
 
@@ -32,8 +45,15 @@ KEY = "lightning_sgd_progress"
 class ProgressLauncher(_MultiProcessingLauncher):
     """Restores ``trainer.global_step`` and ``trainer.current_epoch`` in the process that called ``fit``.
 
-    Lightning brings back weights and metrics, and leaves these at 0.
+    Lightning brings back weights and metrics, and leaves these at 0. It also calls the exception hooks only in that
+    process, which has not trained. Here the ranks get its SIGTERM, and call them when a signal stops them.
+
+    Attributes:
+        failure: What ended the last launch, in the process that started it.
     """
+
+    failure: BaseException | None = None
+    _handler: Any = None  # of SIGTERM, before the launch
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         # An override of a method that Lightning has renamed would silently never run.
@@ -42,7 +62,44 @@ class ProgressLauncher(_MultiProcessingLauncher):
         require(_MultiProcessingLauncher, "_recover_results_in_main_process")
         super().__init__(*args, **kwargs)
 
+    def launch(
+        self, function: Callable[..., Any], *args: Any, trainer: Any = None, **kwargs: Any
+    ) -> Any:
+        """Run a function in the ranks; if SIGTERM stops them, exit as they do."""
+        self.failure, is_main = None, threading.current_thread() is threading.main_thread()
+        if is_main and trainer is not None and trainer.state.fn == TrainerFn.FITTING:
+            self._handler = signal.signal(signal.SIGTERM, self._pass_on)
+        function = function if trainer is None else partial(_run_until_signal, trainer, function)
+        try:
+            return super().launch(function, *args, trainer=trainer, **kwargs)
+        except BaseException as error:
+            is_stopped = isinstance(error, ProcessExitedException) and error.exit_code == EXIT_CODE
+            self.failure = sigterm_exception(trainer) if is_stopped else error
+            if is_stopped:
+                raise self.failure from None
+            raise
+        finally:
+            self._restore_handler()
+
+    def _pass_on(self, number: int, frame: Any) -> None:
+        if not self.procs:  # they are being started, so there is nothing to save
+            self._restore_handler()
+            signal.raise_signal(number)
+        self.kill(number)
+        if callable(self._handler):
+            self._handler(number, frame)
+
+    def _restore_handler(self) -> None:
+        if self._handler is not None:
+            signal.signal(signal.SIGTERM, self._handler)
+        self._handler = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out what belongs to this process."""
+        return super().__getstate__() | {"_handler": None, "failure": None}
+
     def _wrapping_function(self, *args: Any, **kwargs: Any) -> None:
+        self._restore_handler()  # a fork inherits it
         # Pickled CPU tensors arrive in shared memory, so all ranks would update the same weights.
         # Lightning copies them only for "spawn", and only if the accelerator is of its own package.
         on_cpu = is_instance(self._strategy.accelerator, CPUAccelerator)
@@ -79,6 +136,37 @@ class ProgressLauncher(_MultiProcessingLauncher):
         super().update_main_process_results(trainer, extra)
         for each, state in zip(progress_trackers(trainer), extra[KEY], strict=True):
             each.load_state_dict(state)
+
+
+def _run_until_signal(
+    trainer: Trainer, run: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    try:
+        return run(*args, **kwargs)
+    except (*copies(SIGTERMException), KeyboardInterrupt) as error:
+        _interrupt(trainer, error)
+        require(trainer, "_teardown")()
+        # After an exit code of 0, Lightning would wait for a result forever.
+        raise SystemExit(1 if isinstance(error, KeyboardInterrupt) else EXIT_CODE) from None
+
+
+def outlive_children(strategy: Strategy) -> None:
+    """Keep Lightning from killing this process when a rank that it has started as a script exits with an error code."""
+    started = launched_processes(strategy)
+    for thread in threading.enumerate():
+        if (
+            is_instance(thread, _ChildProcessObserver)
+            and require(thread, "_child_processes") == started
+        ):
+            assign(thread, "_child_processes", [])
+
+
+def connect_ranks(strategy: DDPStrategy, store: Store, timeout: timedelta | None) -> None:
+    """Create the default process group as ``DDPStrategy`` does, but on a given store."""
+    assert strategy.cluster_environment is not None
+    backend, device = require(strategy, "_get_process_group_backend")(), strategy.root_device
+    settings = {"timeout": timeout, "device_id": None if device.type == "cpu" else device}
+    _init_dist_connection(strategy.cluster_environment, backend, store=store, **settings)  # type: ignore[arg-type]  # keywords
 
 
 def launched_processes(strategy: Strategy) -> list[Popen[bytes]]:

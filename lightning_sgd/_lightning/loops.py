@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import sys
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
+from lightning.fabric.utilities.types import _Stateful
 from lightning.pytorch import Callback, Trainer
 from lightning.pytorch.loops.fit_loop import _FitLoop
 from lightning.pytorch.trainer.states import TrainerFn
@@ -14,7 +15,7 @@ from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches, assign, require
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
     from types import FrameType
 
 
@@ -50,6 +51,17 @@ def data_source(trainer: Trainer, entry_point: TrainerFn = TrainerFn.FITTING) ->
         TrainerFn.PREDICTING: trainer.predict_loop,
     }[entry_point]
     return cast("DataSource", require(loop, "_data_source"))
+
+
+def validation_loaders(trainer: Trainer) -> list[Any]:
+    """Return the validation loaders of ``fit``; none before Lightning has set them up."""
+    combined = require(trainer.fit_loop.epoch_loop.val_loop, "_combined_loader")
+    return [] if combined is None else list(combined.flattened)
+
+
+def reloads_loaders(trainer: Trainer) -> bool:
+    """Return whether the run asks for new data loaders in later epochs."""
+    return bool(require(trainer, "reload_dataloaders_every_n_epochs"))
 
 
 def discard_train_dataloader(trainer: Trainer) -> None:
@@ -161,6 +173,66 @@ def before_end_hooks(trainer: Trainer, patches: Patches, function: Callable[[], 
 
     name = "_on_predict_end" if trainer.predicting else "_on_evaluation_end"
     patches.wrap(require(trainer, "_active_loop"), name, call_first)
+
+
+def call_hook(trainer: Trainer, owner: object, hook: str) -> None:
+    """Call a hook of one callback or of the module, which takes no arguments of its own and may log."""
+    module = trainer.lightning_module
+    before = require(module, "_current_fx_name")
+    assign(module, "_current_fx_name", hook)
+    getattr(owner, hook)(*(() if owner is module else (trainer, module)))
+    assign(module, "_current_fx_name", before)
+
+
+def before_validation_batches(
+    trainer: Trainer, patches: Patches, function: Callable[[], object]
+) -> None:
+    """Call a function before each validation batch of ``fit``, and before any of its hooks."""
+
+    def call_first(step: Callable[..., None], *args: Any) -> None:
+        function()
+        step(*args)
+
+    patches.wrap(trainer.fit_loop.epoch_loop.val_loop, "_evaluation_step", call_first)
+
+
+@contextmanager
+def validation_pending(trainer: Trainer) -> Iterator[None]:
+    """Set the counters so that a checkpoint resumes with the running validation, from its first batch.
+
+    They stay so after an exception.
+    """
+    progress = trainer.fit_loop.epoch_loop.val_loop.batch_progress
+    state = progress.state_dict()
+    progress.total.increment_by(-progress.current.completed)
+    progress.reset_on_run()
+    # Lightning repeats a validation only if it finds a batch that has started and was not processed.
+    total = cast("Any", progress.total)
+    total.ready = total.started = total.processed + 1
+    yield
+    progress.load_state_dict(state)
+
+
+def forget_interrupted_validation(trainer: Trainer) -> None:
+    """Drop the unfinished batch from the counters, by which later checkpoints would repeat their validation too."""
+    trainer.fit_loop.epoch_loop.val_loop.batch_progress.total.reset_on_restart()
+
+
+def unloaded_state(trainer: Trainer, loader: object) -> dict[str, Any] | None:
+    """Return a training loader's state in the checkpoint, if Lightning had set up the data before it read that."""
+    loop = trainer.fit_loop
+    states, combined = (
+        require(loop, "_combined_loader_states_to_load"),
+        require(loop, "_combined_loader"),
+    )
+    if not (states and loop.restarting and combined is not None):
+        return None
+    stateful = [each for each in combined.flattened if isinstance(each, _Stateful)]
+    if len(stateful) != len(states):
+        return None
+    return next(
+        (state for each, state in zip(stateful, states, strict=True) if each is loader), None
+    )
 
 
 def calling_trainer() -> Trainer | None:

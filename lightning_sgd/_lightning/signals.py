@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Callable
 from typing import Any
 
+from lightning.fabric.plugins.environments.slurm import SLURMEnvironment
 from lightning.pytorch import Trainer
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 
-from lightning_sgd._lightning.namespaces import matching
+from lightning_sgd._lightning.namespaces import is_instance, matching
 from lightning_sgd._lightning.patches import assign, require
+from lightning_sgd._lightning.plugins import cluster_environment
+
+EXIT_CODE = 128 + signal.SIGTERM
+"""What a shell reports of a process that SIGTERM ended: schedulers tell preemption from success by it."""
 
 SIGTERM_HOOK = "_broadcast_sigterm_tensor"
 """Method of ``fit_loop.epoch_loop`` that is called before every batch on several ranks, to learn whether to stop."""
@@ -20,7 +26,7 @@ def mark_sigterm_received(trainer: Trainer) -> None:
     assign(require(trainer, "_signal_connector"), "received_sigterm", True)
 
 
-def sigterm_exception(trainer: Trainer, code: int) -> SystemExit:
+def sigterm_exception(trainer: Trainer, code: int = EXIT_CODE) -> SystemExit:
     """Return Lightning's exception for SIGTERM with an exit code, which not every release takes as an argument."""
     exception = matching(trainer, SIGTERMException)()
     exception.code, exception.args = code, (code,)
@@ -36,3 +42,11 @@ def user_signal_handlers(trainer: Trainer, installed: object) -> list[Callable[.
         for handler in handlers
         if callable(handler) and getattr(handler, "__self__", None) is not connector
     ]
+
+
+def requeue_signal(trainer: Trainer) -> int | None:
+    """Return the signal by which SLURM asks for a checkpoint and a place in the queue, if Lightning answers it."""
+    environment = cluster_environment(trainer)
+    if not is_instance(environment, SLURMEnvironment) or not environment.auto_requeue:
+        return None
+    return environment.requeue_signal

@@ -9,8 +9,15 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
+from torch.utils.data import DataLoader
 
+from lightning_sgd._lightning.loops import (
+    forget_interrupted_validation,
+    reloads_loaders,
+    validation_loaders,
+)
 from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._lightning.position import restart_batches
 from lightning_sgd._tensors.devices import torch_generators_kept, with_generator
 
 if TYPE_CHECKING:
@@ -76,10 +83,11 @@ class PendingRandomStates:
 
     Creating a dataloader iterator draws a seed for its workers. For a mid-epoch checkpoint, the original run had
     already drawn that seed, so the states are restored afterwards, at the first batch. For a checkpoint between epochs,
-    they are restored before the iterator is created.
+    they are restored before the iterator is created, and for one at the start of an epoch, before its first batch is
+    fetched. A validation that was interrupted starts from them, and passes its own on.
 
     Args:
-        checkpoint: As Lightning reads it; tells whether it was written between two epochs.
+        checkpoint: As Lightning reads it; tells where in an epoch it was written.
     """
 
     def __init__(
@@ -88,37 +96,79 @@ class PendingRandomStates:
         self.states, self._device = states, trainer.strategy.root_device
         loop = checkpoint.get("loops", {}).get("fit_loop", {})
         progress = loop.get("epoch_loop.batch_progress", {})
+        epochs = loop.get("epoch_progress", {}).get("total", {})
         self.is_between_epochs = bool(progress.get("is_last_batch", False))
-        self._patches = Patches()
-        if self.is_between_epochs:
-            self._restore_before_iterators(trainer)
+        is_in_epoch = epochs.get("started", 0) > epochs.get("processed", 0)
+        self._is_before_batches = is_in_epoch and not progress.get("current", {}).get("ready", 1)
+        self._is_restored, self._patches = False, Patches()
+        self._restore_in_time(trainer)
+
+    def current(self) -> Mapping[str, Any]:
+        """Return the states to save before the first batch."""
+        return random_states(self._device) if self._is_restored else self.states
 
     def on_first_batch(self) -> None:
         """Restore the states of a mid-epoch checkpoint and remove the hooks."""
-        if not self.is_between_epochs:
-            set_random_states(self.states, self._device)
+        if not self._is_restored:
+            self._restore()
         self.release()
 
     def release(self) -> None:
         """Remove the hooks from the trainer."""
         self._patches.remove()
 
-    def _restore_before_iterators(self, trainer: Trainer) -> None:
+    def _restore(self) -> None:
+        set_random_states(self.states, self._device)
+        self._is_restored = True
+
+    def _restore_in_time(self, trainer: Trainer) -> None:
         loop = trainer.fit_loop.epoch_loop
 
         def process_dataloader(process: Callable[[object], object], dataloader: object) -> object:
             # The last call of the strategy before the first iterator. Loaders of a validation come later.
-            if trainer.training:
-                set_random_states(self.states, self._device)
+            if trainer.training and self.is_between_epochs:
+                self._restore()
             return process(dataloader)
 
         def on_run_start(start: Callable[[Any], None], data_fetcher: Any) -> None:
             # A checkpoint of the validation after the last batch: Lightning ends the old epoch without a batch, and
             # creates a second iterator under the condition that its own method has; 2.5.2 lacks the second part.
-            if not loop.restarting and not getattr(trainer.fit_loop, "is_resuming", False):
-                set_random_states(self.states, self._device)
+            _start_validation_workers(trainer)
+            is_next = not loop.restarting and not getattr(trainer.fit_loop, "is_resuming", False)
+            if self.is_between_epochs and is_next:
+                self._restore()
+            elif self.is_between_epochs and not self._is_restored:  # the data were set up before
+                self._restore()
+                restart_batches(trainer)
             start(data_fetcher)
+            if self._is_before_batches:
+                self._restore()
+
+        def validate(run: Callable[[], Any]) -> Any:
+            if trainer.sanity_checking:
+                return run()
+            forget_interrupted_validation(trainer)
+            self._restore()
+            results = run()
+            if self.is_between_epochs:  # the run is now where the original was
+                self.release()
+            else:
+                self.states, self._is_restored = random_states(self._device), False
+            return results
 
         # Lightning has no hook before an iterator is created.
         self._patches.wrap(trainer.strategy, "process_dataloader", process_dataloader)
         self._patches.wrap(loop, "on_run_start", on_run_start)
+        self._patches.wrap(loop.val_loop, "run", validate)
+
+
+def _start_validation_workers(trainer: Trainer) -> None:
+    """Start the persistent workers that the original run had: only their first iterator draws a seed."""
+    progress = trainer.fit_loop.epoch_loop.val_loop.batch_progress
+    is_later = trainer.current_epoch >= (trainer.check_val_every_n_epoch or 1)
+    has_validated = trainer.num_sanity_val_steps or progress.total.completed or is_later
+    if has_validated and not reloads_loaders(trainer):
+        with random_states_kept([]):
+            for loader in validation_loaders(trainer):
+                if isinstance(loader, DataLoader) and loader.persistent_workers:
+                    DataLoader.__iter__(loader)

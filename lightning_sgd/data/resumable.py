@@ -19,7 +19,12 @@ from torch.utils.data import (
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, warn_at_user_line
-from lightning_sgd._lightning.loops import calling_trainer, count_epoch_as_started
+from lightning_sgd._lightning.loops import (
+    calling_trainer,
+    count_epoch_as_started,
+    reloads_loaders,
+    unloaded_state,
+)
 
 T_co = TypeVar("T_co", covariant=True)
 
@@ -35,11 +40,9 @@ class ResumableDataLoader(DataLoader[T_co]):
     on ``seed`` and the epoch. A custom sampler must implement ``set_epoch``, like
     ``torch.utils.data.DistributedSampler``. All ranks are at the same position, so one rank's state is enough.
 
-    Lightning imposes three limitations. A checkpoint written during a batch, for example on an exception, counts that
+    Lightning imposes two limitations. A checkpoint written during a batch, for example on an exception, counts that
     batch as done; save after the batch instead. With ``max_steps``, resuming from an ``on_train_epoch_end`` checkpoint
-    counts that epoch twice; save at a step instead. The position is lost if the dataloaders are set up before the
-    checkpoint is loaded, as happens with ``trainer.estimated_stepping_batches`` in ``configure_optimizers``; the data
-    module must then save the loader's state too, as :class:`~lightning_sgd.DigitsDataModule` does.
+    counts that epoch twice; save at a step instead.
 
     Args:
         dataset: A map-style dataset.
@@ -101,7 +104,7 @@ class ResumableDataLoader(DataLoader[T_co]):
 
     def state_dict(self) -> dict[str, int]:
         """Return the epoch, the number of batches yielded in it, and its length."""
-        return dict(self._position)
+        return dict(self._unloaded() or self._position)
 
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
         """Let the next iterator continue where ``state_dict`` was taken, if it belongs to that epoch."""
@@ -117,17 +120,32 @@ class ResumableDataLoader(DataLoader[T_co]):
         if self._running:  # somebody looks through the data in the middle of an epoch
             yield from super().__iter__()
             return
-        self._running = True
+        restored, self._running = restored or self._unloaded(), True
         if restored is not None:
             _count_the_epoch()
         try:
             self._position = self._here(self._num_done(restored))
             self._indices.skip = self._position["num_batches"]
-            for batch in super().__iter__():
+            with torch.random.fork_rng(devices=[], enabled=self._had_workers()):
+                batches = super().__iter__()
+            for batch in batches:
                 self._position["num_batches"] += 1
                 yield batch
         finally:
             self._running = False
+
+    def _unloaded(self) -> dict[str, int] | None:
+        """Return the saved position if Lightning has not loaded it, as after ``estimated_stepping_batches``."""
+        is_new = not (self._running or self._position["num_batches"])
+        trainer = calling_trainer() if is_new else None
+        return None if trainer is None else unloaded_state(trainer, self)
+
+    def _had_workers(self) -> bool:
+        """Tell whether the run that is resumed had started persistent workers, and so drew no further seed."""
+        trainer = calling_trainer() if self.persistent_workers else None
+        if trainer is None or not (trainer.training and trainer.ckpt_path and trainer.global_step):
+            return False
+        return not reloads_loaders(trainer)
 
     def _here(self, num_batches: int) -> dict[str, int]:
         epoch = getattr(self._sampler, "epoch", 0)

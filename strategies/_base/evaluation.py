@@ -10,6 +10,7 @@ from torch.nn import Module
 
 from lightning_sgd._lightning.checkpoints import wrap_dump_checkpoint
 from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._lightning.plugins import AFTER_CLOSURE_HOOK
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.strategies._base.checkpoints.contents import Checkpoint
 from lightning_sgd.strategies._base.checkpoints.saved_weights import SavedWeights
@@ -17,6 +18,7 @@ from lightning_sgd.strategies._base.checkpoints.trees import map_leaves
 from lightning_sgd.strategies._base.common_model import CommonModel
 from lightning_sgd.strategies._base.hook_edits import warn_of_own_averages
 from lightning_sgd.strategies._base.method import Method
+from lightning_sgd.strategies._base.open_validation import OpenValidation
 from lightning_sgd.strategies._base.replica_layout import ReplicaLayout
 from lightning_sgd.strategies._comm.finite_means import has_met_nan
 
@@ -26,12 +28,17 @@ class Evaluation:
 
     Lightning calls a strategy's hooks after those of the user, at both ends of a phase, so swaps in the two would not
     nest. The phases are wrapped instead.
+
+    Attributes:
+        is_updating: Whether an optimizer step or its round has begun to change the weights, and has not finished.
     """
 
     def __init__(self, method: Method, layout: ReplicaLayout) -> None:
         self.method, self.layout = method, layout
         self.is_active = self._has_warned = False
+        self.is_updating = False
         self._patches, self._final_traffic = Patches(), Traffic()
+        self._validation: OpenValidation | None = None
 
     def attach(self, trainer: Trainer) -> None:
         """Wrap the phases of a training."""
@@ -43,10 +50,12 @@ class Evaluation:
         self._patches.wrap(trainer.fit_loop, "run", self._train)
         self._patches.wrap(trainer.fit_loop, "on_run_end", self._end_training)
         wrap_dump_checkpoint(self._patches, trainer, self._dump)
+        self._patches.wrap(trainer.precision_plugin, AFTER_CLOSURE_HOOK, self._begin_update)
 
     def detach(self) -> None:
         """Restore Lightning's methods."""
         self._patches.remove()
+        self.is_updating, self._validation = False, None
 
     def count_final_average(self) -> None:
         """Add its traffic, after the hooks of the end of training."""
@@ -86,15 +95,29 @@ class Evaluation:
         return written.for_rank(checkpoint, own, common.identical)
 
     def withholds(self, filepath: object) -> bool:
-        """Tell whether a checkpoint must not replace an earlier one, because the run has failed with a NaN."""
+        """Tell whether a checkpoint must not replace an earlier one, because a failure has spoiled the weights."""
         weights = [tensor for replica in self.method.replicas for tensor in replica.tensors]
-        if not (self.method._has_failed and has_met_nan(self.method.exchange, weights)):
+        if not self.method._has_failed:
             return False
-        rank_zero_warn(f"{filepath} was not saved: the run has failed with a NaN or an infinity.")
+        has_nan = has_met_nan(self.method.exchange, weights)
+        if not (has_nan or self.is_updating):
+            return False
+        how = "with a NaN or an infinity" if has_nan else "while it was updating the weights"
+        rank_zero_warn(f"{filepath} was not saved: the run has failed {how}.")
         for callback in self._module.trainer.checkpoint_callbacks:
             if getattr(callback, "save_last", None) == "link":  # it would point to the missing file
                 self._patches.replace(callback, "save_last", False)
         return True
+
+    @contextmanager
+    def before_validation(self) -> Iterator[None]:
+        """Go back to the start of the running validation, for a checkpoint that repeats it; a collective."""
+        assert self._validation is not None
+        self.layout.reshard(self._module)
+        self._common.restore_edits()
+        with self._validation.undone():
+            yield
+        self._common.combine_edits()
 
     @property
     def _common(self) -> CommonModel:
@@ -118,7 +141,14 @@ class Evaluation:
             self.layout.reshard(self._module)
             self.method._finish_without_steps()
 
+    def _begin_update(self, run_hooks: Callable[..., None], *args: Any) -> None:
+        run_hooks(*args)
+        self.is_updating = True
+
     def _validate(self, original: Callable[[], Any]) -> Any:
+        trainer = self._module.trainer
+        can_stop = self.method.exchange is not None and not trainer.sanity_checking
+        self._validation = OpenValidation(trainer) if can_stop else None
         # After an exception the strategy swaps out, once the callbacks have undone their own swaps.
         with self.method._paused(), self._active():
             if self.method._validates_common_model:
@@ -130,7 +160,10 @@ class Evaluation:
         return results
 
     def _run_start_hooks(self, original: Callable[[], None]) -> None:
-        original()
+        if self._validation is None:
+            original()
+        else:
+            self._validation.run_start_hooks(original)
         self._common.combine_edits()
 
     def _run_end_hooks(self, original: Callable[[], Any]) -> Any:

@@ -53,6 +53,9 @@ class Method(ABC):
     _takes_shards: ClassVar[bool] = False
     """Whether a replica may be sharded by FSDP2."""
 
+    _steps_slices: ClassVar[bool] = False
+    """Whether an optimizer step updates only a slice of the weights, which :meth:`after_step` completes."""
+
     against_sync_batchnorm: ClassVar[str]
     """Why batch statistics must not be exchanged in the forward pass, and what to do instead."""
 

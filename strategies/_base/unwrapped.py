@@ -17,15 +17,15 @@ from torch.optim import Optimizer
 from lightning_sgd._inputs.validation import expect_one_of
 from lightning_sgd._lightning.bases import TrainerDDPStrategy
 from lightning_sgd._lightning.checkpoints import CheckpointPath
-from lightning_sgd._lightning.launchers import ProgressLauncher
+from lightning_sgd._lightning.launchers import ProgressLauncher, connect_ranks
 from lightning_sgd._lightning.model_parallel import materialize
+from lightning_sgd._lightning.modules import attached_trainer
 from lightning_sgd._run.checks import check_data_loader, check_folders
 from lightning_sgd._run.log import announce
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.optimizers._frozen import drop_stale_gradients, note_applied_gradients
 from lightning_sgd.strategies._base import agreement, failure_handling, replica_layout, requirements
-from lightning_sgd.strategies._base._on_demand_stop import _OnDemandStop
 from lightning_sgd.strategies._base.checkpoints._single_file import is_streamed
 from lightning_sgd.strategies._base.checkpoints.contents import Layout
 from lightning_sgd.strategies._base.checkpoints.memory import warn_unless_it_fits
@@ -33,12 +33,15 @@ from lightning_sgd.strategies._base.checkpoints.placement import sharded_for
 from lightning_sgd.strategies._base.checkpoints.rank_checkpoints import Rank, RankCheckpoints
 from lightning_sgd.strategies._base.checkpoints.saved_weights import SavedWeights
 from lightning_sgd.strategies._base.evaluation import Evaluation
+from lightning_sgd.strategies._base.grace_period import GracePeriod
 from lightning_sgd.strategies._base.gradient_hooks import LocalGradientCheck
 from lightning_sgd.strategies._base.method import Method
-from lightning_sgd.strategies._base.preemption import SharedStop
+from lightning_sgd.strategies._base.preemption import INTERVAL, SharedStop
 from lightning_sgd.strategies._base.replica_layout import RanksPerReplica, ReplicaLayout, has_shards
 from lightning_sgd.strategies._base.traffic_log import TrafficLog
+from lightning_sgd.strategies._comm import attempts
 from lightning_sgd.strategies._comm.collectives import Collectives
+from lightning_sgd.strategies._comm.failures import ExchangeError
 from lightning_sgd.strategies._comm.finite_means import FiniteMeans
 from lightning_sgd.strategies._comm.objects import broadcast
 
@@ -71,7 +74,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         self.shared_stop: SharedStop | None = None
         self._local_gradients: LocalGradientCheck | None = None
         self._layout, self._checkpoints = ReplicaLayout(timeout), RankCheckpoints(self)
-        self._evaluation = Evaluation(self, self._layout)
+        self._evaluation, self._grace_period = Evaluation(self, self._layout), GracePeriod()
 
     # Set-up.
 
@@ -99,9 +102,9 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
 
     def make_shared_stop(self, exchange: Collectives) -> SharedStop:
         """Create the agreement of all ranks on when to react to signals."""
-        if self.sigterm_every_n_batches is None:
-            return _OnDemandStop(self._trainer, exchange, 1)
-        return SharedStop(self._trainer, exchange, self.sigterm_every_n_batches)
+        every = self.sigterm_every_n_batches
+        interval = INTERVAL if every is None else every
+        return SharedStop(self._trainer, exchange, interval, self._evaluation.before_validation)
 
     @contextmanager
     def tensor_init_context(self, empty_init: bool | None = None) -> Iterator[None]:
@@ -124,6 +127,23 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         if self.exchange is not None:
             restored, verify = self._checkpoints.restored, self.initial_weights == "verify"
             agreement.start_equal(self.exchange, self._module, restored, verify=verify)
+
+    def setup_distributed(self) -> None:
+        """Create the process group; under ``torchrun``, on keys that no earlier attempt has used."""
+        if attempts.has_launchers_store() and not dist.is_initialized():
+            self.set_world_ranks()
+            assert self.cluster_environment is not None
+            connect_ranks(
+                self, attempts.connect(self.cluster_environment, self._timeout), self._timeout
+            )
+        super().setup_distributed()
+
+    def process_dataloader(self, dataloader: object) -> object:
+        """Let the workers of a loader outlive the signals after which ``fit`` saves a checkpoint."""
+        trainer = attached_trainer(self.lightning_module)
+        if trainer is not None and trainer.state.fn == TrainerFn.FITTING:
+            self._grace_period.shield_workers(trainer, dataloader)
+        return super().process_dataloader(dataloader)
 
     def setup_environment(self) -> None:
         """Connect the ranks, and check the output folders before the loggers write to them."""
@@ -157,6 +177,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         agreement.verify_trainable(self.exchange, module, trainable)
         self._checkpoints.restored = None
         self._evaluation.attach(trainer)
+        self._grace_period.time_saves(trainer, has_folders=self._is_gathered)
 
     def _setup_evaluation(self, trainer: Trainer) -> None:
         if not has_shards(self._module):
@@ -186,6 +207,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         """Run the startup checks once, and write the start message."""
         preflight(self._trainer, self)
         self._repeat_initial_weights()
+        if self.shared_stop is not None:  # of a finder's trial that has failed
+            self.shared_stop.remove()
         if self.exchange is not None:
             self.shared_stop = self.make_shared_stop(self.exchange)
         self._local_gradients = None
@@ -279,7 +302,12 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
             self._after_empty_step(replica)
         else:
             replica.step()
-            self.after_step(replica)
+            try:
+                self.after_step(replica)
+            except ExchangeError:  # raised before a result is written
+                self._evaluation.is_updating = self._steps_slices
+                raise
+        self._evaluation.is_updating = False
         note_applied_gradients(optimizer)
         if self.traffic is not None:
             self._traffic_log.after_step(self.traffic, replica.num_bytes)
@@ -306,7 +334,17 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
 
     def teardown(self) -> None:
         """Free the buffers, restore Lightning's methods, and release the store of the process group."""
+        try:
+            self._tear_down()  # waits for asynchronous checkpoints
+        finally:
+            if self.shared_stop is not None:
+                self.shared_stop.leave()
+
+    def _tear_down(self) -> None:
         self._evaluation.detach()
+        self._grace_period.remove()
+        if isinstance(self.launcher, ProgressLauncher):
+            self.launcher.failure = None
         if self.common_model is not None:
             self.common_model.roll_call = None
         for replica in self.replicas:
@@ -327,16 +365,21 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
     def setup_optimizers(self, trainer: Trainer) -> None:
         """Create the optimizers, and warn if their states will not fit into the memory that saving takes."""
         super().setup_optimizers(trainer)
-        is_gathered = self._has_checkpoint_formats and not self.save_distributed_checkpoint
         folders = [getattr(each, "dirpath", None) for each in trainer.checkpoint_callbacks]
         is_buffered = not all(is_streamed(self.checkpoint_io, folder) for folder in folders)
-        if is_gathered and is_buffered and self.world_size > 1:
+        if self._is_gathered and is_buffered and self.world_size > 1:
             warn_unless_it_fits(self._module, self.optimizers, *self._saved_copies)
+
+    @property
+    def _is_gathered(self) -> bool:
+        return self._has_checkpoint_formats and not self.save_distributed_checkpoint
 
     def save_checkpoint(
         self, checkpoint: dict[str, Any], filepath: CheckpointPath, storage_options: Any = None
     ) -> None:
         """Write the common model, and what each rank needs to resume."""
+        if failure_handling.has_lost_ranks(self.launcher, filepath):
+            return
         if not self._evaluation.withholds(filepath):
             self._checkpoints.save(self._rank, checkpoint, filepath, storage_options)
 

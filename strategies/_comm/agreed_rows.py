@@ -93,7 +93,7 @@ class AgreedRows(AllToAll):
             self._rows = np.empty((self.num_ranks, len(row)), np.uint8)
         self._rows[self.rank] = row.numpy()
         header = Header(0, purpose, step, layout, 0)
-        with self._timed(purpose, step):
+        with self.timed(purpose, step):
             self._begin = time.monotonic()
             mine = self._rows[self.rank].data
             others = [rank for rank in range(self.num_ranks) if rank != self.rank]

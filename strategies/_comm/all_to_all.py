@@ -94,7 +94,7 @@ class AllToAll(Collectives):
         # Padded to one size, so that metadata of two different exchanges can still be received and compared.
         mine = torch.tensor([purpose, step, layout, *numbers, 0, 0])[:METADATA_LENGTH]
         metadata = mine.new_empty(self.num_ranks, METADATA_LENGTH)
-        with self._timed(purpose, step):
+        with self.timed(purpose, step):
             pending_metadata = self._start_small_gather(mine, metadata, step)
             early = None
             if self._is_gloo:
@@ -116,7 +116,7 @@ class AllToAll(Collectives):
 
     def read(self, values: Tensor, purpose: Purpose, step: int) -> Tensor:
         """Copy a small tensor to the CPU, or raise if an exchange that was queued before it has failed."""
-        with self._timed(purpose, step):
+        with self.timed(purpose, step):
             return self._wait(InFlight(step=step), [values])[0]
 
     def reduce_scatter_mean(
@@ -130,7 +130,7 @@ class AllToAll(Collectives):
             return received.mean(dim=0), metadata
         metadata = self.all_to_all({}, {}, numbers, purpose, step, layout=layout)
         total = torch.empty_like(rows[0])
-        with self._timed(purpose, step):
+        with self.timed(purpose, step):
             self._finish(self._native(_reduce_scatter, total, rows.view(-1), self.group, step))
         return total.div_(self.num_ranks), metadata
 
@@ -148,12 +148,12 @@ class AllToAll(Collectives):
         The tensors must not be changed before :meth:`wait_parts`.
         """
         tag = _payload_tag(purpose, step, layout) + number
-        with self._timed(purpose, step):
+        with self.timed(purpose, step):
             return self._start(send, receive, step, tag)
 
     def wait_parts(self, parts: Sequence[InFlight], purpose: Purpose, step: int) -> None:
         """Wait for parts, after :meth:`all_to_all` has found that all ranks are in this exchange."""
-        with self._timed(purpose, step):
+        with self.timed(purpose, step):
             for pending in parts:
                 self._finish(pending)
 
@@ -163,7 +163,7 @@ class AllToAll(Collectives):
         """Gather a contiguous tensor of the same shape from every rank, stacked in order of rank (into ``out``)."""
         shape = self.num_ranks, *tensor.shape
         gathered = tensor.new_empty(shape) if out is None else out.view(shape)
-        with self._timed(purpose, step):
+        with self.timed(purpose, step):
             if tensor.is_cpu and tensor.nbytes <= DIRECT_BYTES:
                 self._finish(self._start_small_gather(tensor, gathered, step))
             elif self._is_gloo:
@@ -196,7 +196,7 @@ class AllToAll(Collectives):
         if not values.is_cpu or (self.num_ranks - 1) * values.nbytes <= DIRECT_BYTES:
             # The order of addition is that of the ranks, on all of them.
             return self.all_gather(values.contiguous(), purpose, step).sum(dim=0)
-        with self._timed(purpose, step):
+        with self.timed(purpose, step):
             dist.all_reduce(values, group=self.control_group)
             self._count(*all_reduce_traffic(values.nbytes, self.num_ranks))
         return values

@@ -45,6 +45,7 @@ from lightning_sgd.strategies._comm.in_flight import (
     InFlight,
     PendingAny,
     PendingMean,
+    PendingNumbers,
     PendingSendRecv,
     start_messages,
 )
@@ -124,7 +125,7 @@ class Collectives:
         self.ranks = dist.get_process_group_ranks(self.world)
         self.rank, self.num_ranks = dist.get_rank(self.world), len(self.ranks)
         self.store = _get_process_group_store(self.world)
-        self.traffic = Traffic()
+        self.traffic, self.timeout = Traffic(), timeout or default_pg_timeout
         self._in_flight: list[InFlight] = []
         self.inside: Collectives | None = None
         self._between: Collectives | None = None
@@ -141,10 +142,13 @@ class Collectives:
             self.background = self.world if self._is_nccl else self._group("background", timeout)
         # Objects travel on the CPU, whatever the backend of tensors is.
         self.objects = self._group("objects", timeout, "gloo")
+        # The debug wrapper compares how many operations each rank has made in a group, and counts messages too.
+        is_compared = dist.get_debug_level() == dist.DebugLevel.DETAIL  # type: ignore[attr-defined]  # public, but not in its `__all__`
+        self.messages = self._group("messages", timeout, "gloo") if is_compared else self.objects
         self.failure_reports = FailureReports(self.rank, self.num_ranks, self.store)
         self._queue: DeviceQueue | None = None
         if device is not None and on_device:
-            self._queue = DeviceQueue(device, self.failure_reports, timeout or default_pg_timeout)
+            self._queue = DeviceQueue(device, self.failure_reports, self.timeout)
 
     def _group(
         self, role: str, timeout: timedelta | None, backend: str | None = None
@@ -188,7 +192,7 @@ class Collectives:
         self._enter(purpose, step)
         for buffer in flat.buffers:
             wire = self._to_wire(buffer, step)
-            with self._timed(purpose, step):
+            with self.timed(purpose, step):
                 _stamp(wire, _tag(purpose, step))
                 pending = InFlight(step=step)
                 dist.all_reduce(wire, group=self._group_for(wire))
@@ -210,7 +214,7 @@ class Collectives:
         pending = PendingMean(
             flat=flat, wires=wires, step=step, on_device=self._is_on_device(wires)
         )
-        with self._timed(Purpose.ANCHOR, step):
+        with self.timed(Purpose.ANCHOR, step):
             for wire in wires:
                 _stamp(wire, _tag(Purpose.ANCHOR, step))
                 # In a group of its own, so that no blocking exchange queues behind it.
@@ -223,7 +227,7 @@ class Collectives:
         """Wait for the mean; all ranks get the same bits."""
         # Removed before waiting: `abort`, which a failure here calls, must not keep the failed operation alive.
         self._in_flight.remove(pending)
-        with self._timed(Purpose.ANCHOR, pending.step):
+        with self.timed(Purpose.ANCHOR, pending.step):
             headers = self._wait(pending, [wire[:HEADER] for wire in pending.wires])
         for buffer, wire, header in zip(pending.flat.buffers, pending.wires, headers, strict=True):
             if not _is_stamped_alike(header, self.num_ranks):
@@ -247,7 +251,7 @@ class Collectives:
         pending = PendingSendRecv(
             receive=receive, wires=wires, step=step, on_device=self._is_on_device(sent)
         )
-        with self._timed(Purpose.GOSSIP, step):
+        with self.timed(Purpose.GOSSIP, step):
             for wire in sent:
                 _stamp(wire, _tag(Purpose.GOSSIP, step))
                 self._count(*send_traffic(wire.nbytes, len(send)))
@@ -263,12 +267,12 @@ class Collectives:
             for peer, buffers in pending.receive.items()
             for wire, buffer in zip(pending.wires[peer], buffers, strict=True)
         ]
-        with self._timed(Purpose.GOSSIP, pending.step):
+        with self.timed(Purpose.GOSSIP, pending.step):
             tags = self._wait(pending, [wire[0] for _, wire, _ in messages])
         for (peer, wire, buffer), tag in zip(messages, tags, strict=True):
             # Compared with the own tag, not by a sum: a message comes from one rank.
             if int(tag) != _tag(Purpose.GOSSIP, pending.step):
-                self._raise_stray(peer, pending.step)
+                self.raise_stray(peer, Purpose.GOSSIP, pending.step)
             self._from_wire(wire, buffer, Purpose.GOSSIP, pending.step)
 
     def broadcast(self, flat: FlatBuffers, purpose: Purpose, step: int) -> None:
@@ -286,7 +290,7 @@ class Collectives:
         self._enter(purpose, step)
         for buffer in buffers:
             wire = self._to_wire(buffer, step)
-            with self._timed(purpose, step):
+            with self.timed(purpose, step):
                 pending = InFlight(step=step)
                 dist.broadcast(wire, group_src=0, group=self._group_for(wire))
                 self._count(*broadcast_traffic(wire.nbytes, self.num_ranks))
@@ -301,7 +305,7 @@ class Collectives:
         """Tell for each of some numbers, equally many on all ranks, whether all ranks pass the same."""
         # The largest of −value is minus the smallest: one collective gives both ends.
         extremes = torch.tensor([values, [-value for value in values]])
-        with self._timed(Purpose.STATE, step):
+        with self.timed(Purpose.STATE, step):
             dist.all_reduce(extremes, op=dist.ReduceOp.MAX, group=self.objects)
             self._count(*all_reduce_traffic(extremes.nbytes, self.num_ranks))
         largest, smallest = extremes[0], -extremes[1]
@@ -342,7 +346,7 @@ class Collectives:
         mine = torch.tensor([purpose, step, first, second])
         # The largest of −x is minus the smallest, as in `equal`.
         extremes = torch.stack([mine, -mine])
-        with self._timed(purpose, step):
+        with self.timed(purpose, step):
             dist.all_reduce(extremes, op=dist.ReduceOp.MAX, group=self.control_group)
         is_equal = (extremes[0] == -extremes[1]).tolist()
         if not all(is_equal[:2]):
@@ -352,7 +356,7 @@ class Collectives:
     def start_any(self, flags: Sequence[bool], step: int) -> PendingAny:
         """Start to find out for each of some flags whether any rank passes true; a few bytes, which are not counted."""
         pending = PendingAny(step=step, request=torch.tensor(flags, dtype=torch.uint8))
-        with self._timed(Purpose.STATE, step):
+        with self.timed(Purpose.STATE, step):
             work = dist.all_reduce(
                 pending.request, op=dist.ReduceOp.MAX, group=self.objects, async_op=True
             )
@@ -363,18 +367,35 @@ class Collectives:
     def wait_any(self, pending: PendingAny) -> list[bool]:
         """Wait for the answers, which are the same on all ranks."""
         self._in_flight.remove(pending)
-        with self._timed(Purpose.STATE, pending.step):
+        with self.timed(Purpose.STATE, pending.step):
             pending.wait()
         return pending.request.bool().tolist()
 
-    def _largest(self, number: int) -> int:
+    def start_numbers(self, number: int, step: int) -> PendingNumbers:
+        """Start to send an integer to every other rank, in one hop; a few bytes, which are not counted."""
+        with self.timed(Purpose.STATE, step):
+            pending = self._send_to_all(number, step, tag=2)
+        self._in_flight.append(pending)
+        return pending
+
+    def wait_numbers(self, pending: PendingNumbers) -> list[int]:
+        """Wait for the integers, and return them in order of rank."""
+        self._in_flight.remove(pending)
+        with self.timed(Purpose.STATE, pending.step):
+            pending.wait()
+        return pending.numbers.flatten().tolist()
+
+    def largest(self, number: int) -> int:
         """Return the maximum over the ranks. Messages are matched by tag, so a second thread may call this."""
-        numbers = torch.full((self.num_ranks, 1), number)
+        (pending := self._send_to_all(number, 0, tag=1)).wait()  # checkpoints use tag 0
+        return int(pending.numbers.max())
+
+    def _send_to_all(self, number: int, step: int, tag: int) -> PendingNumbers:
+        numbers = torch.full((self.num_ranks, 1), int(number), device="cpu")
         others = {peer: [row] for peer, row in enumerate(numbers) if peer != self.rank}
         send = dict.fromkeys(others, (numbers[self.rank],))
-        for work in start_messages(send, others, self.objects, first_tag=1):  # checkpoints use 0
-            work.wait()
-        return int(numbers.max())
+        works = start_messages(send, others, self.messages, first_tag=tag)
+        return PendingNumbers(step=step, numbers=numbers, works=[*works])
 
     def gather_numbers(self, numbers: Sequence[int]) -> list[list[int]]:
         """Gather as many integers from every rank on every rank, in order of rank."""
@@ -395,16 +416,16 @@ class Collectives:
         place of one that ``read`` cannot store. Its own part is not copied. The parts are checkpoint contents, so they
         do not count as training traffic.
         """
-        with self._timed(Purpose.STATE, step):
+        with self.timed(Purpose.STATE, step):
             # Parts are alike: what one rank keeps beside its weights, such as priorities, does not change their order.
             limit = PART_FACTOR * self.gather_numbers([tensor_bytes(part)])[0][0] + PART_BYTES
             if self.rank:
-                send_frames(part, lambda x: dist.send(x, group_dst=0, group=self.objects), limit)
+                send_frames(part, lambda x: dist.send(x, group_dst=0, group=self.messages), limit)
                 return None
             return [part, *(self._receive_part(r, read, limit) for r in range(1, self.num_ranks))]
 
     def _receive_part(self, peer: int, read: Reader, limit: int) -> Any:
-        frames = receive_frames(lambda x: dist.recv(x, group_src=peer, group=self.objects), limit)
+        frames = receive_frames(lambda x: dist.recv(x, group_src=peer, group=self.messages), limit)
         try:
             return read(frames, limit)
         except (UnreadableError, OSError) as error:
@@ -455,7 +476,8 @@ class Collectives:
         traffic.num_messages += num_messages
 
     @contextmanager
-    def _timed(self, purpose: Purpose, step: int) -> Iterator[None]:
+    def timed(self, purpose: Purpose, step: int) -> Iterator[None]:
+        """Count a block as waiting, and turn its errors of communication into a diagnosis."""
         begin = time.perf_counter()
         watch = None if self._queue is None else self._queue.stopwatch
         if watch is not None:
@@ -514,14 +536,15 @@ class Collectives:
         # Handles hold their group, and the group holds its connections.
         for pending in self._in_flight:
             pending.works.clear()
-        names = ("background", "objects") if self._in_flight else ()
+        names = ("background", "objects", "messages") if self._in_flight else ()
         kept = [self.__dict__.pop(name, None) for name in names]
-        for name in ("group", "background", "objects", "world"):
+        for name in ("group", "background", "objects", "messages", "world"):
             self.__dict__.pop(name, None)
         return kept
 
-    def _raise_stray(self, peer: int, step: int) -> None:
-        where = place(Purpose.GOSSIP, step)
+    def raise_stray(self, peer: int, purpose: Purpose, step: int) -> NoReturn:
+        """Raise because a rank has sent a message of another exchange."""
+        where = place(purpose, step)
         self.abort()
         diagnosis = self.failure_reports.collect(where)
         raise ExchangeError(
@@ -531,7 +554,6 @@ class Collectives:
 
     def _raise_mismatch(self, purpose: Purpose, step: int) -> None:
         # Every rank sees the same sum of tags, so that all come here.
-        # They are so in the group of the payload; in that of objects one may have begun to exchange notes on signals.
         numbers = gather(torch.tensor([purpose, step]), self.num_ranks, self.control_group)
         self._raise_out_of_sync(numbers)
 

@@ -34,14 +34,21 @@ class ThreadedWork:
         except Exception as error:  # raised by `wait`
             self._error = error
 
-    def _join(self, seconds: float) -> None:
+    @property
+    def is_running(self) -> bool:
+        """Whether the thread has neither returned nor failed."""
+        return self._thread.is_alive()
+
+    def join(self, seconds: float) -> None:
         """Wait for the thread for a limited time, and drop its error, whose traceback may hold a process group."""
         self._thread.join(seconds)
         self._error = None
 
-    def wait(self) -> None:
+    def wait(self, seconds: float | None = None) -> None:
         """Wait for the thread, and raise its error."""
-        self._thread.join()
+        self._thread.join(seconds)
+        if self.is_running:
+            raise dist.DistNetworkError(f"No answer within {seconds} s.")
         if self._error is not None:
             raise self._error
 
@@ -89,6 +96,13 @@ class PendingAny(InFlight):
     """For each flag whether any rank has it set, in place of ``request``."""
 
     request: Tensor
+
+
+@dataclass(eq=False, kw_only=True)
+class PendingNumbers(InFlight):
+    """One integer from each rank, in the rows of ``numbers``."""
+
+    numbers: Tensor
 
 
 def start_messages(

@@ -60,7 +60,7 @@ class ReplicaGroup(Collectives):
     def mean_(self, tensors: Sequence[Tensor], purpose: Purpose, step: int) -> None:
         """Average tensors in place, in float32 or better, one bucket at a time."""
         pending = InFlight(step=step)
-        with self._timed(purpose, step):
+        with self.timed(purpose, step):
             for bucket in _buckets(tensors):
                 flat = FlatBuffers(bucket)
                 flat.pack()
@@ -73,7 +73,7 @@ class ReplicaGroup(Collectives):
     def join(self, part: Tensor, purpose: Purpose, step: int) -> Tensor:
         """Concatenate an equally long vector from every rank."""
         whole, pending = part.new_empty(self.num_ranks * len(part)), InFlight(step=step)
-        with self._timed(purpose, step):
+        with self.timed(purpose, step):
             all_gather_single(whole, part, group=self._group_for(part))
             self._wait(pending)
         return whole
@@ -182,7 +182,7 @@ class Counterparts(Collectives):
         pending = PendingPacked(step=step, purpose=purpose)
         run = partial(self._all_reduce_messages, combine=combine, pending=pending)
         if self._in_background:
-            with self._timed(purpose, step):
+            with self.timed(purpose, step):
                 (packed,) = self._wait(pending, [packed])
             # One after the other, because collectives are matched by their order.
             earlier = [work for each in self._in_flight for work in each.works]
@@ -190,13 +190,13 @@ class Counterparts(Collectives):
             self._count_places()
         elif packed.is_cpu:
             self._meet_inside(purpose, step)
-            with self._timed(purpose, step):
+            with self.timed(purpose, step):
                 run(self.control_group, packed)
             self._count_places()
             self._expect_same(pending.places)
         else:
             self._enter(purpose, step)
-            with self._timed(purpose, step):
+            with self.timed(purpose, step):
                 pending.result = _all_reduce_packed(self._group_for(packed), packed, combine)
         self._count(*all_reduce_traffic(packed.nbytes, self.num_ranks))
         self._in_flight.append(pending)
@@ -205,7 +205,7 @@ class Counterparts(Collectives):
     def wait_packed(self, pending: PendingPacked) -> Tensor:
         """Wait for the rows that all ranks have combined."""
         self._in_flight.remove(pending)
-        with self._timed(pending.purpose, pending.step):
+        with self.timed(pending.purpose, pending.step):
             self._wait(pending)
         self._expect_same(pending.places)
         assert pending.result is not None
@@ -250,7 +250,7 @@ class Counterparts(Collectives):
     def _enter(self, purpose: Purpose, step: int) -> None:
         # Payloads differ in size and kind, so their tags cannot be compared.
         self._meet_inside(purpose, step)
-        with self._timed(purpose, step):
+        with self.timed(purpose, step):
             places = _gather_places(self.control_group, purpose, step)
         self._count_places()
         self._expect_same(places)
@@ -269,7 +269,7 @@ class Counterparts(Collectives):
     def _to_wire(self, buffer: Tensor, step: int, *, is_async: bool = False) -> Tensor:
         wire = self.slices.wire(buffer)
         if is_async and self._uses_host:
-            with self._timed(Purpose.ROUND, step):
+            with self.timed(Purpose.ROUND, step):
                 (wire,) = self._wait(InFlight(step=step), [wire])
         return wire
 

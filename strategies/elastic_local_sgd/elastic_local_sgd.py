@@ -25,7 +25,7 @@ from lightning_sgd._lightning.loops import _skips_backward
 from lightning_sgd._lightning.modules import attached_trainer
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd._lightning.signals import sigterm_exception
+from lightning_sgd._lightning.signals import EXIT_CODE, sigterm_exception
 from lightning_sgd._run._message import detail
 from lightning_sgd._run.log import logger_names
 from lightning_sgd._tensors.batches import tensors_in
@@ -46,7 +46,6 @@ from lightning_sgd.strategies._base.parameter_averaging import (
     StartMethod,
     expect_compression,
 )
-from lightning_sgd.strategies._base.preemption import EXIT_CODE
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.traffic_log import format_bytes
 from lightning_sgd.strategies._comm.collectives import Purpose
@@ -478,7 +477,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         self._rounds._continue_from_edits(self._running.anywhere)
         if not self._average_finally():
             self._raise_if_timed_out()
-            raise sigterm_exception(self._trainer, EXIT_CODE)
+            raise sigterm_exception(self._trainer)
         self.finalize()
         if not self._has_final_weights:
             with suppress(QuorumTimeoutError, SignalledError):

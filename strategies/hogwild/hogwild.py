@@ -30,7 +30,6 @@ from lightning_sgd.functional.distributed.hogwild import (
 )
 from lightning_sgd.functional.robust.stacked_rows import all_finite
 from lightning_sgd.lr_schedulers.diminishing import DiminishingLR
-from lightning_sgd.strategies._base._on_demand_stop import _OnDemandStop
 from lightning_sgd.strategies._base.agreement import broadcast_weights, verify_trainable
 from lightning_sgd.strategies._base.checkpoints import contents
 from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
@@ -251,11 +250,10 @@ class HogwildStrategy(EqualReplicasStrategy):
         return [each for each in found if isinstance(each, DiminishingLR) and is_first]
 
     def make_shared_stop(self, exchange: Collectives) -> SharedStop:
-        """Create the coordinated stop on signals, which does not block until a signal arrives."""
-        every = self.sigterm_every_n_batches
-        if self.shared is None or self.lockstep or not every:
+        """Create the coordinated stop on signals, for which no process waits in training until a signal arrives."""
+        if self.shared is None or self.lockstep or not self.sigterm_every_n_batches:
             return super().make_shared_stop(exchange)
-        return _OnDemandStop(self._trainer, exchange, every)
+        return SharedStop(self._trainer, exchange, None, self._evaluation.before_validation)
 
     # Training.
 

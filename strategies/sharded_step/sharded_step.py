@@ -91,6 +91,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
 
     own_keys = ("slice",)
 
+    _steps_slices = True
     against_sync_batchnorm = "It exchanges statistics in the forward pass; use GroupNorm."
 
     metric_keys: ClassVar[tuple[str, ...]] = (

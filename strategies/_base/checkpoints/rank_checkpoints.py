@@ -160,9 +160,10 @@ class RankCheckpoints:
     def _with_own_part(self, rank: Rank, checkpoint: Checkpoint) -> tuple[Checkpoint, Checkpoint]:
         """Return the common checkpoint, with the state that all replicas share, and the part of this rank."""
         method, mine = self.method, self.method.rank_state(checkpoint)
+        pending = self._random_states
         state = {
             "replicas": [replica.state_dict() for replica in method.replicas],
-            "random": random_states(rank.device),
+            "random": random_states(rank.device) if pending is None else pending.current(),
             "own": method.own_state(),  # waits for pending communication, before any further exchange
         }
         common = {**checkpoint, KEY: {"shared": method.shared_state()}}

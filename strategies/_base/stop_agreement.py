@@ -1,0 +1,136 @@
+"""Agree on the batch before which all ranks react to a signal, and keep the ranks close enough to get there soon."""
+
+from __future__ import annotations
+
+import atexit
+from collections.abc import Callable
+from enum import IntEnum
+from threading import Event, Lock
+from typing import TYPE_CHECKING, Any
+
+import torch.distributed as dist
+
+from lightning_sgd.strategies._comm.collectives import ABORT_SECONDS, Purpose
+from lightning_sgd.strategies._comm.in_flight import ThreadedWork
+
+if TYPE_CHECKING:
+    from lightning_sgd.strategies._comm.collectives import Collectives
+    from lightning_sgd.strategies._comm.in_flight import PendingNumbers
+
+NEVER = 2**62
+"""The position that a rank proposes when it has no batch left."""
+
+POLL_SECONDS, MAX_POLLS_PER_SECOND = 0.02, 2000
+"""The shortest pause between a rank's requests to the store, and the most that all ranks make together."""
+
+
+class StopAgreement:
+    """Finds the earliest position that no rank has passed, once a rank asks for one. Constructing it is a collective.
+
+    The rank sets a key in the store, which a thread of every rank polls. Each thread then holds its rank before the
+    next batch, until all know the latest of these positions. It takes a thread, because the rank itself may be blocked
+    in a round that the signaled rank has yet to reach. Polling keeps a gateway from dropping the connection as idle.
+
+    Args:
+        is_wanted: Whether this rank asks for a stop; also called in the thread.
+    """
+
+    def __init__(self, exchange: Collectives, is_wanted: Callable[[], bool]) -> None:
+        self._exchange, self._is_wanted = exchange, is_wanted
+        # The store outlives a run.
+        (run,) = max(exchange.gather_numbers([exchange.store.add("lightning_sgd/stop/runs", 1)]))
+        self._prefix, self._num_requests = f"lightning_sgd/stop/{run}", 0
+        self._lock, self._position, self._is_closed = Lock(), 0, False
+        # A connection of its own, so that the rank's requests do not queue behind those of the thread.
+        self._store: Any = exchange.store.clone()  # type: ignore[attr-defined]  # not in torch's stubs
+        self.watch()
+        atexit.register(self.close)  # a thread that returns from torch while Python exits aborts it
+
+    def watch(self) -> None:
+        """Await the next request; training continues after SLURM's signal, and may get another."""
+        self._num_requests += 1
+        self._stop_at: int | None = None  # this rank's proposal, then the agreed position
+        self._wake = Event()
+        self._thread = ThreadedWork(self._agree, after=[])
+
+    def is_due(self, position: int, step: int) -> bool:
+        """Pass a position, and tell whether it is the agreed one or later. This blocks only after a request."""
+        with self._lock:
+            self._position = position
+            if self._stop_at is None and (position == NEVER or self._is_wanted()):
+                self._stop_at = position
+        if self._stop_at is None and self._thread.is_running:
+            return False
+        self._wake.set()
+        with self._exchange.timed(Purpose.STATE, step):
+            self._thread.wait(self._exchange.timeout.total_seconds() + ABORT_SECONDS)
+        return position >= (self._stop_at or NEVER)
+
+    def close(self) -> None:
+        """End the thread without an answer to the others."""
+        atexit.unregister(self.close)
+        self._is_closed = True
+        self._wake.set()
+        self._thread.join(ABORT_SECONDS)
+
+    def _agree(self) -> None:
+        pause = max(POLL_SECONDS, self._exchange.num_ranks / MAX_POLLS_PER_SECOND)
+        while not (self._is_closed or self._stop_at == NEVER or self._is_requested()):
+            self._wake.wait(pause)
+        if not self._is_closed:
+            with self._lock:
+                proposal = self._stop_at = self._stop_at or self._position + 1
+            self._stop_at = self._exchange.largest(proposal)
+
+    def _is_requested(self) -> bool:
+        key = f"{self._prefix}/{self._num_requests}"
+        try:
+            if self._is_wanted():
+                self._store.add(key, 1)  # unlike `set`, it fails if the request does not arrive
+            return bool(self._store.check([key]))
+        except dist.DistNetworkError:
+            self._store = self._store.clone()
+            return False
+
+
+class Phase(IntEnum):
+    """What a rank is doing."""
+
+    TRAINING = 0
+    PAUSING = 1  # it enters a validation, a checkpoint or the end of training
+    VALIDATING = 2
+    VALIDATED = 3  # it has no validation batch left
+
+
+class Pace:
+    """Keeps ranks less than two intervals apart: each reports to all others, and waits for their previous reports.
+
+    Ranks that meet in every interval anyway, as in a round, never wait here.
+    """
+
+    def __init__(self, exchange: Collectives) -> None:
+        self._exchange, self._num_batches = exchange, 0
+        self._pending: PendingNumbers | None = None
+
+    def count(self, phase: Phase, step: int, num_batches: int, interval: int) -> bool:
+        """Count batches, and report after each interval. Return whether all ranks have finished validating."""
+        self._num_batches += num_batches
+        return self._num_batches >= interval and self.report(phase, step) == {Phase.VALIDATED}
+
+    def report(self, phase: Phase, step: int) -> set[int]:
+        """Start a report, and return the phases of the previous one."""
+        phases = self.wait(step)
+        self._num_batches, self._pending = 0, self._exchange.start_numbers(phase, step)
+        return phases
+
+    def wait(self, step: int) -> set[int]:
+        """Return the phases of the last report; raise if a rank has stopped training, and will not report again."""
+        pending, self._pending = self._pending, None
+        if pending is None:
+            return set()
+        phases = self._exchange.wait_numbers(pending)
+        kinds = [min(phase, Phase.VALIDATING) for phase in phases]
+        for peer, kind in enumerate(kinds):
+            if kind != kinds[self._exchange.rank]:
+                self._exchange.raise_stray(peer, Purpose.STATE, step)
+        return set(phases)
