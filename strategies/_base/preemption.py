@@ -150,25 +150,21 @@ class SharedStop:
             return
         self._last_batch, per_step = progress.total.ready, trainer.accumulate_grad_batches
         num_missing = -progress.current.ready % per_step
-        if self.interval:
-            # Streams may end their epochs, each with a shorter step, at different times: only steps are then alike.
-            is_stream = math.isinf(trainer.num_training_batches)
-            num_batches = per_step * (not num_missing) if is_stream else 1
-            self._pace.count(Phase.TRAINING, trainer.global_step, num_batches, self.interval)
+        # Streams may end their epochs, each with a shorter step, at different times: only steps are then alike.
+        size = per_step * (not num_missing) if math.isinf(trainer.num_training_batches) else 1
+        is_due = self._advance(Phase.TRAINING, size, is_step=not num_missing)
         # Lightning does not save accumulated gradients, so a step is finished unless that takes long.
-        if self._advance(is_step=not num_missing) and not 0 < num_missing < INTERVAL:
+        if is_due and not 0 < num_missing < INTERVAL:
             self._react(nullcontext)
 
-    def _check_in_validation(self, phase: Phase = Phase.VALIDATING) -> bool:
-        is_over = self._pace.count(phase, self.trainer.global_step, 1, INTERVAL)
-        if self._advance(is_step=True):
+    def _check_in_validation(self, phase: Phase = Phase.VALIDATING) -> None:
+        if self._advance(phase):
             self._react(self._before_validation)
-        return is_over
 
     def _end_validation(self, original: Callable[[], Any]) -> Any:
         # Ranks may have different numbers of batches. Those that have finished count on as if they had more.
-        while not self._check_in_validation(Phase.VALIDATED):
-            pass
+        while self._pace.phases != {Phase.VALIDATED}:
+            self._check_in_validation(Phase.VALIDATED)
         return original()
 
     def _pause(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -177,10 +173,16 @@ class SharedStop:
             self._pace.report(Phase.PAUSING, self.trainer.global_step)
         return original(*args, **kwargs)
 
-    def _advance(self, *, is_step: bool) -> bool:
+    def _advance(self, phase: Phase, num_batches: int = 1, *, is_step: bool = True) -> bool:
+        """Move on to the next batch, and tell whether the ranks have agreed to react before it."""
         assert self._agreement is not None
         self._position += STEP - self._position % STEP if is_step else 1
-        return self._agreement.is_due(self._position, self.trainer.global_step)
+        step = self.trainer.global_step
+        if self._is_wanted():  # before a report lets the others run further
+            self._agreement.is_due(self._position, step)
+        if interval := self.interval if phase == Phase.TRAINING else INTERVAL:
+            self._pace.count(phase, step, num_batches, interval)
+        return self._agreement.is_due(self._position, step)
 
     def _meet(self) -> list[bool]:
         """Wait for all ranks, and return the signals that any has received."""

@@ -106,31 +106,31 @@ class Pace:
     """Keeps ranks less than two intervals apart: each reports to all others, and waits for their previous reports.
 
     Ranks that meet in every interval anyway, as in a round, never wait here.
+
+    Attributes:
+        phases: Of all ranks, in the last reports that were waited for.
     """
 
     def __init__(self, exchange: Collectives) -> None:
-        self._exchange, self._num_batches = exchange, 0
+        self._exchange, self._num_batches, self.phases = exchange, 0, set[int]()
         self._pending: PendingNumbers | None = None
 
-    def count(self, phase: Phase, step: int, num_batches: int, interval: int) -> bool:
-        """Count batches, and report after each interval. Return whether all ranks have finished validating."""
+    def count(self, phase: Phase, step: int, num_batches: int, interval: int) -> None:
+        """Count batches, and report after each interval."""
         self._num_batches += num_batches
-        return self._num_batches >= interval and self.report(phase, step) == {Phase.VALIDATED}
+        if self._num_batches >= interval:
+            self.report(phase, step)
 
-    def report(self, phase: Phase, step: int) -> set[int]:
-        """Start a report, and return the phases of the previous one."""
-        phases = self.wait(step)
+    def report(self, phase: Phase, step: int) -> None:
+        """Wait for the previous reports, and start the next."""
+        self.wait(step)
         self._num_batches, self._pending = 0, self._exchange.start_numbers(phase, step)
-        return phases
 
-    def wait(self, step: int) -> set[int]:
-        """Return the phases of the last report; raise if a rank has stopped training, and will not report again."""
+    def wait(self, step: int) -> None:
+        """Wait for the last reports; raise if a rank has left the training, and so will not report again."""
         pending, self._pending = self._pending, None
-        if pending is None:
-            return set()
-        phases = self._exchange.wait_numbers(pending)
-        kinds = [min(phase, Phase.VALIDATING) for phase in phases]
+        phases = [] if pending is None else self._exchange.wait_numbers(pending)
+        self.phases, kinds = set(phases), [min(phase, Phase.VALIDATING) for phase in phases]
         for peer, kind in enumerate(kinds):
             if kind != kinds[self._exchange.rank]:
                 self._exchange.raise_stray(peer, Purpose.STATE, step)
-        return set(phases)

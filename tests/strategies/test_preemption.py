@@ -86,23 +86,25 @@ def through(make, plugin, tmp_path_factory):
 
 
 @pytest.mark.parametrize(
-    ("batches", "every", "stop"),
-    [({0: 3, 1: 5}, 1, 5), ({1: 4}, 1, 6), ({0: 2, 1: 3}, 3, 8)],
+    ("batches", "every", "steps"),
+    # From the step of the first signal to the last one that a rank can reach before it hears of that.
+    [({0: 3, 1: 5}, 1, (4, 5)), ({1: 4}, 1, (5, 6)), ({0: 2, 1: 3}, 3, range(3, 9))],
     ids=["both, apart", "one alone", "seldom"],
 )
 @pytest.mark.compatible("SIGTERM to the ranks at different times")
 def test_all_ranks_stop_after_the_same_step_and_resume_exactly(
-    make, through, tmp_path, batches, every, stop
+    make, through, tmp_path, batches, every, steps
 ):
     stopped = run_as_torchrun(train(make, tmp_path, batches, every=every), 2, tmp_path)
     assert [outcome.error for outcome in stopped] == ["SIGTERMException: 143"] * 2
-    assert_resumes(make, tmp_path, "on_exception.ckpt", stop, through)
+    assert_resumes(make, tmp_path, "on_exception.ckpt", steps, through)
 
 
-def assert_resumes(make, folder, name, step, through):
-    """The checkpoint is of that step and of both ranks, and leads to the weights of the run that went through."""
+def assert_resumes(make, folder, name, steps, through):
+    """The checkpoint is of one of these steps and of both ranks, and leads to the uninterrupted weights."""
     saved = torch.load(folder / name, weights_only=True)
-    assert saved["global_step"] == step
+    assert saved["global_step"] in steps
+    assert len({str(part["loops"]) for part in saved[KEY]["ranks"]}) == 1
     assert len(saved[KEY]["ranks"]) == 2
     resumed = run_as_torchrun(train(make, folder, {}, resume=folder / name), 2, folder)
     for ours, expected in zip(resumed, through, strict=True):
@@ -116,8 +118,8 @@ def test_ctrl_c_stops_all_ranks_together(make, through, tmp_path, batches):
     stopped = run_as_torchrun(train(make, tmp_path, {}, others=[interrupt]), 2, tmp_path)
     # What Lightning makes of it.
     assert [outcome.error for outcome in stopped] == ["SystemExit: 1"] * 2
-    step = 5 if 0 in batches else 6
-    assert_resumes(make, tmp_path, "on_exception.ckpt", step, through)
+    steps = (4, 5) if 0 in batches else (5, 6)
+    assert_resumes(make, tmp_path, "on_exception.ckpt", steps, through)
 
 
 def test_a_second_ctrl_c_stops_at_once(make, tmp_path):
@@ -144,7 +146,7 @@ def test_the_signal_of_slurm_writes_one_checkpoint_of_all_ranks(
         assert ours.error == ""
         assert torch.equal(ours.result, expected), "the checkpoint changed the training"
     assert requests.read_text() == "requeue 7\n"
-    assert_resumes(make, tmp_path, "hpc_ckpt_1.ckpt", 5, through)
+    assert_resumes(make, tmp_path, "hpc_ckpt_1.ckpt", (4, 5), through)
 
 
 def fake_scontrol(folder, monkeypatch):
@@ -193,7 +195,7 @@ def test_a_signal_in_the_last_step_is_left_to_lightning(make, tmp_path):
     assert outcomes[1].result
 
 
-# The default of strategies with rounds: no communication before a signal.
+# The default of strategies with rounds: a report of progress in every eighth batch.
 
 ROUNDS = {
     "local": partial(LocalSGDStrategy, period=8),
@@ -224,7 +226,7 @@ class UntilAgreed(Callback):
 
     def on_before_backward(self, trainer, *_):
         if (trainer.global_rank, trainer.global_step) == (1, 1):
-            wait_until(lambda: trainer.strategy.shared_stop._stop_before)
+            wait_until(lambda: trainer.strategy.shared_stop._agreement._stop_at)
 
 
 def weights_without_signals(make, folder):
@@ -261,7 +263,7 @@ def test_after_a_signal_the_straggler_catches_up(tmp_path, kind, batches, ahead)
     stopped = run_as_torchrun(train(make, tmp_path, {}, every=None, others=others), 2, tmp_path)
     assert [outcome.error for outcome in stopped] == ["SIGTERMException: 143"] * 2
     through = weights_without_signals(make, tmp_path / "through")
-    assert_resumes(make, tmp_path, "on_exception.ckpt", ahead, through)
+    assert_resumes(make, tmp_path, "on_exception.ckpt", [ahead], through)
 
 
 @pytest.mark.parametrize(
@@ -272,10 +274,8 @@ def test_ranks_that_exchange_in_every_step_stop_within_a_batch(tmp_path, number,
     make, others = partial(GossipPGAStrategy, period=3), [Signals({1: 4}, number)]
     stopped = run_as_torchrun(train(make, tmp_path, {}, every=None, others=others), 2, tmp_path)
     assert [outcome.error for outcome in stopped] == [error] * 2
-    step = torch.load(tmp_path / "on_exception.ckpt", weights_only=True)["global_step"]
-    assert step in (5, 6)
     through = weights_without_signals(make, tmp_path / "through")
-    assert_resumes(make, tmp_path, "on_exception.ckpt", step, through)
+    assert_resumes(make, tmp_path, "on_exception.ckpt", (5, 6), through)
 
 
 def test_sigterm_is_still_answered_after_the_signal_of_slurm(tmp_path, monkeypatch):
@@ -294,9 +294,7 @@ def test_sigterm_is_still_answered_after_the_signal_of_slurm(tmp_path, monkeypat
     assert requests.read_text() == "requeue 7\n"
     through = weights_without_signals(make, tmp_path / "through")
     for name, steps in (("on_exception.ckpt", (8, 9)), ("hpc_ckpt_1.ckpt", (2, 3))):
-        step = torch.load(tmp_path / name, weights_only=True)["global_step"]
-        assert step in steps
-        assert_resumes(make, tmp_path, name, step, through)
+        assert_resumes(make, tmp_path, name, steps, through)
 
 
 def test_a_rank_that_has_finished_lets_the_signaled_straggler_finish(tmp_path):

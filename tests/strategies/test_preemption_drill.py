@@ -1,0 +1,328 @@
+"""A job with loader workers is preempted under a real launcher, saves the state of all ranks, and resumes bitwise."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import asdict, replace
+from itertools import combinations, product
+from pathlib import Path
+
+import pytest
+import torch
+from lightning.pytorch import Callback
+from lightning.pytorch.plugins.environments import SLURMEnvironment
+from support import preempted_job
+from support.once import once
+from support.preempted_job import BATCHES, EPOCHS, Job, signal_group, train
+from support.rank_processes import reserved_port, run_as_torchrun
+from support.settings import SETTINGS
+from support.waiting import HANG_SECONDS, PROCESS_SECONDS, is_running, short_timeout, wait_until
+
+from lightning_sgd.catalogue import plugins
+from lightning_sgd.strategies._base.checkpoints.contents import KEY
+
+pytestmark = [
+    pytest.mark.drill,
+    pytest.mark.ranks,
+    pytest.mark.skipif(sys.platform != "linux", reason="workers are shielded only on Linux"),
+]
+
+INT4 = {"period": 4, "compression": "int4"}
+ARGUMENTS = {plugin.name: SETTINGS[plugin.name] for plugin in plugins("strategy")} | {
+    "LocalSGDStrategy": INT4,
+    "OverlapLocalSGDStrategy": {**INT4, "outer_optimizer": "delayed_average"},
+    "GossipPGAStrategy": {"period": 4},
+    "ElasticLocalSGDStrategy": {"period": 4, "num_replicas": 1},
+}
+FACTORS = {
+    "strategy": list(ARGUMENTS),
+    "workers": ["two", "persistent", "none"],
+    "moment": ["validation", "round", "step"],
+    "launcher": ["torchrun", "popen"],
+    "saving": ["async", "sync"],
+    "target": ["group", "rank"],
+}
+IN_CI = [
+    ("LocalSGDStrategy", "two", "round", "torchrun", "async", "group"),
+    ("OverlapLocalSGDStrategy", "persistent", "validation", "popen", "async", "group"),
+    ("ShardedStepStrategy", "none", "step", "popen", "sync", "rank"),
+]
+"""Every value of every factor but the strategy; ``--full-matrix`` adds cases until every pair of values has one."""
+
+
+def all_pairs():
+    def pairs(case):
+        return set(combinations(enumerate(case), 2))
+
+    candidates = {case: pairs(case) for case in product(*FACTORS.values())}
+    missing = set().union(*candidates.values()).difference(*map(pairs, IN_CI))
+    yield from IN_CI
+    while missing:
+        best = max(candidates, key=lambda case: len(candidates[case] & missing))
+        missing -= candidates[best]
+        yield pytest.param(*best, marks=pytest.mark.full_matrix)
+
+
+def job_in(folder, strategy="LocalSGDStrategy", **settings):
+    return Job(str(folder), strategy, **{"arguments": ARGUMENTS[strategy]} | settings)
+
+
+@contextmanager
+def launched(job, *torchrun):
+    """Start the job as a script in a session of its own, or under ``torchrun`` with these options."""
+    launcher = ["-m", "torch.distributed.run", *torchrun] if torchrun else []
+    left = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "NODE_RANK", "MASTER_ADDR", "MASTER_PORT")
+    environment = {key: value for key, value in os.environ.items() if key not in left}
+    paths = [str(Path(__file__).parents[1]), *filter(None, [os.environ.get("PYTHONPATH")])]
+    with job.path("output.txt").open("a") as output:
+        process = subprocess.Popen(
+            [sys.executable, *launcher, "-m", preempted_job.__name__, json.dumps(asdict(job))],
+            stdout=output,
+            stderr=output,
+            env=environment | {"OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(paths)},
+            start_new_session=True,
+        )
+    try:
+        yield process
+    finally:
+        if process.poll() is None:
+            ranks = [int(file.read_text()) for file in Path(job.folder).glob("pid.*")]
+            for pid in (process.pid, *ranks):
+                with suppress(ProcessLookupError):
+                    os.killpg(pid, signal.SIGKILL)
+        process.wait()
+        print(job.path("output.txt").read_text()[-6000:])  # noqa: T201  # shown after a failure
+
+
+def when_held(job, is_alive, send):
+    wait_until(lambda: job.path("held").exists() or not is_alive())
+    assert job.path("held").exists()
+    send()
+    job.mark("sent")
+
+
+def forked(job, send=None, **settings):
+    """Run the job in forked ranks, each in its own process group as under ``torchrun``; ``send`` signals them."""
+
+    def work(rank):
+        os.setpgid(0, 0)
+        if settings.get("plugins"):
+            place = {"SLURM_PROCID": str(rank), "SLURM_LOCALID": str(rank), "SLURM_NODEID": "0"}
+            os.environ |= place | {"SLURM_NTASKS": "2", "SLURM_JOB_ID": "7"}
+        return train(job, **settings)
+
+    def meanwhile(processes):
+        if send is not None:
+            when_held(job, processes[1].is_alive, send)
+
+    return run_as_torchrun(work, 2, Path(job.folder), meanwhile=meanwhile)
+
+
+def to_groups(job, number):
+    return lambda: [signal_group(job.pid(rank), number) for rank in range(2)]
+
+
+@pytest.fixture
+def assert_exact(tmp_path_factory):
+    """A function that compares the results of a job with those of a run that no signal has reached."""
+
+    def compare(job):
+        def run():
+            folder = str(tmp_path_factory.mktemp("through"))
+            plain = replace(job, folder=folder, moment=None, saving="sync", arguments=arguments)
+            outcomes = forked(replace(plain, trainer=settings, context=None))
+            assert [outcome.error for outcome in outcomes] == ["", ""]
+            return [outcome.result for outcome in outcomes]
+
+        arguments = {k: x for k, x in job.arguments.items() if k != "start_method"}
+        settings = {k: x for k, x in job.trainer.items() if k not in ("devices", "num_nodes")}
+        parts = job.strategy, job.workers, *arguments.values(), *settings, *settings.values()
+        through = once(tmp_path_factory, "-".join(map(str, ("through", *parts))), run)
+        for rank, expected in enumerate(through):
+            ours, start = torch.load(job.path(f"result.{rank}")), job.path(f"start.{rank}")
+            for key in ("weights", "ema", "error"):
+                assert torch.equal(ours[key], expected[key]), key
+            first = int(start.read_text()) + (job.moment != "validation")
+            assert ours["validated"] == [step for step in expected["validated"] if step >= first]
+
+    return compare
+
+
+def assert_stopped(job, code=143, file="on_exception.ckpt"):
+    """All ranks have saved the same step soon after the signal, and nothing is left running."""
+    saved = torch.load(job.path(file), weights_only=True)
+    assert len(saved[KEY]["ranks"]) == 2
+    assert saved["global_step"] >= BATCHES // job.trainer.get("accumulate_grad_batches", 1)
+    for rank in range(2):
+        assert int(job.path(f"batches.{rank}").read_text()) <= 16
+        assert code is None or job.path(f"exit.{rank}").read_text() == str(code)
+    wait_until(lambda: not job.running_workers())
+    return saved
+
+
+def resume(job):
+    arguments = {k: x for k, x in job.arguments.items() if k != "start_method"}
+    outcomes = forked(replace(job, saving="sync", arguments=arguments, context=None))
+    assert [outcome.error for outcome in outcomes] == ["", ""]
+    assert int(job.path("start.0").read_text()) > 0
+
+
+@pytest.mark.parametrize(list(FACTORS), list(all_pairs()))
+def test_a_preempted_job_resumes_bitwise(
+    strategy, workers, moment, launcher, saving, target, tmp_path, assert_exact
+):
+    job = job_in(tmp_path, strategy, workers=workers, moment=moment, saving=saving)
+    options = ["--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
+    with launched(job, *options * (launcher == "torchrun")) as process:
+
+        def send():
+            if target == "rank":  # in a round, the one that waits there
+                os.kill(job.pid(int(moment != "round")), signal.SIGTERM)
+                return
+            signal_group(process.pid, signal.SIGTERM)
+            if launcher == "torchrun":  # which passes it on to the group of each rank
+                wait_until(lambda: job.path("output.txt").read_text().count("closing signal") == 2)
+
+        when_held(job, lambda: process.poll() is None, send)
+        assert process.wait(PROCESS_SECONDS) == (143 if launcher == "popen" else 1)
+    # Once a rank has exited, torchrun ends the others, possibly before they leave their mark.
+    assert_stopped(job, None if (launcher, target) == ("torchrun", "rank") else 143)
+    assert saving == "sync" or job.path("outlived").read_text() == "True"
+    resume(job)
+    assert_exact(job)
+
+
+# The other rows of the table of events, and other kinds of jobs.
+
+
+@pytest.mark.parametrize(
+    ("moment", "workers", "settings"),
+    [
+        ("epoch", "two", {}),
+        ("epoch", "persistent", {}),
+        ("validation", "two", {"val_check_interval": 5}),
+        ("step", "persistent", {"accumulate_grad_batches": 3, "max_epochs": 6}),
+    ],
+    ids=["epoch", "epoch-persistent", "validation in mid-epoch", "accumulation"],
+)
+def test_sigterm_at_other_moments(moment, workers, settings, tmp_path, assert_exact):
+    job = job_in(tmp_path, moment=moment, workers=workers, trainer=settings)
+    forked(job, to_groups(job, signal.SIGTERM))
+    assert_stopped(job)
+    resume(job)
+    assert_exact(job)
+
+
+def test_ctrl_c_in_a_terminal(tmp_path, assert_exact):
+    job = job_in(tmp_path, moment="step")
+    forked(job, to_groups(job, signal.SIGINT))
+    assert_stopped(job, code=1)
+    resume(job)
+    assert_exact(job)
+
+
+def test_sigterm_after_the_last_batch_lets_training_finish(tmp_path, assert_exact):
+    job = job_in(tmp_path, moment="end", workers="persistent")
+    outcomes = forked(job, lambda: signal_group(job.pid(1), signal.SIGTERM))
+    assert [outcome.result["received_sigterm"] for outcome in outcomes] == [True, True]
+    assert_exact(job)
+
+
+@pytest.mark.parametrize("moment", ["step", "validation"])
+def test_the_signal_of_slurm(moment, tmp_path, assert_exact, monkeypatch):
+    (program := tmp_path / "scontrol").write_text(f'#!/bin/sh\necho "$@" >> {tmp_path}/requests\n')
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    job, slurm = job_in(tmp_path, moment=moment), {"plugins": [SLURMEnvironment()]}
+    outcomes = forked(job, to_groups(job, signal.SIGUSR1), **slurm)
+    assert [outcome.error for outcome in outcomes] == ["", ""]
+    assert job.path("requests").read_text() == "requeue 7\n"
+    assert_exact(job)  # the checkpoint has not changed the run
+    loops = torch.load(job.path("hpc_ckpt_1.ckpt"), weights_only=True)["loops"]["fit_loop"]
+    assert loops["epoch_progress"]["total"]["completed"] == 1
+    assert [outcome.error for outcome in forked(job, **slurm)] == ["", ""]
+    assert int(job.path("start.0").read_text()) > BATCHES
+    assert_exact(job)
+
+
+class Raises(Callback):
+    def on_train_batch_start(self, trainer, *_):
+        if (trainer.global_rank, trainer.global_step) == (1, BATCHES + 5):
+            raise ValueError("a passing fault")
+
+
+@pytest.mark.parametrize("fault", ["raises", "SIGSTOP", "SIGKILL"])
+def test_the_others_fail_after_a_rank_has_failed(fault, tmp_path):
+    job = job_in(tmp_path, moment=None if fault == "raises" else "step")
+    if fault == "SIGSTOP":
+        job.arguments = {**INT4, "timeout": preempted_job.timedelta(seconds=short_timeout(6))}
+
+    def send():
+        os.kill(job.pid(1), getattr(signal, fault))
+        wait_until((tmp_path / "outcome.0").exists)
+        os.kill(job.pid(1), signal.SIGKILL)
+
+    is_raised = fault == "raises"
+    first, _ = forked(job, None if is_raised else send, callbacks=[Raises()] * is_raised)
+    assert f"Rank 1 {'raised ValueError' if is_raised else 'does not answer'}" in first.error
+    assert first.seconds < HANG_SECONDS
+    wait_until(lambda: not job.running_workers())
+
+
+@pytest.mark.parametrize(
+    "method", ["fork", pytest.param("spawn", marks=pytest.mark.full_matrix)]
+)  # spawned ranks spawn their workers, too
+def test_ranks_of_a_main_process_save_their_progress(method, tmp_path, assert_exact):
+    arguments = {**INT4, "start_method": method}
+    job = job_in(tmp_path, moment="step", workers="persistent", arguments=arguments)
+    with launched(job) as process:
+        # As in a container, only the first process gets the signal. Rank 1 waits until it has been passed on.
+        def send():
+            process.terminate()
+            wait_until(lambda: not pending_signals(process.pid))
+
+        when_held(job, lambda: process.poll() is None, send)
+        assert process.wait(PROCESS_SECONDS) == 143
+    assert_stopped(job, code=None)
+    assert "was not" not in job.path("output.txt").read_text()
+    resume(job)
+    assert_exact(job)
+
+
+def pending_signals(pid):
+    status = Path(f"/proc/{pid}/status").read_text()
+    return is_running(pid) and int(status.partition("ShdPnd:")[2].split()[0], 16)
+
+
+LAUNCH_COMMANDS = {
+    "master-addr on two nodes": [
+        ["--nnodes=2", "--nproc-per-node=1", f"--node-rank={node}", "--master-addr=127.0.0.1"]
+        for node in range(2)
+    ],
+    "no options but the ranks": [["--nproc-per-node=2"]],
+}
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        pytest.param("master-addr on two nodes"),
+        pytest.param("no options but the ranks", marks=pytest.mark.full_matrix),
+    ],
+)
+def test_torchrun_restarts_a_preempted_job(command, tmp_path, assert_exact):
+    nodes = LAUNCH_COMMANDS[command]
+    layout = {"devices": 2 // len(nodes), "num_nodes": len(nodes)}
+    job = job_in(tmp_path, moment="step", trainer=layout)
+    with ExitStack() as stack:
+        options = ["--max-restarts=1", f"--master-port={stack.enter_context(reserved_port())}"]
+        agents = [stack.enter_context(launched(job, *node, *options)) for node in nodes]
+        when_held(job, lambda: agents[0].poll() is None, to_groups(job, signal.SIGTERM))
+        assert [agent.wait(PROCESS_SECONDS) for agent in agents] == [0] * len(nodes)
+    assert BATCHES < int(job.path("start.0").read_text()) < EPOCHS * BATCHES
+    assert_exact(job)
