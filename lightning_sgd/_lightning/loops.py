@@ -239,7 +239,9 @@ def calling_trainer() -> Trainer | None:
     """Return the trainer whose fit loop is on the call stack, for code that is not told, such as a data loader."""
     frame: FrameType | None = sys._getframe()
     while frame is not None:
-        if is_instance(loop := frame.f_locals.get("self"), _FitLoop):
+        # Reading a frame's locals keeps them alive, such as an iterator that the caller is replacing.
+        is_lightning = frame.f_globals.get("__name__", "").endswith(".loops.fit_loop")
+        if is_lightning and is_instance(loop := frame.f_locals.get("self"), _FitLoop):
             return loop.trainer
         frame = frame.f_back
     return None

@@ -17,7 +17,6 @@ from lightning_sgd._lightning.loops import (
     validation_loaders,
 )
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd._lightning.position import restart_batches
 from lightning_sgd._tensors.devices import torch_generators_kept, with_generator
 
 if TYPE_CHECKING:
@@ -135,11 +134,9 @@ class PendingRandomStates:
             # creates a second iterator under the condition that its own method has; 2.5.2 lacks the second part.
             _start_validation_workers(trainer)
             is_next = not loop.restarting and not getattr(trainer.fit_loop, "is_resuming", False)
-            if self.is_between_epochs and is_next:
+            # Not restored yet if `estimated_stepping_batches` has set up the data before.
+            if self.is_between_epochs and (is_next or not self._is_restored):
                 self._restore()
-            elif self.is_between_epochs and not self._is_restored:  # the data were set up before
-                self._restore()
-                restart_batches(trainer)
             start(data_fetcher)
             if self._is_before_batches:
                 self._restore()

@@ -11,7 +11,7 @@ from multiprocessing.context import BaseContext
 from multiprocessing.process import BaseProcess
 from threading import Thread
 from typing import Any
-from weakref import WeakSet
+from weakref import ref
 
 from torch.utils.data import DataLoader
 
@@ -26,7 +26,7 @@ class WorkerShield:
     """
 
     def __init__(self) -> None:
-        self._loaders: WeakSet[DataLoader[Any]] = WeakSet()  # a reloaded loader must be freed
+        self._loaders: list[ref[DataLoader[Any]]] = []  # a reloaded loader must be freed
 
     def add(self, iterable: object, signals: set[int]) -> bool:
         """Shield a loader, or those that it wraps. Return false if that is not possible for some workers."""
@@ -39,14 +39,16 @@ class WorkerShield:
             is_possible &= method in _WORKERS
             if method in _WORKERS:
                 loader.multiprocessing_context = _Context(original, method, signals)
-                self._loaders.add(loader)
+                self._loaders.append(ref(loader))
         return is_possible
 
     def remove(self) -> None:
         """Give the loaders their own contexts back."""
         while self._loaders:
-            loader = self._loaders.pop()
-            if isinstance(context := loader.multiprocessing_context, _Context):
+            loader = self._loaders.pop()()
+            if loader is not None and isinstance(
+                context := loader.multiprocessing_context, _Context
+            ):
                 loader.multiprocessing_context = context.original if loader.num_workers else None
 
 

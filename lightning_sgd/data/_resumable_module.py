@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 class ResumableDataModule(DistinctHyperparameters, LightningDataModule):
-    """Checkpoint the position within the epoch, which Lightning loses if it sets up the dataloaders early."""
+    """Checkpoint the position within the epoch, as part of the data module's state."""
 
     def __init__(self) -> None:
         super().__init__()

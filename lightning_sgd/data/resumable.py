@@ -100,7 +100,7 @@ class ResumableDataLoader(DataLoader[T_co]):
         self._indices = _Remaining(super()._index_sampler)
         self._position = self._here(0)
         self._restored: dict[str, int] | None = None
-        self._running = False
+        self._running = self._is_early = False
 
     def state_dict(self) -> dict[str, int]:
         """Return the epoch, the number of batches yielded in it, and its length."""
@@ -112,15 +112,21 @@ class ResumableDataLoader(DataLoader[T_co]):
 
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override]  # torch names its private iterator
         restored, self._restored = self._restored, None
-        return self._batches(restored)
+        # Lightning loads a state only when it sets up the data, which `estimated_stepping_batches` does too early.
+        trainer = calling_trainer()
+        is_early = trainer is not None and not trainer.fit_loop.restarting
+        self._is_early |= is_early
+        return self._batches(restored, is_early)
 
-    def _batches(self, restored: dict[str, int] | None) -> Iterator[Any]:
+    def _batches(self, restored: dict[str, int] | None, is_early: bool) -> Iterator[Any]:
         # Being a generator, this begins at the first `next`. Lightning makes the iterator of a resumed epoch before
         # it calls `set_epoch`, and workers would otherwise prefetch in the order of another epoch.
         if self._running:  # somebody looks through the data in the middle of an epoch
             yield from super().__iter__()
             return
-        restored, self._running = restored or self._unloaded(), True
+        self._running = True
+        if is_early:
+            restored, self._is_early = restored or self._unloaded(), False
         if restored is not None:
             _count_the_epoch()
         try:
@@ -135,9 +141,8 @@ class ResumableDataLoader(DataLoader[T_co]):
             self._running = False
 
     def _unloaded(self) -> dict[str, int] | None:
-        """Return the saved position if Lightning has not loaded it, as after ``estimated_stepping_batches``."""
-        is_new = not (self._running or self._position["num_batches"])
-        trainer = calling_trainer() if is_new else None
+        """Return the saved position if Lightning has made its iterator without it, and that has not begun."""
+        trainer = calling_trainer() if self._is_early else None
         return None if trainer is None else unloaded_state(trainer, self)
 
     def _had_workers(self) -> bool:

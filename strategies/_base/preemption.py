@@ -163,7 +163,7 @@ class SharedStop:
 
     def _end_validation(self, original: Callable[[], Any]) -> Any:
         # Ranks may have different numbers of batches. Those that have finished count on as if they had more.
-        while self._pace.phases != {Phase.VALIDATED}:
+        while not self._pace.have_all_validated:
             self._check_in_validation(Phase.VALIDATED)
         return original()
 
@@ -178,10 +178,12 @@ class SharedStop:
         assert self._agreement is not None
         self._position += STEP - self._position % STEP if is_step else 1
         step = self.trainer.global_step
-        if self._is_wanted():  # before a report lets the others run further
-            self._agreement.is_due(self._position, step)
-        if interval := self.interval if phase == Phase.TRAINING else INTERVAL:
-            self._pace.count(phase, step, num_batches, interval)
+        interval = self.interval if phase == Phase.TRAINING else INTERVAL
+        if interval and self._pace.count(num_batches) >= interval:
+            self._pace.wait(step)
+            if self._is_wanted():  # before a report lets the others run further
+                self._agreement.is_due(self._position, step)
+            self._pace.report(phase, step)
         return self._agreement.is_due(self._position, step)
 
     def _meet(self) -> list[bool]:

@@ -108,29 +108,32 @@ class Pace:
     Ranks that meet in every interval anyway, as in a round, never wait here.
 
     Attributes:
-        phases: Of all ranks, in the last reports that were waited for.
+        have_all_validated: Whether all ranks had finished the running validation at their previous reports.
     """
 
     def __init__(self, exchange: Collectives) -> None:
-        self._exchange, self._num_batches, self.phases = exchange, 0, set[int]()
+        self._exchange, self._num_batches, self.have_all_validated = exchange, 0, False
         self._pending: PendingNumbers | None = None
+        self._phases: list[int] = []
 
-    def count(self, phase: Phase, step: int, num_batches: int, interval: int) -> None:
-        """Count batches, and report after each interval."""
+    def count(self, num_batches: int) -> int:
+        """Add batches, and return their number since the last report."""
         self._num_batches += num_batches
-        if self._num_batches >= interval:
-            self.report(phase, step)
+        return self._num_batches
 
     def report(self, phase: Phase, step: int) -> None:
         """Wait for the previous reports, and start the next."""
         self.wait(step)
+        self.have_all_validated = {phase, *self._phases} == {Phase.VALIDATED}
         self._num_batches, self._pending = 0, self._exchange.start_numbers(phase, step)
 
     def wait(self, step: int) -> None:
         """Wait for the last reports; raise if a rank has left the training, and so will not report again."""
         pending, self._pending = self._pending, None
-        phases = [] if pending is None else self._exchange.wait_numbers(pending)
-        self.phases, kinds = set(phases), [min(phase, Phase.VALIDATING) for phase in phases]
+        if pending is None:
+            return
+        self._phases = self._exchange.wait_numbers(pending)
+        kinds = [min(phase, Phase.VALIDATING) for phase in self._phases]
         for peer, kind in enumerate(kinds):
             if kind != kinds[self._exchange.rank]:
                 self._exchange.raise_stray(peer, Purpose.STATE, step)

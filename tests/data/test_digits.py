@@ -202,7 +202,7 @@ def test_a_partition_for_one_rank_is_told_to_have_no_effect():
 @pytest.mark.parametrize("ask_early", [False, True])
 @pytest.mark.parametrize("settings", [{}, {"ranks": 2}, {"accumulate_grad_batches": 2}])
 def test_a_resumed_run_continues_with_the_next_batch(assert_resumes, ask_early, settings):
-    # Asking for `estimated_stepping_batches`, as one-cycle schedules do, makes Lightning forget the loader's position.
+    # Asking for `estimated_stepping_batches`, as one-cycle schedules do, makes Lightning set up the data early.
     num_done = 6 * settings.get("accumulate_grad_batches", 1)
     assert_resumes(
         6,

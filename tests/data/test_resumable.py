@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
+from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import ModelCheckpoint
 from support.training import trainer
 from torch.utils.data import (
@@ -77,8 +78,25 @@ def test_resumes_at_the_next_batch(assert_resumes, step, num_workers):
         ({"hook": "on_train_epoch_end", "val": validation()}, 20, 20),
     ],
 )
-def test_resumes_with_settings_of_the_trainer(assert_resumes, settings, step, num_done):
-    assert_resumes(step, numbers, num_done, **settings)
+@pytest.mark.parametrize("ask_early", [False, True], ids=["", "estimated_stepping_batches"])
+def test_resumes_with_settings_of_the_trainer(assert_resumes, settings, step, num_done, ask_early):
+    assert_resumes(step, numbers, num_done, ask_early=ask_early, **settings)
+
+
+class Peek(Callback):
+    def on_train_start(self, trainer, _):
+        next(iter(trainer.train_dataloader))
+
+
+def test_a_look_at_the_data_does_not_take_a_position_that_was_not_loaded(tmp_path, recorded):
+    saving = ModelCheckpoint(tmp_path / "saved", "{step}", every_n_train_steps=3, save_top_k=-1)
+    first = trainer(tmp_path, max_steps=5, enable_checkpointing=True, callbacks=[saving])
+    first.fit(recorded(tmp_path / "first"), numbers())
+    file = tmp_path / "saved" / "step=3.ckpt"
+    model = recorded(tmp_path / "rest", ask_early=True)
+    trainer(tmp_path, max_steps=5, callbacks=[Peek()]).fit(model, numbers(), ckpt_path=file)
+    seen = [[label for _, label in samples] for *_, samples in model.seen]
+    assert seen == labels(numbers())[3:5]
 
 
 @pytest.mark.ranks
@@ -204,7 +222,6 @@ def test_resumes_twice(tmp_path, recorded, first, second):
 @pytest.mark.parametrize(
     "settings",
     [
-        {"ask_early": True},  # issue 20550
         {"hook": "on_train_epoch_end", "max_steps": 30, "max_epochs": -1},  # issue 19617
         {"hook": "on_train_batch_start"},
     ],

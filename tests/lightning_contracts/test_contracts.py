@@ -4,6 +4,7 @@ import os
 import queue
 import signal
 import sys
+import threading
 from contextlib import contextmanager
 from datetime import timedelta
 from types import SimpleNamespace
@@ -11,7 +12,8 @@ from unittest import mock
 
 import pytest
 import torch
-from lightning.fabric.plugins.environments import LightningEnvironment
+from lightning.fabric.plugins.environments import LightningEnvironment, SLURMEnvironment
+from lightning.fabric.strategies.launchers.subprocess_script import _ChildProcessObserver
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint, StochasticWeightAveraging
 from lightning.pytorch.demos.boring_classes import (
@@ -20,7 +22,7 @@ from lightning.pytorch.demos.boring_classes import (
     ManualOptimBoringModel,
 )
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
-from lightning.pytorch.plugins import TorchSyncBatchNorm
+from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO, TorchSyncBatchNorm
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities.compile import from_compiled
@@ -294,7 +296,80 @@ def test_the_users_handler_is_told_apart_from_lightnings():
     assert found == [own]
 
 
+def test_only_slurm_with_auto_requeue_has_a_requeue_signal():
+    assert signals.requeue_signal(make_trainer()) is None
+    for auto_requeue, expected in ((True, signal.SIGTERM), (False, None)):
+        environment = SLURMEnvironment(auto_requeue, signal.SIGTERM)
+        assert signals.requeue_signal(make_trainer(plugins=[environment])) == expected
+
+
+def test_a_validation_that_is_pending_is_repeated_from_its_first_batch(patches):
+    events = []
+
+    def save():
+        events.append("before")
+        if len(events) == 3:
+            progress = trainer.fit_loop.epoch_loop.val_loop.batch_progress
+            state = progress.state_dict()
+            with loops.validation_pending(trainer):
+                trainer.save_checkpoint("pending.ckpt")
+            assert progress.state_dict() == state
+
+    def validated(trainer, module, batch, index):
+        events.append((trainer.global_step, index))
+        assert loops.validation_loaders(trainer) == [trainer.val_dataloaders]
+
+    settings = {"limit_val_batches": 2, "num_sanity_val_steps": 0}
+    trainer = make_trainer(on_validation_batch_start=validated, **settings)
+    loops.before_validation_batches(trainer, patches, save)
+    trainer.fit(BoringModel())
+    assert events == ["before", (2, 0), "before", (2, 1)]
+    events.clear()
+    resumed = make_trainer(on_validation_batch_start=validated, **settings)
+    resumed.fit(BoringModel(), ckpt_path="pending.ckpt")
+    assert events == [(2, 0), (2, 1)]
+    total = resumed.fit_loop.epoch_loop.val_loop.batch_progress.total
+    assert total.started == total.processed + 1
+    loops.forget_interrupted_validation(resumed)
+    assert total.ready == total.started == total.processed == 2
+
+
+def test_a_hook_that_is_called_by_hand_may_log():
+    class Logs(Callback):
+        def on_validation_epoch_start(self, trainer, module):
+            module.log("calls", 1.0, reduce_fx="sum")
+
+        def on_validation_batch_end(self, trainer, *_):
+            loops.call_hook(trainer, self, "on_validation_epoch_start")
+
+    trainer = make_trainer(callbacks=[Logs()], limit_val_batches=2)
+    trainer.fit(BoringModel())
+    assert trainer.callback_metrics["calls"] == 3
+
+
+def test_the_observer_of_child_processes_can_be_ended():
+    child = SimpleNamespace(poll=lambda: None, returncode=None)
+    (strategy := DDPStrategy(cluster_environment=LightningEnvironment()))._configure_launcher()
+    strategy.launcher.procs.append(child)
+    observer = _ChildProcessObserver(os.getpid(), strategy.launcher.procs, sleep_period=0.01)
+    observer.start()
+    launchers.outlive_children(strategy)
+    observer.join()
+    assert strategy.launcher.procs == [child]
+
+
 # Checkpoints.
+
+
+def test_a_function_follows_the_asynchronous_writes():
+    events, is_free = [], threading.Event()
+    disk = mock.Mock(spec=TorchCheckpointIO)
+    disk.save_checkpoint.side_effect = lambda *_: is_free.wait() and events.append("written")
+    (io := AsyncCheckpointIO(disk)).save_checkpoint({}, "file")
+    checkpoints.after_writes(io, lambda: events.append("after"))
+    is_free.set()
+    io.teardown()
+    assert events == ["written", "after"]
 
 
 def test_checkpoints_are_what_dump_checkpoint_returns(patches):

@@ -170,12 +170,10 @@ def run_forked(folder, *arguments):
 @strategies_started("fork", "popen", always="LocalSGDStrategy")
 @pytest.mark.compatible("torchrun --max-restarts")
 def test_torchrun_restarts_after_a_rank_was_killed_as_if_nothing_had_happened(
-    plugin, method, request, tmp_path, monkeypatch
+    plugin, method, request, tmp_path
 ):
     run = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "--max-restarts=1")
     script = (SCRIPT, tmp_path, *with_strategies([plugin.name]), "--kill-at-step=13")
-    # torch 2.13 keeps the addresses of the first attempt where all attempts share a store.
-    monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
     if method == "fork":
         output = run_forked(tmp_path, *run, "--run-path", "--start-method=fork", *script)
     else:

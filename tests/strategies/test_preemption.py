@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
+import socket
 import threading
+import time
+from contextlib import suppress
 from functools import partial
+from itertools import repeat
 
 import pytest
 import torch
@@ -15,9 +20,10 @@ from lightning.pytorch.plugins.environments import SLURMEnvironment
 from support.callback_training import Classifier, digits
 from support.once import once
 from support.rank_processes import run_as_torchrun
-from support.strategy_training import flat
-from support.training import trainer
+from support.strategy_training import flat, sgd
+from support.training import Regression, trainer
 from support.waiting import HANG_SECONDS, HANG_TIMEOUT, is_running, wait_until
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from lightning_sgd import GossipPGAStrategy, LocalSGDStrategy, OverlapLocalSGDStrategy
 from lightning_sgd.strategies._base.checkpoints.contents import KEY
@@ -29,7 +35,7 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:.*was called without a model:UserWarning"),
     pytest.mark.filterwarnings("ignore:.*there is no last checkpoint available:UserWarning"),
 ]
-STEPS = 12
+STEPS, SAVING = 12, {"enable_checkpointing": True}
 
 
 class Signals(Callback):
@@ -325,3 +331,231 @@ def test_a_signaled_rank_names_a_rank_that_was_killed(tmp_path):
     first, _ = run_as_torchrun(work, 2, tmp_path, seconds=2 * HANG_SECONDS)
     assert "Rank 1 does not answer" in first.error
     assert first.seconds < HANG_SECONDS
+
+
+# Long rounds, and ranks whose data differ in length.
+
+
+class Lead(Callback):
+    """Holds rank 1 in a step until rank 0 is 15 batches ahead, and so as far as it may go; then signals a rank."""
+
+    def __init__(self, folder, signaled):
+        self.folder, self.signaled = folder, signaled
+
+    def on_before_backward(self, trainer, *_):
+        (self.folder / f"{trainer.global_rank}-{trainer.global_step}").touch()
+        if trainer.global_rank == 0:
+            (self.folder / f"pid-{os.getpid()}").touch()
+        elif trainer.global_step == 15:
+            wait_until((self.folder / "0-30").exists)
+            time.sleep(0.3)  # for a hundred more batches, if nothing held rank 0
+            (other,) = (int(x.name[4:]) for x in self.folder.glob("pid-*"))
+            os.kill(os.getpid() if self.signaled else other, signal.SIGTERM)
+        elif trainer.global_step == 30:  # real batches take longer than a request through the store
+            wait_until(lambda: trainer.strategy.shared_stop._agreement._stop_at)
+
+
+@pytest.mark.parametrize("signaled", [0, 1])
+@pytest.mark.parametrize(
+    "make",
+    [
+        partial(LocalSGDStrategy, period=500),
+        partial(LocalSGDStrategy, period=None),
+        partial(OverlapLocalSGDStrategy, period=500),
+    ],
+    ids=["local_sgd-500", "local_sgd-none", "overlap_local_sgd-500"],
+)
+def test_no_rank_runs_more_than_16_batches_after_a_signal(tmp_path, make, signaled):
+    def work(rank):
+        callbacks = [Lead(tmp_path, signaled), OnExceptionCheckpoint(tmp_path)]
+        run = trainer(tmp_path, devices=2, strategy=make(), callbacks=callbacks, **SAVING)
+        run.fit(
+            Regression(sgd), DataLoader(TensorDataset(torch.ones(4000, 4), torch.ones(4000, 1)))
+        )
+
+    assert [x.error for x in run_as_torchrun(work, 2, tmp_path)] == ["SIGTERMException: 143"] * 2
+    # Rank 1 was in its 16th step.
+    assert torch.load(tmp_path / "on_exception.ckpt", weights_only=True)["global_step"] == 31
+
+
+class Stream(IterableDataset):
+    def __init__(self, *lengths):
+        self.lengths = lengths
+
+    def __iter__(self):
+        return repeat((torch.ones(4), torch.ones(1)), self.lengths[torch.distributed.get_rank()])
+
+
+class Validated(Regression):
+    """Counts its validation batches; rank 1 signals itself in a given one."""
+
+    def __init__(self, signal_in=None):
+        super().__init__(sgd)
+        self.signal_in, self.num_validated = signal_in, 0
+
+    def validation_step(self, batch):
+        self.num_validated += 1
+        if (self.global_rank, self.num_validated) == (1, self.signal_in):
+            os.kill(os.getpid(), signal.SIGTERM)
+
+
+@pytest.mark.parametrize("signal_in", [None, 50])
+def test_ranks_may_have_validations_of_different_lengths(tmp_path, signal_in):
+    def work(rank):
+        strategy, model = LocalSGDStrategy(timeout=HANG_TIMEOUT), Validated(signal_in)
+        run = trainer(tmp_path, devices=2, strategy=strategy, num_sanity_val_steps=0)
+        with suppress(SystemExit):
+            run.fit(model, DataLoader(Stream(5, 5)), DataLoader(Stream(3, 200)))
+        return run.interrupted, model.num_validated
+
+    first, second = (outcome.result for outcome in run_as_torchrun(work, 2, tmp_path))
+    if signal_in is None:
+        assert (first, second) == ((False, 6), (False, 400))
+    else:
+        assert (first, second[0]) == ((True, 3), True)
+        assert 50 <= second[1] <= 50 + 16
+
+
+def test_streams_whose_epochs_end_at_different_steps_stop_after_the_same_step(tmp_path):
+    def work(rank):
+        strategy = LocalSGDStrategy(period=20, timeout=HANG_TIMEOUT)
+        settings = {"max_epochs": -1, "accumulate_grad_batches": 2, "callbacks": [Signals({1: 90})]}
+        run = trainer(tmp_path, devices=2, strategy=strategy, **settings)
+        with suppress(SystemExit):
+            run.fit(Regression(sgd), DataLoader(Stream(3, 8)))
+        return run.global_step
+
+    first, second = run_as_torchrun(work, 2, tmp_path)
+    assert (first.error, second.error) == ("", "")
+    assert 90 < first.result == second.result <= 99
+
+
+def test_a_rank_that_runs_out_of_data_is_found_long_before_the_round(tmp_path):
+    def work(rank):
+        strategy = LocalSGDStrategy(period=500, timeout=HANG_TIMEOUT)
+        run = trainer(tmp_path, devices=2, strategy=strategy, max_epochs=1)
+        run.fit(Regression(sgd), DataLoader(Stream(100, 20)))
+
+    for outcome in run_as_torchrun(work, 2, tmp_path):
+        assert "The ranks are out of sync" in outcome.error
+        assert "rank 1: consensus after step 20" in outcome.error
+        assert outcome.seconds < HANG_SECONDS
+
+
+def test_a_long_optimizer_step_is_not_waited_for(tmp_path):
+    class InTheFirstBatch(Callback):
+        def on_train_batch_start(self, trainer, module, batch, index):
+            if index == 0:
+                os.kill(os.getpid(), signal.SIGTERM)
+
+    def work(rank):
+        logging.getLogger("lightning.pytorch").addHandler(logging.FileHandler(tmp_path / "log"))
+        settings = {"accumulate_grad_batches": 64, "callbacks": [InTheFirstBatch()]}
+        run = trainer(tmp_path, devices=2, strategy=LocalSGDStrategy(), **settings)
+        with suppress(SystemExit):
+            run.fit(Regression(sgd), DataLoader(Stream(200, 200)))
+        return run.fit_loop.epoch_loop.batch_progress.total.completed
+
+    assert [outcome.result for outcome in run_as_torchrun(work, 2, tmp_path)] == [1, 1]
+    assert "gradients that were accumulated since are not saved" in (tmp_path / "log").read_text()
+
+
+# Connections to the store.
+
+
+class Gateway:
+    """Forwards connections on the loopback, and can reset those that are open."""
+
+    def __init__(self, port):
+        self.port, self.clients = port, []
+        self.door = socket.create_server(("127.0.0.1", 0))
+        threading.Thread(target=self.serve, daemon=True).start()
+
+    def serve(self):
+        while True:
+            client, _ = self.door.accept()
+            wait_until(lambda: self.connect(client))  # noqa: B023  # called at once
+
+    def connect(self, client):
+        with suppress(ConnectionRefusedError):
+            server = socket.create_connection(("127.0.0.1", self.port))
+            self.clients.append(client)
+            for pair in ((client, server), (server, client)):
+                threading.Thread(target=self.forward, args=pair, daemon=True).start()
+            return True
+
+    def forward(self, source, target):
+        with suppress(OSError):
+            while content := source.recv(2**16):
+                target.sendall(content)
+
+
+def test_a_dropped_connection_to_the_store_is_opened_again(tmp_path):
+    class Drop(Callback):
+        def on_train_batch_start(self, trainer, *_):
+            if (trainer.global_rank, trainer.global_step) == (1, 2):
+                count = len(self.gateway.clients)
+                self.gateway.clients[-1].shutdown(socket.SHUT_RDWR)  # the thread's
+                wait_until(lambda: len(self.gateway.clients) > count)
+
+    def work(rank):
+        drop = Drop()
+        if rank:
+            drop.gateway = Gateway(int(os.environ["MASTER_PORT"]))
+            os.environ["MASTER_PORT"] = str(drop.gateway.door.getsockname()[1])
+        train(ROUNDS["local"], tmp_path, {0: 9}, every=None, others=[drop, Straggling()])(rank)
+
+    class Straggling(Callback):
+        """Keeps rank 1 from finishing before it has heard of the signal."""
+
+        def on_before_backward(self, trainer, *_):
+            if (trainer.global_rank, trainer.global_step) == (1, 9):
+                wait_until(lambda: trainer.strategy.shared_stop._agreement._stop_at)
+
+    assert [x.error for x in run_as_torchrun(work, 2, tmp_path)] == ["SIGTERMException: 143"] * 2
+    saved = torch.load(tmp_path / "on_exception.ckpt", weights_only=True)
+    assert (saved["global_step"], len(saved[KEY]["ranks"])) == (10, 2)
+
+
+def test_the_connection_is_not_idle_while_a_rank_is_busy(tmp_path):
+    """A gateway drops an idle connection, often without a reset that either side would notice."""
+
+    class Counting(Gateway):
+        num_messages = 0
+
+        def forward(self, source, target):
+            while content := source.recv(2**16):
+                self.num_messages += source is self.clients[-1]
+                target.sendall(content)
+
+    class Busy(Callback):
+        def on_train_batch_start(self, trainer, *_):
+            if (trainer.global_rank, trainer.global_step) == (1, 2):
+                count = self.gateway.num_messages
+                wait_until(lambda: self.gateway.num_messages > count + 3)
+
+    def work(rank):
+        busy = Busy()
+        if rank:
+            busy.gateway = Counting(int(os.environ["MASTER_PORT"]))
+            os.environ["MASTER_PORT"] = str(busy.gateway.door.getsockname()[1])
+        train(ROUNDS["local"], tmp_path, {}, every=None, others=[busy])(rank)
+
+    assert [x.error for x in run_as_torchrun(work, 2, tmp_path, seconds=HANG_SECONDS)] == ["", ""]
+    assert (tmp_path / "outcome.1").exists()
+
+
+def test_the_debug_wrapper_finds_no_mismatch(make, tmp_path):
+    """On three ranks, where rank 0 receives more parts of a checkpoint than the others send."""
+
+    def work(rank):
+        os.environ["TORCH_DISTRIBUTED_DEBUG"] = "DETAIL"
+        torch.distributed.set_debug_level_from_env()
+        strategy = make(start_method="popen", timeout=HANG_TIMEOUT)
+        callbacks = [Signals({2: 7}), OnExceptionCheckpoint(tmp_path)]
+        settings = {**SAVING, "callbacks": callbacks, "max_epochs": 9}
+        run = trainer(tmp_path, devices=3, strategy=strategy, **settings)
+        run.fit(Validated(), DataLoader(Stream(3, 3, 3)), DataLoader(Stream(2, 2, 2)))
+
+    assert [x.error for x in run_as_torchrun(work, 3, tmp_path)] == ["SIGTERMException: 143"] * 3
+    assert len(torch.load(tmp_path / "on_exception.ckpt", weights_only=True)[KEY]["ranks"]) == 3

@@ -9,6 +9,7 @@ import subprocess
 import sys
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, replace
+from datetime import timedelta
 from itertools import combinations, product
 from pathlib import Path
 
@@ -135,7 +136,7 @@ def assert_exact(tmp_path_factory):
         def run():
             folder = str(tmp_path_factory.mktemp("through"))
             plain = replace(job, folder=folder, moment=None, saving="sync", arguments=arguments)
-            outcomes = forked(replace(plain, trainer=settings, context=None))
+            outcomes = forked(replace(plain, trainer=settings))
             assert [outcome.error for outcome in outcomes] == ["", ""]
             return [outcome.result for outcome in outcomes]
 
@@ -167,7 +168,7 @@ def assert_stopped(job, code=143, file="on_exception.ckpt"):
 
 def resume(job):
     arguments = {k: x for k, x in job.arguments.items() if k != "start_method"}
-    outcomes = forked(replace(job, saving="sync", arguments=arguments, context=None))
+    outcomes = forked(replace(job, saving="sync", arguments=arguments))
     assert [outcome.error for outcome in outcomes] == ["", ""]
     assert int(job.path("start.0").read_text()) > 0
 
@@ -260,7 +261,7 @@ class Raises(Callback):
 def test_the_others_fail_after_a_rank_has_failed(fault, tmp_path):
     job = job_in(tmp_path, moment=None if fault == "raises" else "step")
     if fault == "SIGSTOP":
-        job.arguments = {**INT4, "timeout": preempted_job.timedelta(seconds=short_timeout(6))}
+        job.arguments = {**INT4, "timeout": timedelta(seconds=short_timeout(6))}
 
     def send():
         os.kill(job.pid(1), getattr(signal, fault))
@@ -289,7 +290,7 @@ def test_ranks_of_a_main_process_save_their_progress(method, tmp_path, assert_ex
         when_held(job, lambda: process.poll() is None, send)
         assert process.wait(PROCESS_SECONDS) == 143
     assert_stopped(job, code=None)
-    assert "was not" not in job.path("output.txt").read_text()
+    assert ".ckpt was not" not in job.path("output.txt").read_text()
     resume(job)
     assert_exact(job)
 
@@ -297,6 +298,13 @@ def test_ranks_of_a_main_process_save_their_progress(method, tmp_path, assert_ex
 def pending_signals(pid):
     status = Path(f"/proc/{pid}/status").read_text()
     return is_running(pid) and int(status.partition("ShdPnd:")[2].split()[0], 16)
+
+
+def test_rank_0_may_clean_up_after_the_others_have_exited(tmp_path):
+    job = job_in(tmp_path, moment="step", workers="none", lingers=True)
+    with launched(job) as process:
+        when_held(job, lambda: process.poll() is None, process.terminate)
+        assert process.wait(PROCESS_SECONDS) == 143
 
 
 LAUNCH_COMMANDS = {

@@ -10,6 +10,7 @@ import multiprocessing
 import os
 import subprocess
 import sys
+import threading
 import time
 import warnings
 from dataclasses import dataclass, field
@@ -44,7 +45,7 @@ class Job:
     saving: str = "sync"
     moment: str | None = None
     trainer: dict = field(default_factory=dict)
-    context: str | None = None
+    lingers: bool = False
 
     def mark(self, name, content=""):
         (new := self.path(f"new.{os.getpid()}")).write_text(str(content))
@@ -122,12 +123,13 @@ class Ema(Callback):
 
 
 class Hold(Callback):
-    """Holds rank 1 in the second epoch until the mark ``sent`` is there, unless it was there from the start."""
+    """Holds rank 1 in the second epoch until the mark ``sent`` is there, and counts the batches after that."""
 
     def __init__(self, job):
-        self.job = job
+        self.job, self.num_batches = job, None
 
     def on_train_start(self, trainer, module):
+        self.num_batches = 0
         self.job.mark(f"pid.{trainer.global_rank}", os.getpid())
         self.job.mark(f"start.{trainer.global_rank}", trainer.global_step)
         trainer.optimizers[0].register_step_post_hook(lambda *_: self.after_update(trainer))
@@ -139,7 +141,8 @@ class Hold(Callback):
             self.job.mark("in round")
 
     def on_train_batch_start(self, trainer, *_):
-        self.num_batches = getattr(self, "num_batches", 0) + self.job.path("sent").exists()
+        if not trainer.sanity_checking:
+            self.num_batches += self.job.path("sent").exists()
 
     def on_validation_batch_start(self, trainer, module, batch, index):
         self.on_train_batch_start(trainer)
@@ -152,7 +155,8 @@ class Hold(Callback):
         self.hold(trainer, "end", is_due=True)
 
     def on_exception(self, trainer, *_):
-        self.job.mark(f"batches.{trainer.global_rank}", self.num_batches)
+        if self.num_batches is not None:  # else a main process, which has not trained
+            self.job.mark(f"batches.{trainer.global_rank}", self.num_batches)
 
     def hold(self, trainer, moment, is_due):
         if moment == "step" and self.job.moment == "round":
@@ -189,7 +193,6 @@ def loaders(job):
             "num_workers": 2,
             "persistent_workers": job.workers == "persistent",
             "worker_init_fn": partial(note_worker, job),
-            "multiprocessing_context": job.context,
         }
     training = TensorDataset(x[: 8 * BATCHES], y[: 8 * BATCHES])
     return (
@@ -217,6 +220,10 @@ def train(job, callbacks=(), plugins=()):
         trainer.fit(model := Model(), *loaders(job))
     except SystemExit as error:
         job.mark(f"exit.{os.environ.get('LOCAL_RANK', 'main')}", error.code)
+        # As a logger that uploads. Lightning's thread ends, or kills this process, once rank 1 has exited.
+        for thread in threading.enumerate():
+            if job.lingers and thread.name == "child-process-observer":
+                thread.join()
         raise
     result = {
         "weights": nn.utils.parameters_to_vector(model.parameters()).detach(),
