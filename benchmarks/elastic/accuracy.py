@@ -53,7 +53,7 @@ class TorchrunJob:
         self.lab = lab
         options = "--standalone --max-restarts=100 --monitor-interval=0.1"
         command = [sys.executable, "-m", "torch.distributed.run", *options.split(), *worker]
-        # With the agent's store, restarted ranks read the addresses of their predecessors and fail.
+        # Rank 0 hosts the store, as in the published measurement.
         self.agent = lab.run(
             0, ["env", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1", *command], "torchrun"
         )

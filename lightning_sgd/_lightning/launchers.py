@@ -29,7 +29,7 @@ from lightning_sgd._lightning.loops import progress_trackers
 from lightning_sgd._lightning.model_parallel import materialize
 from lightning_sgd._lightning.namespaces import copies, is_instance
 from lightning_sgd._lightning.patches import Patches, assign, require
-from lightning_sgd._lightning.signals import EXIT_CODE, sigterm_exception
+from lightning_sgd._lightning.signals import EXIT_CODE, mark_sigterm_received, sigterm_exception
 from lightning_sgd._tensors.shards import full_tensor, is_sharded
 
 if TYPE_CHECKING:
@@ -66,9 +66,11 @@ class ProgressLauncher(_MultiProcessingLauncher):
         self, function: Callable[..., Any], *args: Any, trainer: Any = None, **kwargs: Any
     ) -> Any:
         """Run a function in the ranks; if SIGTERM stops them, exit as they do."""
-        self.failure, is_main = None, threading.current_thread() is threading.main_thread()
-        if is_main and trainer is not None and trainer.state.fn == TrainerFn.FITTING:
-            self._handler = signal.signal(signal.SIGTERM, self._pass_on)
+        self.failure, self.procs = None, []
+        is_main = threading.current_thread() is threading.main_thread()
+        is_fit = trainer is not None and trainer.state.fn == TrainerFn.FITTING
+        if is_main and is_fit and signal.getsignal(signal.SIGTERM) is not None:  # else one of C
+            self._handler = signal.signal(signal.SIGTERM, partial(self._pass_on, trainer))
         function = function if trainer is None else partial(_run_until_signal, trainer, function)
         try:
             return super().launch(function, *args, trainer=trainer, **kwargs)
@@ -81,11 +83,12 @@ class ProgressLauncher(_MultiProcessingLauncher):
         finally:
             self._restore_handler()
 
-    def _pass_on(self, number: int, frame: Any) -> None:
+    def _pass_on(self, trainer: Trainer, number: int, frame: Any) -> None:
         if not self.procs:  # they are being started, so there is nothing to save
             self._restore_handler()
             signal.raise_signal(number)
         self.kill(number)
+        mark_sigterm_received(trainer)
         if callable(self._handler):
             self._handler(number, frame)
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from lightning.pytorch.callbacks import ProgressBar
 from lightning.pytorch.utilities import rank_zero_warn
+from torch.nn.parameter import is_lazy
 
 from lightning_sgd._lightning.loops import call_hook, hook_name, validation_pending, watch_hooks
 from lightning_sgd._lightning.namespaces import is_instance, is_overridden
@@ -88,7 +89,7 @@ class OpenValidation:
 
     def _checksums(self) -> list[int]:
         params = self.trainer.lightning_module.parameters()
-        return checksums([param for param in params if param.requires_grad])
+        return checksums([param for param in params if param.requires_grad and not is_lazy(param)])
 
 
 def _defines(owner: object, hook: str) -> bool:

@@ -112,6 +112,7 @@ class SharedStop:
         """Restore Lightning's handlers and hooks."""
         if self._agreement is not None:
             self._agreement.close()
+            self._agreement = None  # and with it its connection
         self._patches.remove()
         while self._replaced:
             signal.signal(*self._replaced.popitem())
@@ -129,7 +130,7 @@ class SharedStop:
 
     def leave(self) -> None:
         """Wait after an agreed stop until all ranks have saved: launchers kill the others when one has exited."""
-        if self.is_agreed and self.exchange.is_valid:
+        if self.is_agreed and self._agreement is not None and self.exchange.is_valid:
             with suppress(ExchangeError):  # the stop remains the reason for the exit
                 self._meet()
         self.remove()

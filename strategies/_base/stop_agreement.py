@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 from collections.abc import Callable
+from datetime import timedelta
 from enum import IntEnum
 from threading import Event, Lock
 from typing import TYPE_CHECKING, Any
@@ -22,6 +23,9 @@ NEVER = 2**62
 
 POLL_SECONDS, MAX_POLLS_PER_SECOND = 0.02, 2000
 """The shortest pause between a rank's requests to the store, and the most that all ranks make together."""
+
+RECONNECT_TIMEOUT = timedelta(seconds=5)
+"""A signaled rank gives up on a store whose host has died, well within a grace period."""
 
 
 class StopAgreement:
@@ -89,8 +93,16 @@ class StopAgreement:
                 self._store.add(key, 1)  # unlike `set`, it fails if the request does not arrive
             return bool(self._store.check([key]))
         except dist.DistNetworkError:
-            self._store = self._store.clone()
+            self._reconnect()
             return False
+
+    def _reconnect(self) -> None:
+        self._store.set_timeout(RECONNECT_TIMEOUT)
+        try:
+            self._store = self._store.clone()
+        except dist.DistError:
+            if self._is_wanted():  # otherwise training goes on, and the network may come back
+                raise
 
 
 class Phase(IntEnum):

@@ -392,10 +392,11 @@ class Collectives:
 
     def _send_to_all(self, number: int, step: int, tag: int) -> PendingNumbers:
         numbers = torch.full((self.num_ranks, 1), int(number), device="cpu")
-        others = {peer: [row] for peer, row in enumerate(numbers) if peer != self.rank}
-        send = dict.fromkeys(others, (numbers[self.rank],))
-        works = start_messages(send, others, self.messages, first_tag=tag)
-        return PendingNumbers(step=step, numbers=numbers, works=[*works])
+        pending, group = PendingNumbers(step=step, numbers=numbers), self.messages
+        others, own = [x for x in range(self.num_ranks) if x != self.rank], numbers[self.rank]
+        pending.works += [group.recv([numbers[peer]], peer, tag) for peer in others]
+        pending.works += [group.send([own], peer, tag) for peer in others]
+        return pending
 
     def gather_numbers(self, numbers: Sequence[int]) -> list[list[int]]:
         """Gather as many integers from every rank on every rank, in order of rank."""

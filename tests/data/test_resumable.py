@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 from lightning.pytorch import Callback
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from support.training import trainer
 from torch.utils.data import (
     BatchSampler,
@@ -89,10 +89,12 @@ class Peek(Callback):
 
 
 def test_a_look_at_the_data_does_not_take_a_position_that_was_not_loaded(tmp_path, recorded):
-    saving = ModelCheckpoint(tmp_path / "saved", "{step}", every_n_train_steps=3, save_top_k=-1)
-    first = trainer(tmp_path, max_steps=5, enable_checkpointing=True, callbacks=[saving])
-    first.fit(recorded(tmp_path / "first"), numbers())
-    file = tmp_path / "saved" / "step=3.ckpt"
+    def save(run, *_):
+        if run.global_step == 3:
+            run.save_checkpoint(file)
+
+    file, saving = tmp_path / "saved.ckpt", LambdaCallback(on_train_batch_end=save)
+    trainer(tmp_path, max_steps=5, callbacks=[saving]).fit(recorded(tmp_path / "first"), numbers())
     model = recorded(tmp_path / "rest", ask_early=True)
     trainer(tmp_path, max_steps=5, callbacks=[Peek()]).fit(model, numbers(), ckpt_path=file)
     seen = [[label for _, label in samples] for *_, samples in model.seen]

@@ -408,17 +408,29 @@ def test_the_mean_of_nested_states():
     assert torch.equal(mean["state"][0]["step"], torch.tensor(7.0))
 
 
-def test_a_start_that_fails_leaves_the_checkpoint_of_the_interrupted_training(make, tmp_path):
+@pytest.mark.filterwarnings("ignore:.*was called without a model:UserWarning")
+@pytest.mark.parametrize(
+    ("method", "message"),
+    [
+        ("popen", "was not overwritten: the run failed before its first"),
+        ("fork", "was not saved: the ranks have failed"),
+    ],
+    ids=["popen", "fork"],
+)
+def test_a_start_that_fails_leaves_the_checkpoint_of_the_interrupted_training(
+    make, tmp_path, method, message
+):
     # A scheduler starts the job again and again: a failed start must not replace what an earlier one has saved. Here
     # it fails because of the file itself, which Lightning finds and loads.
     file = tmp_path / "on_exception.ckpt"
     file.write_bytes(b"of an interrupted training")
     settings = {"enable_checkpointing": True, "max_epochs": 1}
+    strategy = make(start_method=method)
     run = trainer(
-        tmp_path, strategy=make(), callbacks=[OnExceptionCheckpoint(tmp_path)], **settings
+        tmp_path, strategy=strategy, callbacks=[OnExceptionCheckpoint(tmp_path)], **settings
     )
     with (
-        pytest.warns(UserWarning, match="was not overwritten: the run failed before its first"),
+        pytest.warns(UserWarning, match=message),
         pytest.raises(Exception, match=r"on_exception\.ckpt, which was not written by"),
     ):
         run.fit(Regression(sgd), DataLoader(TensorDataset(torch.ones(8, 4)), 4))

@@ -317,20 +317,24 @@ def test_a_rank_that_has_finished_lets_the_signaled_straggler_finish(tmp_path):
         assert outcome.result == (STEPS, True), outcome.error
 
 
-def test_a_signaled_rank_names_a_rank_that_was_killed(tmp_path):
+@pytest.mark.parametrize("killed", [1, 0], ids=["another", "the host of the store"])
+def test_a_signaled_rank_names_a_rank_that_was_killed(tmp_path, killed):
     class Killed(Callback):
         def on_before_backward(self, trainer, *_):
-            if trainer.global_rank == 1:
+            if trainer.global_rank == killed:
+                wait_until((tmp_path / "training").exists)
                 (tmp_path / "new").write_text(str(os.getpid()))
                 (tmp_path / "new").rename(tmp_path / "pid")
                 os.kill(os.getpid(), signal.SIGKILL)
+            (tmp_path / "training").touch()
             wait_until((tmp_path / "pid").exists)
             wait_until(lambda: not is_running(int((tmp_path / "pid").read_text())))
 
-    work = train(ROUNDS["local"], tmp_path, {0: 0}, every=None, others=[Killed()])
-    first, _ = run_as_torchrun(work, 2, tmp_path, seconds=2 * HANG_SECONDS)
-    assert "Rank 1 does not answer" in first.error
-    assert first.seconds < HANG_SECONDS
+    others = [Killed(), Signals({1 - killed: 0})]
+    work = train(ROUNDS["local"], tmp_path, {}, every=None, others=others)
+    survivor = run_as_torchrun(work, 2, tmp_path, seconds=2 * HANG_SECONDS)[1 - killed]
+    assert f"Rank {killed} does not answer" in survivor.error
+    assert survivor.seconds < HANG_SECONDS
 
 
 # Long rounds, and ranks whose data differ in length.

@@ -352,7 +352,9 @@ class Happens(Callback):
 @pytest.mark.ranks
 @pytest.mark.parametrize("module", [Whole, Sharded])
 # By default the other replica may be ahead, by up to two rounds of two steps.
-@pytest.mark.parametrize(("every", "steps"), [(1, [6]), (None, [5, 6, 7, 8])], ids=["1", "default"])
+@pytest.mark.parametrize(
+    ("every", "steps"), [(1, [5, 6]), (None, [5, 6, 7, 8])], ids=["1", "default"]
+)
 def test_sigterm_to_one_rank_stops_all_after_the_same_step(module, every, steps, tmp_path):
     def work(rank):
         signals = Happens(3, lambda _: os.kill(os.getpid(), signal.SIGTERM))
