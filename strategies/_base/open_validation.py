@@ -20,10 +20,11 @@ if TYPE_CHECKING:
     from lightning.pytorch import Trainer
 
 ENDS = {
-    "on_validation_model_eval": "on_validation_model_train",
     "on_validation_start": "on_validation_end",
+    "on_validation_model_eval": "on_validation_model_train",
     "on_validation_epoch_start": "on_validation_epoch_end",
 }
+"""Each start hook and its end hook. The one that computes metrics is tried last."""
 
 
 class Swap(NamedTuple):

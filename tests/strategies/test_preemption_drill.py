@@ -204,7 +204,7 @@ def test_a_preempted_job_resumes_bitwise(
 @pytest.mark.parametrize(
     ("moment", "workers", "settings"),
     [
-        ("epoch", "two", {}),
+        pytest.param("epoch", "two", {}, marks=pytest.mark.full_matrix),
         ("epoch", "persistent", {}),
         ("validation", "two", {"val_check_interval": 5}),
         ("step", "persistent", {"accumulate_grad_batches": 3, "max_epochs": 6}),
@@ -234,7 +234,9 @@ def test_sigterm_after_the_last_batch_lets_training_finish(tmp_path, assert_exac
     assert_exact(job)
 
 
-@pytest.mark.parametrize("moment", ["step", "validation"])
+@pytest.mark.parametrize(
+    "moment", [pytest.param("step", marks=pytest.mark.full_matrix), "validation"]
+)
 def test_the_signal_of_slurm(moment, tmp_path, assert_exact, monkeypatch):
     (program := tmp_path / "scontrol").write_text(f'#!/bin/sh\necho "$@" >> {tmp_path}/requests\n')
     program.chmod(0o755)
@@ -319,7 +321,7 @@ LAUNCH_COMMANDS = {
 @pytest.mark.parametrize(
     "command",
     [
-        pytest.param("master-addr on two nodes"),
+        "master-addr on two nodes",
         pytest.param("no options but the ranks", marks=pytest.mark.full_matrix),
     ],
 )
