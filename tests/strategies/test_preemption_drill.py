@@ -220,9 +220,11 @@ def test_sigterm_at_other_moments(moment, workers, settings, tmp_path, assert_ex
 
 
 def test_ctrl_c_in_a_terminal(tmp_path, assert_exact):
-    job = job_in(tmp_path, moment="step")
+    job = job_in(tmp_path, moment="step", workers="persistent")
     forked(job, to_groups(job, signal.SIGINT))
     assert_stopped(job, code=1)
+    # Prefetched batches would hide that the workers of the two loaders have ended.
+    assert [job.path(f"children.{rank}").read_text() for rank in range(2)] == ["4", "4"]
     resume(job)
     assert_exact(job)
 

@@ -157,6 +157,7 @@ class Hold(Callback):
     def on_exception(self, trainer, *_):
         if self.num_batches is not None:  # else a main process, which has not trained
             self.job.mark(f"batches.{trainer.global_rank}", self.num_batches)
+            self.job.mark(f"children.{trainer.global_rank}", len(multiprocessing.active_children()))
 
     def hold(self, trainer, moment, is_due):
         if moment == "step" and self.job.moment == "round":
