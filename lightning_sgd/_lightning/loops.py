@@ -227,7 +227,7 @@ def unloaded_state(trainer: Trainer, loader: object) -> dict[str, Any] | None:
     )
     if not (states and loop.restarting and combined is not None):
         return None
-    stateful = [each for each in combined.flattened if isinstance(each, _Stateful)]
+    stateful = [each for each in combined.flattened if is_instance(each, _Stateful)]
     if len(stateful) != len(states):
         return None
     return next(
