@@ -27,7 +27,7 @@ from torch.multiprocessing.spawn import ProcessExitedException
 from lightning_sgd._lightning.bases import in_both_packages
 from lightning_sgd._lightning.loops import progress_trackers
 from lightning_sgd._lightning.model_parallel import materialize
-from lightning_sgd._lightning.namespaces import copies, is_instance
+from lightning_sgd._lightning.namespaces import copies, is_instance, matching
 from lightning_sgd._lightning.patches import Patches, assign, require
 from lightning_sgd._lightning.signals import EXIT_CODE, mark_sigterm_received, sigterm_exception
 from lightning_sgd._tensors.shards import full_tensor, is_sharded
@@ -147,7 +147,7 @@ def _run_until_signal(
     try:
         return run(*args, **kwargs)
     except (*copies(SIGTERMException), KeyboardInterrupt) as error:
-        _interrupt(trainer, error)
+        matching(trainer, _interrupt)(trainer, error)
         require(trainer, "_teardown")()
         # After an exit code of 0, Lightning would wait for a result forever.
         raise SystemExit(1 if isinstance(error, KeyboardInterrupt) else EXIT_CODE) from None
@@ -157,10 +157,8 @@ def outlive_children(strategy: Strategy) -> None:
     """Keep Lightning from killing this process when a rank that it has started as a script exits with an error code."""
     started = launched_processes(strategy)
     for thread in threading.enumerate():
-        if (
-            is_instance(thread, _ChildProcessObserver)
-            and require(thread, "_child_processes") == started
-        ):
+        is_observer = is_instance(thread, _ChildProcessObserver)
+        if is_observer and require(thread, "_child_processes") == started:
             assign(thread, "_child_processes", [])
 
 

@@ -221,18 +221,11 @@ def forget_interrupted_validation(trainer: Trainer) -> None:
 def unloaded_state(trainer: Trainer, loader: object) -> dict[str, Any] | None:
     """Return a training loader's state in the checkpoint, if Lightning had set up the data before it read that."""
     loop = trainer.fit_loop
-    states, combined = (
-        require(loop, "_combined_loader_states_to_load"),
-        require(loop, "_combined_loader"),
-    )
-    if not (states and loop.restarting and combined is not None):
-        return None
-    stateful = [each for each in combined.flattened if is_instance(each, _Stateful)]
-    if len(stateful) != len(states):
-        return None
-    return next(
-        (state for each, state in zip(stateful, states, strict=True) if each is loader), None
-    )
+    states = require(loop, "_combined_loader_states_to_load") if loop.restarting else []
+    loaders = getattr(require(loop, "_combined_loader"), "flattened", [])
+    stateful = [id(each) for each in loaders if is_instance(each, (_Stateful,))]
+    is_saved = len(stateful) == len(states) and id(loader) in stateful
+    return states[stateful.index(id(loader))] if is_saved else None
 
 
 def calling_trainer() -> Trainer | None:

@@ -34,9 +34,8 @@ class GracePeriod:
     def shield_workers(self, trainer: Trainer, loader: object) -> None:
         """Let the workers of a loader outlive the signals to which the ranks react."""
         requeue = requeue_signal(trainer)
-        is_shielded = self._workers.add(
-            loader, {signal.SIGTERM, signal.SIGINT, requeue or signal.SIGTERM}
-        )
+        signals = {signal.SIGTERM, signal.SIGINT, requeue or signal.SIGTERM}
+        is_shielded = self._workers.add(loader, signals)
         if not (is_shielded or self._has_warned_of_workers) and (requeue or _saves(trainer)):
             self._has_warned_of_workers = True
             rank_zero_warn(
@@ -55,10 +54,8 @@ class GracePeriod:
         def compare(begin: float) -> None:
             nonlocal has_warned
             if (seconds := time.monotonic() - begin) > GRACE_SECONDS and not has_warned:
-                has_warned, other = (
-                    True,
-                    ", or set `save_distributed_checkpoint=True`" * has_folders,
-                )
+                has_warned = True
+                other = ", or set `save_distributed_checkpoint=True`" if has_folders else ""
                 rank_zero_warn(
                     f"Saving a checkpoint took {seconds:.0f} s, but torchrun, SLURM and Kubernetes kill a job "
                     f"{GRACE_SECONDS} s after SIGTERM by default, so OnExceptionCheckpoint would not finish. Raise "

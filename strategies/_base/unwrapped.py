@@ -133,9 +133,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         if attempts.has_launchers_store() and not dist.is_initialized():
             self.set_world_ranks()
             assert self.cluster_environment is not None
-            connect_ranks(
-                self, attempts.connect(self.cluster_environment, self._timeout), self._timeout
-            )
+            store = attempts.connect(self.cluster_environment, self._timeout)
+            connect_ranks(self, store, self._timeout)
         super().setup_distributed()
 
     def process_dataloader(self, dataloader: object) -> object:
