@@ -111,7 +111,7 @@ class Evaluation:
 
     @contextmanager
     def before_validation(self) -> Iterator[None]:
-        """Go back to the start of the running validation, for a checkpoint that repeats it; a collective."""
+        """Return to the start of the running validation, for a checkpoint that repeats it; a collective."""
         assert self._validation is not None
         self.layout.reshard(self._module)
         self._common.restore_edits()

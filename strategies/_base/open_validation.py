@@ -65,7 +65,7 @@ class OpenValidation:
 
     @contextmanager
     def undone(self) -> Iterator[None]:
-        """Go back for a block. After an exception the run stays there, for the checkpoint that follows."""
+        """Undo the validation for a block. After an exception it stays undone, for the checkpoint that follows."""
         trainer, device = self.trainer, self.trainer.strategy.root_device
         states = random_states(device)
         called = [(swap.owner, hook) for swap in self._swaps[::-1] for hook in self._undo(swap)]
