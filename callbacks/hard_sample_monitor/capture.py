@@ -45,6 +45,7 @@ class Visits(NamedTuple):
     losses: Tensor
     labels: Tensor
     predictions: Tensor
+    contributions: Tensor | None = None
 
 
 def capture_obstacle(trainer: Trainer) -> str | None:
@@ -83,7 +84,7 @@ class LossCapture:
 
     Attributes:
         visits: By number of the batch, what was captured since the owner last emptied it.
-        corrections: Likewise, what all losses before a batch must be multiplied by; NaN if they are void.
+        corrections: Likewise, the corrections of all losses before a batch, as in ``LossFactors``.
         problem: Why a batch could not be scored, with a remedy; empty if all were.
         left_out: What the scores leave out, if anything.
         assumed_order: Whether the rows of a batch could not be traced through ``collate_fn``.
@@ -92,7 +93,7 @@ class LossCapture:
     def __init__(self, trainer: Trainer, module: LightningModule) -> None:
         self.visits: dict[int, Visits] = {}
         self.problem, self.left_out, self.assumed_order = "", "", False
-        self.corrections: dict[int, float] = {}
+        self.corrections: dict[int, dict[int | None, float]] = {}
         self._trainer, self.listener = trainer, LossListener(module, None)
         self._has_own_means = False
         self._transfer = BatchTransfer("HardSampleMonitor") if has_transfer_hooks(trainer) else None
@@ -132,7 +133,7 @@ class LossCapture:
             labels = predictions = torch.full_like(losses, -1, dtype=torch.int64)
         order = traced.rows.order
         indices = traced.indices if order is None else traced.indices[list(order)]
-        visits = Visits(indices, losses, labels, predictions)
+        visits = Visits(indices, losses, labels, predictions, found.contributions)
         self.visits[self._trainer.fit_loop.total_batch_idx] = visits
 
     def close(self) -> None:
@@ -171,8 +172,8 @@ class LossCapture:
             return original(batch, *others)
         found, output = self.listener.run(lambda x: original(x, *others), batch, self._current.rows)
         self._found = found
-        if found.correction != 1:
-            self.corrections[self._trainer.fit_loop.total_batch_idx] = found.correction
+        if found.corrections:
+            self.corrections[self._trainer.fit_loop.total_batch_idx] = found.corrections
         if found.is_own_mean and not self._has_own_means:
             self._has_own_means = True
             warn_at_user_line(_OWN_MEANS)

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
 from lightning.pytorch import Trainer
 from torch import Tensor
-from torch.nn import functional
 
 from lightning_sgd._capture.batch_rows import UNKNOWN
 from lightning_sgd._tensors.devices import upload
@@ -21,7 +20,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 _CORRECTION = -2
-"""In place of an index: the record has a factor for all losses before its batch."""
+"""In place of an index: the record has a factor for the losses before its batch, and a term or -1 for all."""
 
 
 @dataclass(slots=True)
@@ -35,6 +34,7 @@ class SampleTable:
         predictions: The same for the predicted class.
         num_relabeled: Visits at which a sample had another label than before.
         num_not_finite: Visits that were left out for their loss.
+        contributions: Of each term to ``sums``, 4 bytes more per term, while a later batch may correct only some terms.
     """
 
     sums: Tensor
@@ -43,6 +43,7 @@ class SampleTable:
     predictions: Tensor
     num_relabeled: int = 0
     num_not_finite: int = 0
+    contributions: Tensor = field(default_factory=lambda: torch.zeros(0, 0, device="cpu"))
 
     @classmethod
     def empty(cls, size: int) -> SampleTable:
@@ -78,26 +79,33 @@ class SampleTable:
         """
         rows, num_discarded = records.numpy(), 0
         corrections = rows[rows[:, 1] == _CORRECTION]
-        for number in np.unique(corrections[:, 0]):
+        for number, term in np.unique(corrections[:, [0, 3]], axis=0):
             self._enter(rows[rows[:, 0] < number])
             rows = rows[rows[:, 0] >= number]
-            found = corrections[corrections[:, 0] == number, 2].astype(np.int32).view(np.float32)
-            if len(found) == world_size and np.allclose(found, found[0]):
+            found = _floats(corrections[(corrections[:, [0, 3]] == (number, term)).all(1), 2])
+            is_agreed = len(found) == world_size and np.allclose(found, found[0])
+            if is_agreed and term < 0:
                 self.sums *= float(found[0])
-            else:  # the sums mix the losses of all ranks
+                self.contributions *= float(found[0])
+            elif is_agreed and term < self.contributions.shape[1]:
+                self.sums += (float(found[0]) - 1) * self.contributions[:, term]
+                self.contributions[:, term] *= float(found[0])
+            else:  # the sums mix the losses of all ranks and terms
                 num_discarded += int(self.counts.sum())
-                self.sums.zero_()
-                self.counts.zero_()
+                for each in (self.sums, self.counts, self.contributions):
+                    each.zero_()
         self._enter(rows)
         return num_discarded
 
     def _enter(self, rows: NDArray[np.int64]) -> None:
         rows = rows[(rows[:, 1] >= 0) & (rows[:, 1] < len(self.sums))]
         rows = rows[rows[:, 0].argsort(kind="stable")]
-        losses = rows[:, 2].astype(np.int32).view(np.float32)
+        losses = _floats(rows[:, 2])
         is_finite = np.isfinite(losses)
         self.num_not_finite += int((~is_finite & (losses != UNKNOWN)).sum())
-        _, indices, _, labels, predictions = rows[is_finite].T
+        _, indices, _, labels, predictions = rows[is_finite, :5].T
+        if len(indices):
+            self._enter_terms(indices, _floats(rows[is_finite, 5:]))
         # In NumPy, which adds repeated indices in order, and assigns the last of them.
         np.add.at(self.sums.numpy(), indices, losses[is_finite])
         np.add.at(self.counts.numpy(), indices, np.int32(1))
@@ -107,6 +115,19 @@ class SampleTable:
         before = np.where(is_repeat, np.roll(now, 1), self.labels.numpy()[grouped])
         self.num_relabeled += int(((before != now) & (before >= 0) & (now >= 0)).sum())
         self.labels.numpy()[indices], self.predictions.numpy()[indices] = labels, predictions
+
+    def _enter_terms(self, indices: NDArray[np.int64], terms: NDArray[np.float32]) -> None:
+        """Add up the contributions for as long as every visit has had them."""
+        width = 0 if np.isnan(terms).any() else terms.shape[1]
+        if width != self.contributions.shape[1]:
+            width *= not self.counts.any()
+            self.contributions = self.sums.new_zeros(len(self.sums), width)
+        if width:
+            np.add.at(self.contributions.numpy(), indices, terms)
+
+
+def _floats(bits: NDArray[np.int64]) -> NDArray[np.float32]:
+    return bits.astype(np.int32).view(np.float32)
 
 
 def _stable_order(keys: NDArray[np.float32]) -> NDArray[np.int64]:
@@ -122,25 +143,38 @@ def _stable_order(keys: NDArray[np.float32]) -> NDArray[np.int64]:
 
 
 def exchange(
-    trainer: Trainer, visits: Mapping[int, Visits], corrections: Mapping[int, float]
+    trainer: Trainer,
+    visits: Mapping[int, Visits],
+    corrections: Mapping[int, Mapping[int | None, float]],
 ) -> Tensor:
-    """Bring the visits of all ranks to the host, as rows of batch number, index, loss bits, label and prediction."""
+    """Bring the visits of all ranks to the host.
+
+    A row has the batch number, index, bits of the loss, label, prediction and bits of the contributions. The padding of
+    -1 reads as NaN.
+    """
     device = trainer.strategy.root_device
-    records = torch.zeros(0, 5, dtype=torch.int64, device=device)
+    own = [0 if x.contributions is None else x.contributions.shape[1] for x in visits.values()]
+    rows = [
+        [number, _CORRECTION, np.float32(x).view(np.int32), -1 if term is None else term, 0]
+        for number, each in corrections.items()
+        for term, x in each.items()
+    ]
+    size = len(rows) + sum(len(each.indices) for each in visits.values())
+    longest, width = map(int, reduce_max(trainer, [size, max(own, default=0)]))
+    records = torch.full((longest, 5 + width), -1, dtype=torch.int64, device=device)
     if visits:
-        indices, *columns = zip(*visits.values(), strict=True)
+        indices, *columns, contributions = zip(*visits.values(), strict=True)
         numbers = np.repeat(list(visits), [len(each) for each in indices])
         known = torch.from_numpy(np.stack([numbers, np.concatenate(indices)], 1))
         losses, labels, predictions = (torch.cat(each).to(device) for each in columns)
         measured = torch.stack(
             [losses.float().view(torch.int32).long(), labels.long(), predictions], 1
         )
-        records = torch.cat([upload(known, device), measured], 1)
-    if corrections:
-        rows = [
-            [k, _CORRECTION, np.float32(x).view(np.int32), 0, 0] for k, x in corrections.items()
-        ]
-        records = torch.cat([records, upload(torch.from_numpy(np.array(rows)).long(), device)])
-    (longest,) = reduce_max(trainer, [len(records)])
-    padded = functional.pad(records, (0, 0, 0, int(longest) - len(records)), value=-1)
-    return gather(padded, trainer.world_size).flatten(0, 1).cpu() if longest else records.cpu()
+        records[: len(known), :5] = torch.cat([upload(known, device), measured], 1)
+        # They end for good at the first visit without them.
+        if width and (first := contributions[: [*(x == width for x in own), False].index(False)]):
+            bits = torch.cat(first).view(torch.int32)
+            records[: len(bits), 5:] = bits.to(device)
+    if rows:
+        records[size - len(rows) : size, :5] = upload(torch.from_numpy(np.array(rows)), device)
+    return gather(records, trainer.world_size).flatten(0, 1).cpu() if longest else records.cpu()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 from copy import deepcopy
@@ -16,7 +17,7 @@ from torch import Tensor
 from lightning_sgd._capture.batch_rows import UNKNOWN, BatchRows
 from lightning_sgd._capture.loss_checks import Problem
 from lightning_sgd._capture.loss_listener import LossListener
-from lightning_sgd._capture.loss_recorder import NeedsGraph, ScoreFunction, ScoreName
+from lightning_sgd._capture.loss_recorder import LOSS_SCORES, NeedsGraph, ScoreFunction, ScoreName
 from lightning_sgd._capture.output_gradients import OutputGradients
 from lightning_sgd._capture.step_scores import StepScores
 from lightning_sgd._capture.torch_internals import capture_obstacle
@@ -25,6 +26,7 @@ from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._run._message import action, detail
 from lightning_sgd._tensors.batches import clone_batch
 from lightning_sgd._tensors.devices import to_host
+from lightning_sgd._tensors.distributed import gather_numbers
 from lightning_sgd.callbacks.priority_sampling.borrowed import side_effect_free_eval
 from lightning_sgd.callbacks.priority_sampling.candidates import check_selectable, take_candidates
 from lightning_sgd.callbacks.priority_sampling.exchange import ScoredBatch, exchange
@@ -185,6 +187,11 @@ class PriorityRun:
         values = self._values(*self._unapplied[-1]) if wants_values else {}
         if ends_group:
             self.apply_scores()
+        if ends_epoch and self.score in LOSS_SCORES:
+            history = self.listener.checks.history
+            units = gather_numbers(self.module.trainer, [history.get("unit", 1.0)])
+            if "unit" in history and all(each == units[0] for each in units):
+                self.sampler.table.scores.mul_(history.pop("unit"))
         self._draw = None
         self.num_batches += 1
         self.num_by_priority += not draw.is_uniform
@@ -427,7 +434,8 @@ class PriorityRun:
                 )
         elif found.has_loss and not (found.is_scored or found.was_missed):
             raise RuntimeError(self._rejection(found.problem, num_rows))
-        found.report(Problem.COUNT if found.correction != 1 or found.is_own_mean else None)
+        self._note_corrections(found)
+        found.report(Problem.COUNT if found.is_own_mean else None)
         is_passing = found.was_missed and found.problem is Problem.UNSCORED
         if found.problem and not (self._warned_of_loss or is_passing):
             self._warned_of_loss = True
@@ -447,6 +455,19 @@ class PriorityRun:
         if found.scores is None:
             return torch.full((num_rows,), UNKNOWN, device=self.module.device)
         return found.scores
+
+    def _note_corrections(self, found: StepScores) -> None:
+        """Give new scores the unit of the earlier ones, until all ranks rescale the table after the epoch."""
+        history, corrections = self.listener.checks.history, dict(found.corrections)
+        if self.score != "rho" and math.isfinite(corrections.get(None, math.nan)):
+            history["unit"] = history.get("unit", 1.0) * corrections.pop(None)
+        if "unit" in history and found.scores is not None:
+            found.scores = found.scores / history["unit"]
+        if corrections and not (found.problem or found.is_own_mean):
+            warn_at_user_line(
+                "PrioritySampling found that a factor or the padding of the loss depends on the batch in another way "
+                "than it seemed. The earlier priorities are inexact until their samples are drawn again."
+            )
 
     def _rejection(self, problem: Problem | None, num_rows: int) -> str:
         if self._draw is not None and not self._rows.is_known and problem is not Problem.UNSCORED:

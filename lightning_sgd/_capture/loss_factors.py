@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import Any
 
@@ -26,6 +26,9 @@ from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.sampling import _batch_factors as factors
 from lightning_sgd.functional.sampling._batch_factors import Count, Counts, FactorHistory
 
+_MAX_APART = 8
+"""Most terms whose contributions to the scores are kept apart."""
+
 
 @dataclass
 class LossFactors:
@@ -35,7 +38,9 @@ class LossFactors:
         history: Of the run, updated in place.
         trained: The verified terms that have gradients.
         by_sum: Whether a sample's loss is not to be divided by its number of positions.
-        correction: What the scores of earlier batches must be multiplied by; NaN if they are void.
+        corrections: What the scores of earlier batches must be multiplied by; NaN if they are void. The key is the
+            number of the trained term whose contribution is meant, or ``None`` for all.
+        is_open: Whether a batch of another size may yet correct some terms and not others.
         is_untraceable: Whether a factor follows the batch in an unknown way.
         is_own_mean: Whether the only term was replaced by its mean over each sample's targets for that reason.
     """
@@ -46,7 +51,8 @@ class LossFactors:
     trained: Sequence[Term]
     is_linear: bool
     by_sum: bool
-    correction: float = 1.0
+    corrections: dict[int | None, float] = field(default_factory=dict)
+    is_open: bool = False
     is_untraceable: bool = False
     is_own_mean: bool = False
     _has_new_padding: bool = False
@@ -69,7 +75,7 @@ class LossFactors:
                 term.unpadded = upload(found, counted.sums.device)
             self._has_new_padding |= is_new
             if is_new and (found is None or is_mean):
-                self.correction = math.nan
+                self.corrections[None] = math.nan
             padded += [term] if found is None else []
         return padded
 
@@ -117,24 +123,35 @@ class LossFactors:
         counts, is_whole = self._counts(terms), len(terms) == len(self.trained)
         sizes = [x.shape[:k].numel() for x in terms[:is_sum] for k in range(len(x.shape) + 1)]
         is_division = any(power < 0 for _, power in scales)
-        guess = partial(factors.first_hypothesis, value, counts, sizes, is_division, is_whole)
-        factor, correction = history.observe(value, counts, guess, is_sum, is_division)
-        is_lost = factor is not None and factor.hypothesis == factors.UNTRACEABLE
+        seems = partial(factors.apparent_hypothesis, value, counts, sizes, is_division)
+        by_element = self.by_sum and any(x.has_positions or x.is_ragged for x in terms)
+        if by_element:
+            counts = {name: partial(_of_one_element, count) for name, count in counts.items()}
+        factor = history.next_factor(value, counts, seems, f"{is_sum} {is_division}")
+        if factor is None:
+            return None
+        correction = factor.observe(value, counts, seems, is_sum and is_division)
+        is_lost = factor.hypothesis == factors.UNTRACEABLE
         # The weight of one of several means may adapt to the training in any way.
-        if factor is None or (is_lost and not is_sum and len(self.trained) > 1):
+        if is_lost and not is_sum and len(self.trained) > 1:
             return None
         if factor.hypothesis[1:] in (factors.ELEMENTS, factors.LENGTH):
             self.history["by size"] = True
             correction = math.nan if self._has_new_padding else correction
+        is_scale = self.is_linear and history.has_one_form
+        is_apart = is_scale and not is_whole and len(self.trained) <= _MAX_APART
+        is_apart &= all(term.shape for term in self.trained)
+        self.is_open |= is_apart and is_sum and "/" + factors.SAMPLES not in factor.leads
         if correction != 1:
-            is_scale = is_whole and self.is_linear and history.has_one_form
-            is_scale = is_scale and self.without(group) == 0
-            self.correction *= correction if is_scale else math.nan
-        by_element = self.by_sum and any(x.has_positions or x.is_ragged for x in terms)
-        own = factor.alone(value, counts, by_element)
+            rest = self.without(terms) if is_apart else 0 if is_scale and is_whole else math.nan
+            correction = correction if math.isclose(self.without(group), rest) else math.nan
+            for key in map(self.trained.index, terms) if is_apart else [None]:
+                self.corrections[key] = self.corrections.get(key, 1.0) * correction
+        own = factors.relative(factor.hypothesis, counts)
+        own = None if own is None else value * own
         if is_lost and len(self.trained) == 1:
             targets = counts[factors.TARGETS]() if is_sum and not by_element else None
-            own, self.is_own_mean = 1.0 if targets is None else 1 / targets.alone.clamp(min=1), True
+            own, self.is_own_mean = 1.0 if targets is None else 1 / targets.at_least_one, True
         self.is_untraceable |= own is None
         if own is None or (not isinstance(own, Tensor) and own == real):
             return None
@@ -154,7 +171,7 @@ class LossFactors:
     def _counts(self, terms: Sequence[Term]) -> Counts:
         num, reads = self.trace.num_samples, self.trace.reads
         found: dict[str, Callable[[], Count | None]] = {
-            factors.SAMPLES: lambda: Count(num, torch.ones(num, device="cpu")),
+            factors.SAMPLES: lambda: Count(num, 1.0),
             **{f"read {k}": partial(self._read, terms, [x]) for k, x in enumerate(reads[:8])},
             "all reads": partial(self._read, terms, reads),
             factors.TARGETS: partial(_elements, terms, True, 1),
@@ -183,6 +200,11 @@ class LossFactors:
         graphs = {each for each in self.parts if each.has_graph}
         rest = evaluate(self.parts, {x: x.value[None] for x in self.trained} | zeros, graphs)
         return math.nan if rest is None else float(rest)
+
+
+def _of_one_element(compute: Callable[[], Count | None]) -> Count | None:
+    count = compute()
+    return count and Count(count.total, 1.0)
 
 
 def _is_number(traced: set[Formula], part: Any) -> bool:

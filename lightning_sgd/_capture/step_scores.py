@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -40,7 +41,8 @@ class StepScores:
         gradients: Measures the rest.
         error: Of the capture itself, after which scores and weights may be missing.
         fraction: Of the loss that the scores leave out.
-        correction: What the losses of earlier batches must be multiplied by; NaN if they are void.
+        corrections: Of the losses of earlier batches, as in ``LossFactors``.
+        contributions: Of each term to the scores, of shape (b, terms), while a later batch may correct them.
         is_own_mean: Whether the scores are each sample's mean, since the factor of the loss cannot be traced.
         has_loss: Whether the step has differentiated or returned a loss.
         token_losses: The loss per token of each sample, if the step trains on a cross-entropy over tokens.
@@ -61,7 +63,8 @@ class StepScores:
         self.error: Exception | None = None
         self.fraction, self.num_terms, self.reached = 0.0, 0, set[int]()
         self.has_loss = self.reads_graph = self.was_missed = self.is_own_mean = False
-        self.correction = 1.0
+        self.corrections: dict[int | None, float] = {}
+        self.contributions: Tensor | None = None
 
     @property
     def is_scored(self) -> bool:
@@ -123,7 +126,8 @@ class CheckedLoss:
             trace, history = self.recorder.trace, self.checks.history
             factors = LossFactors(trace, history, parts, self.trained, verdict.is_linear, by_sum)
             padded, corrections = factors.unpad(), factors.alone()
-            found.correction *= factors.correction
+            for key, correction in factors.corrections.items():
+                found.corrections[key] = found.corrections.get(key, 1.0) * correction
             found.is_own_mean |= factors.is_own_mean
             left_out = {parts[k] for k in verdict.left_out}
             # After a divergence the padding is NaN too, so that nothing can be counted.
@@ -137,6 +141,17 @@ class CheckedLoss:
                 left_out.update(padded if self.recorder.only_observes else ())
             terms = [term for term in self.terms if term not in left_out]
             losses = losses_alone(parts, terms, left_out, corrections, by_sum)
+            found.contributions, is_only_loss = None, found.scores is None
+            if (
+                factors.is_open
+                and is_only_loss
+                and self.recorder.only_observes
+                and losses is not None
+            ):
+                zero = losses.new_zeros(1)
+                without = (corrections | {term: zero} for term in self.trained)
+                rests: Any = [losses_alone(parts, terms, left_out, x, by_sum) for x in without]
+                found.contributions = (losses - torch.stack(rests)).T.detach().float()
             masses = [x.masses for x in self.trained if x.is_ragged and x.masses is not None]
             if losses is not None and len(masses) == len(self.trained):
                 selected = torch.cat([each.reshape(len(each), -1) for each in masses], 1).any(1)

@@ -1,28 +1,26 @@
 """Find out how a factor of a loss, and the padding of a term, depend on the batch.
 
-A Python number does not show where it comes from. So its first value suggests a hypothesis, such as "half the inverse
-batch size", and every later batch tests it.
+A Python number does not show where it comes from. It counts with its current value, unless it divides a sum and equals
+a count of the batch. Later batches decide: it follows a count once it has changed with that count, and not without it.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any, NamedTuple, TypeAlias
 
 from torch import Tensor
 
-CONSTANT, SCHEDULE, UNTRACEABLE = "constant", "schedule", "untraceable"
+CONSTANT, UNTRACEABLE = "constant", "untraceable"
 SAMPLES, TARGETS, ELEMENTS, LENGTH = "samples", "targets", "elements", "length"
 _POWERS = {"/": -1, "*": 1}
-_MAX_SMALL = 4
-"""Up to which an integer is more often a constant than a size."""
-_MAX_MULTIPLE = {TARGETS: _MAX_SMALL, SAMPLES: 16}
-"""Up to which a round divisor is taken for a multiple of a count; 1000 is rather a constant."""
-_MAX_RESTARTS = 2
-"""An unknown count is a multiple of the batch size now and then, but it changes more often than a loss does."""
+_ON_HOST = CONSTANT, "/" + SAMPLES, "*" + SAMPLES
+_MAX_CHANGES = 16
+"""After which a schedule is no longer compared with counts that wait for a device."""
 _MAX_FORMS = 16
 """A loop over time steps may give each batch another number of factors."""
 
@@ -31,7 +29,12 @@ class Count(NamedTuple):
     """A quantity of a batch, and its value for each sample alone."""
 
     total: float
-    alone: Tensor
+    alone: Tensor | float
+
+    @property
+    def at_least_one(self) -> Tensor | float:
+        """As after ``max(1, count)``; without that bound, a sample that counts 0 has nothing to divide."""
+        return self.alone + (self.alone == 0)
 
 
 Counts: TypeAlias = Mapping[str, Callable[[], "Count | None"]]
@@ -40,120 +43,103 @@ Counts: TypeAlias = Mapping[str, Callable[[], "Count | None"]]
 
 @dataclass
 class Factor:
-    """The history of one factor of a loss.
+    """The evidence on one factor of a loss. The dictionaries have an entry for each hypothesis.
 
     Attributes:
-        hypothesis: One of the three constants above, or ``/`` or ``*`` and the count that the factor contains.
-        ratios: For each hypothesis, what the first batch left of the factor besides its count.
-        shared: The factor of a sample alone in that batch, for the hypotheses that gave all samples the same one.
-        is_confirmed: Whether the hypothesis has predicted a change.
-        num_restarts: How often the ratio has changed.
-        last: The latest value of a schedule, its change, and the batch size.
-        changes: How often it was seen, has turned around, and changed by the ratio of two batch sizes.
+        hypothesis: Constant, which includes schedules; untraceable; or ``/`` or ``*`` and the count that it follows.
+        last: The factor and the count when they were last compared.
+        streaks: Comparisons in a row in which they were proportional; negative if they were not.
+        leads: Changes of the count that the factor has roughly followed, minus those that it has not.
+        corrections: What the scores so far would have to be multiplied by, if that is one number.
+        course: The factor's batches, changes, turns, last direction, and values that were no integer or inverse of one.
     """
 
     hypothesis: str
-    ratios: dict[str, float]
-    shared: dict[str, float]
-    is_confirmed: bool = False
-    num_restarts: int = 0
-    last: list[float] = field(default_factory=list)
-    changes: list[int] = field(default_factory=lambda: [0, 0, 0])
+    last: dict[str, list[float]] = field(default_factory=dict)
+    streaks: dict[str, int] = field(default_factory=dict)
+    leads: dict[str, int] = field(default_factory=dict)
+    corrections: dict[str, float] = field(default_factory=dict)
+    course: tuple[int, ...] = (0, 0, 0, 0, 0)
 
     @classmethod
-    def first(cls, value: float, counts: Counts, hypothesis: str) -> Factor:
-        """Start from one batch."""
-        ratios, shared = {CONSTANT: value}, {CONSTANT: value}
-        for name, count in _known(counts).items():
-            own = _at_least_one(count.alone).unique().tolist()
-            for sign, power in _POWERS.items():
-                ratios[sign + name] = ratio = value / (count.total or 1) ** power
-                shared |= {sign + name: ratio * own[0] ** power} if len(own) == 1 else {}
-        return cls(hypothesis, ratios, shared)
+    def of(cls, state: Mapping[str, Any]) -> Factor:
+        """Wrap a stored state, or migrate that of version 0.4.0."""
+        if "shared" not in state:
+            return cls(**state)
+        name, shared = state["hypothesis"].replace("schedule", CONSTANT), state["shared"]
+        used, lead = shared.get(state["hypothesis"]), int(state["is_confirmed"])
+        corrections = {other: x / used for other, x in shared.items()} if used and not lead else {}
+        return cls(name, {}, {}, {name: lead}, corrections, (1, 0, 0, 0, 0))
 
-    def holds(self, value: float, counts: Counts, hypothesis: str | None = None) -> bool:
-        """Return whether a hypothesis, by default the current one, gives the value of a batch."""
-        hypothesis = hypothesis or self.hypothesis
-        if hypothesis not in self.ratios:
+    def holds(self, name: str, value: float, counts: Counts) -> bool:
+        """Return whether a hypothesis predicts the value from the last comparison."""
+        if name not in self.last or (count := _count(name, counts)) is None:
             return False
-        ratio = value / self.ratios[hypothesis]
-        if hypothesis == CONSTANT:
-            return math.isclose(ratio, 1, rel_tol=1e-6)
-        count = counts[hypothesis[1:]]() if hypothesis[1:] in counts else None
-        if count is not None and count.total == 0:  # the step has put a lower bound in its place
-            return hypothesis == self.hypothesis
-        return count is not None and _equal(ratio ** _POWERS[hypothesis[0]], count.total)
+        before, total = self.last[name]
+        if name == CONSTANT:
+            return math.isclose(value, before, rel_tol=1e-6)
+        return _equal((total or 1) * (value / before) ** _POWERS[name[0]], count.total or 1)
 
     def observe(
-        self, value: float, counts: Counts, guess: Callable[[], str], divides: bool
+        self, value: float, counts: Counts, seems: Callable[[], str], divides: bool
     ) -> float:
-        """Test the hypothesis on a batch, and replace it if it fails.
+        """Add the evidence of a batch, and return the correction of earlier scores; NaN if they are void.
 
         Args:
             value: Of the factor, neither 0 nor infinite.
-            guess: Returns the hypothesis that this batch suggests by itself.
-            divides: Whether it is the inverse of a number that divides a sum. An integer there is no schedule.
-
-        Returns:
-            The right factor of the earlier samples over the one that they got; NaN if that differs between them.
+            seems: Returns the hypothesis that this batch suggests by itself.
+            divides: Whether it is the inverse of a number that divides a sum.
         """
-        before = self.hypothesis
-        divides &= all(_equal(x, round(x)) for x in (1 / value, 1 / self.ratios[CONSTANT]))
-        if before == SCHEDULE and self._follows_batch(value, counts):
-            self.hypothesis = UNTRACEABLE
-            return math.nan
-        if before in (SCHEDULE, UNTRACEABLE) or self.holds(value, counts):
-            self.is_confirmed |= before[0] in _POWERS and not self.holds(value, counts, CONSTANT)
-            return 1.0
-        fresh = Factor.first(value, counts, guess())
-        for other in (x for x in (fresh.hypothesis, *self.ratios) if self.holds(value, counts, x)):
-            correction = self.shared.get(other, math.nan) / self.shared.get(before, math.nan)
-            correction = 1.0 if math.isclose(correction, 1, rel_tol=1e-5) else correction
-            # A ramp of 1, 2, 3, … soon meets a count that grows in the same way.
-            is_chance = other[0] == "*" and other[1:] != SAMPLES
-            if correction == 1 or not (self.is_confirmed or is_chance):
-                self.hypothesis = other
-                if correction != 1:  # the batch that suggested it cannot confirm it
-                    self.ratios, self.shared = fresh.ratios, {}
-                return correction
-        # The loss may have changed its form, or the first batch had nothing to count.
-        rests = {name: abs(1 / x) for name, x in fresh.ratios.items() if name[0] == "/"}
-        is_alike = before in rests and _equal(rests[before], round(rests[before]))
-        rest = rests.get(fresh.hypothesis, 0)
-        is_count = _equal(rest, 1) if self.is_confirmed else divides and rest > 0
-        if (is_alike or is_count) and self.num_restarts < _MAX_RESTARTS:
-            self.hypothesis = before if is_alike else fresh.hypothesis
-            self.ratios, self.shared = fresh.ratios, fresh.shared
-            self.num_restarts += 1
-            return 1.0 if is_alike or self.is_confirmed else math.nan
-        if self.is_confirmed:
-            return 1.0  # only this batch is in doubt
-        self.hypothesis = UNTRACEABLE if divides else SCHEDULE
-        return 1.0 if before == CONSTANT and not divides else math.nan
+        before, (num, changes, turns, direction, fractions) = self.hypothesis, self.course
+        if (count := _count(before, counts)) is None or not count.total:
+            return 1.0  # without anything to count, the step has used a lower bound
+        holds, is_still = (self.holds(name, value, counts) for name in (before, CONSTANT))
+        follows, was_confirmed = before != CONSTANT, self.leads.get(before, 0) > 0
+        is_new, previous = not self.last, self.last.get(CONSTANT, [value])[0]
+        is_open = not holds and (follows or changes < _MAX_CHANGES)
+        names = dict.fromkeys([before, *_ON_HOST, *("/" + name for name in counts if is_open)])
+        # A schedule may meet a count by chance, so it takes two comparisons, unless the factor looks like a count.
+        is_count = divides and _is_integer(1 / value) and _is_integer(1 / previous)
+        shown = [name for name in names if self._compare(name, value, counts) > (not is_count)]
+        step = 0 if is_still else (value > previous) - (value < previous)
+        changes, turns = changes + abs(step), turns + (step * direction < 0)
+        fractions += not (_is_integer(value) or _is_integer(1 / value))
+        self.course = num + 1, changes, turns, step or direction, fractions
+        # A factor that follows a count may get another coefficient, as for each epoch, but not twice in a row.
+        is_rescaled = follows and not is_still and self.streaks.get(before) == -1
+        is_rescaled &= was_confirmed or _is_integer(1 / value / count.total)
+        if is_new:
+            self.hypothesis = seems() if follows and not was_confirmed else before
+        elif not holds and (shown or not is_rescaled):
+            # An unknown count is an integer that goes up and down, or it roughly follows a known one.
+            is_lost = not fractions and turns > (0 if is_count else max(2, num / 8, changes / 2))
+            is_lost |= was_confirmed or max([0, *self.leads.values()]) > (0 if is_count else 2)
+            self.hypothesis = [*shown, UNTRACEABLE if is_lost and not is_still else CONSTANT][0]
+        known = self.corrections
+        correction = 1.0 if self.hypothesis == before else known.get(self.hypothesis, math.nan)
+        found = {name: x / correction for name, x in known.items() if is_still}
+        used = _shared(relative(self.hypothesis, counts))
+        for name in names:
+            ratio, earlier = _shared(relative(name, counts)) / used, known.get(name, 0) / correction
+            is_one = not num or math.isnan(correction) or math.isclose(ratio, earlier)
+            found[name] = ratio if is_one else math.nan
+        self.corrections = {name: x for name, x in found.items() if not math.isnan(x)}
+        return 1.0 if math.isclose(correction, 1) else correction
 
-    def alone(self, value: float, counts: Counts, per_element: bool) -> Tensor | float | None:
-        """Return the factor of each sample alone, if it is known; ``per_element`` gives each sample one element."""
-        if self.hypothesis != SCHEDULE and not self.holds(value, counts):
-            return None
-        sign, name = self.hypothesis[0], self.hypothesis[1:]
-        count = counts[name]() if sign in _POWERS else None
-        if count is None or count.total == 0:
-            return value
-        own = 1.0 if per_element else _at_least_one(count.alone)
-        factor: Tensor | float = value * (own / count.total) ** _POWERS[sign]
-        return factor
-
-    def _follows_batch(self, value: float, counts: Counts) -> bool:
-        """Return whether a factor goes up and down as no schedule does."""
-        samples = counts[SAMPLES]()
-        assert samples is not None
-        before, direction, size = self.last or (value, 0.0, samples.total)
-        step, sizes = math.log(abs(value / before)), abs(math.log(samples.total / size))
-        self.last = [value, step or direction, samples.total]
-        found = 1, step * direction < 0, sizes > 0.1 and abs(abs(step) - sizes) < 0.05
-        self.changes = [a + b for a, b in zip(self.changes, found, strict=True)]
-        num, turns, with_size = self.changes
-        return turns > max(2, num / 8) or (turns > 0 and with_size > 1)
+    def _compare(self, name: str, value: float, counts: Counts) -> int:
+        """Compare the factor with a count; return the streak if it has changed with it, now and mostly before."""
+        if (count := _count(name, counts)) is None:
+            return 0
+        is_exact, last = self.holds(name, value, counts), self.last.get(name)
+        self.last[name], streak = [value, count.total], self.streaks.get(name, 0)
+        if last is None:
+            return 0
+        self.streaks[name] = max(streak, 0) + 1 if is_exact else min(streak, 0) - 1
+        if expected := _POWERS.get(name[0], 0) * math.log(abs((count.total or 1) / (last[1] or 1))):
+            is_near = abs(math.log(abs(value / last[0])) / expected - 1) < 0.25
+            is_counted = bool(count.total and last[1])
+            self.leads[name] = self.leads.get(name, 0) + (1 if is_near else -is_counted)
+        return self.streaks[name] if expected and self.leads[name] > 0 else 0
 
 
 class FactorHistory:
@@ -175,69 +161,59 @@ class FactorHistory:
         state["num_terms"] = num_terms if state.get("num_terms", num_terms) == num_terms else -1
         self.has_one_form = len(self._forms) == 1 and state["num_terms"] >= 0
 
-    def observe(
-        self,
-        value: float,
-        counts: Counts,
-        guess: Callable[[], str],
-        is_sum: bool,
-        is_division: bool,
-    ) -> tuple[Factor | None, float]:
-        """Return the next factor, unless this batch says nothing about it, and the result of its ``observe``."""
-        key = f"{next(self._keys)} {is_sum} {is_division}"
-        is_first = key not in self._states
+    def next_factor(
+        self, value: float, counts: Counts, seems: Callable[[], str], kind: str
+    ) -> Factor | None:
+        """Return the next factor, unless this batch says nothing about it."""
+        key = f"{next(self._keys)} {kind}"
         if not math.isfinite(value):
-            return None, 1.0
-        factor = self._continued(key, value, counts) if is_first else Factor(**self._states[key])
-        factor = factor or Factor.first(value, counts, guess())
+            return None
+        found = Factor.of(self._states[key]) if key in self._states else None
+        factor = found or self._continued(key, value, counts) or Factor(seems())
         self._states[key] = vars(factor)
-        return factor, factor.observe(value, counts, guess, is_sum and is_division)
+        return factor
 
     def _continued(self, key: str, value: float, counts: Counts) -> Factor | None:
         """Find the history of a factor in another form of the loss, such as one with fewer terms."""
         for other, state in chain.from_iterable(each.items() for each in self._forms.values()):
-            if other.split()[1:] == key.split()[1:]:  # the same kind of operation
-                factor = Factor(**state)
-                alternatives = list(factor.ratios) if other == key else [CONSTANT]
-                possible = [factor.hypothesis, *([] if factor.is_confirmed else alternatives)]
-                if any(factor.holds(value, counts, each) for each in possible):
-                    return factor
+            factor, is_alike = Factor.of(state), other.split()[1:] == key.split()[1:]
+            names = factor.last if other == key else [factor.hypothesis]
+            if is_alike and any(factor.holds(name, value, counts) for name in names):
+                return deepcopy(factor)
         return None
 
 
-def first_hypothesis(
-    value: float, counts: Counts, sizes: Sequence[int], is_division: bool, is_whole: bool
+def apparent_hypothesis(
+    value: float, counts: Counts, sizes: Sequence[int], is_division: bool
 ) -> str:
-    """Return what the value of a factor suggests: a count that it equals, or that leaves a rounder number.
+    """Return what a factor seems to be in one batch: a constant, unless its inverse is a count.
 
     Args:
-        sizes: Of the leading one, two, … dimensions of the elements that it scales; empty unless they are a bare sum.
+        sizes: Of the leading zero, one, … dimensions of the elements that it scales; empty unless they are a bare sum.
         is_division: Whether the step divides by its inverse.
-        is_whole: Whether it scales all terms, so that a wrong guess cannot change the ranking.
-
-    Example:
-        >>> import torch
-        >>> counts = {"samples": lambda: Count(32, torch.ones(32))}
-        >>> [first_hypothesis(x, counts, [32], False, True) for x in (0.1 / 32, 0.1)]
-        ['/samples', 'constant']
     """
-    totals, divisor = {name: x.total for name, x in _known(counts).items()}, abs(1 / value)
-    if not sizes:
-        if is_whole and abs(value) > _MAX_SMALL and _equal(abs(value), totals[SAMPLES]):
-            return "*" + SAMPLES
-        is_length = is_division and _equal(divisor, totals.get(LENGTH, 0))
-        return "/" + LENGTH if is_length else CONSTANT
-    equal = [name for name, total in totals.items() if divisor > 1 and _equal(divisor, total)]
-    equal += [
-        ELEMENTS for size in sizes if size > 1 and ELEMENTS in totals and _equal(divisor, size)
-    ]
-    rests = {name: divisor / totals[name] for name in _MAX_MULTIPLE if totals.get(name, 0) > 1}
-    integers = {name: x for name, x in rests.items() if is_division and _equal(x, round(x))}
-    multiples = [name for name, rest in integers.items() if rest <= _MAX_MULTIPLE[name]]
-    rounder = [name for name, rest in rests.items() if _digits(rest) < _digits(divisor)]
-    # A sum is seldom divided by a length and not by the batch size.
-    found = [*(x for x in equal if x != LENGTH), *multiples, *equal, *rounder]
-    return "/" + found[0] if found else CONSTANT
+    divisor = abs(1 / value)
+    for name in counts if sizes else [LENGTH]:
+        if divisor <= 1 or (count := counts[name]()) is None:
+            continue
+        if name == LENGTH and sizes and is_division and _is_integer(sizes[-1] / divisor):
+            samples = counts[SAMPLES]()  # as in `errors.sum() / (2 * len(x))`
+            if samples and _is_integer(divisor / samples.total):
+                return "/" + SAMPLES
+        # A count that differs between samples changes with the next batch, so a wrong guess is loud.
+        is_uneven = math.isnan(_shared(count.alone))
+        multiples = range(1, 5 if is_division and is_uneven and name == TARGETS else 2)
+        totals = [*(k * count.total for k in multiples), *(sizes if name == ELEMENTS else ())]
+        if (is_division or (is_uneven and sizes)) and any(_equal(divisor, x) for x in totals):
+            return "/" + name
+    return CONSTANT
+
+
+def relative(hypothesis: str, counts: Counts) -> Tensor | float | None:
+    """Return the factor of each sample alone over that of the batch, if the hypothesis gives it."""
+    if (count := _count(hypothesis, counts)) is None:
+        return None
+    return (count.at_least_one / (count.total or 1)) ** _POWERS.get(hypothesis[0], 0)
 
 
 def unpadded_fractions(
@@ -265,15 +241,20 @@ def unpadded_fractions(
         return 1.0, False
     history["varies"] = history.get("varies") or history.setdefault("size", size) != size
     fits = fills = False
-    followed = None
-    # Labels that are shifted against the inputs have one position less.
-    for name, own in {f"{name}-{k}": x - k for name, x in lengths.items() for k in (0, 1)}.items():
-        longest, expected = int(own.max()), own * (targets / own).nan_to_num(0).max()
-        if targets.any() and targets.min() < size and targets.allclose(expected.clamp(max=size)):
-            fits, fills = True, fills or round(float(expected.max())) == size
+    followed, choices = None, {f"{name}-{k}": x - k for name, x in lengths.items() for k in (0, 1)}
+    for name, own in choices.items():  # shifted labels have one position less than the inputs
+        longest, unit = int(own.max()), float((targets / own).nan_to_num(0).max())
+        if (
+            targets.any()
+            and targets.min() < size
+            and targets.allclose((own * unit).clamp(max=size))
+        ):
+            fits, fills = True, fills or round(longest * unit) == size
+            history["unit"] = [name, unit]
         first = history.setdefault(name, [size, longest])
         history[name] = first if first and size * first[1] == first[0] * longest else None
-        followed = own / longest if history[name] and history["varies"] else followed
+        if history[name] and history["varies"]:
+            followed, history["unit"] = own / longest, [name, size / longest]
     # A collator that pads to a fixed size does so for a sample alone too.
     was_padded = history.get("is_padded")
     if history["varies"]:
@@ -285,8 +266,11 @@ def unpadded_fractions(
         return 1.0, has_changed
     if followed is not None and (targets <= followed * size + 0.5).all():
         return followed, has_changed
-    history["is_unmasked"] = history.get("is_unmasked") or not fits
-    return targets / size if fits else None, has_changed
+    # Only more targets than a sample has positions show unmasked padding; fewer are ignored targets.
+    history["is_unmasked"] = not fits and (followed is not None or history.get("is_unmasked"))
+    name, unit = history.get("unit", ["", 0])
+    known = targets if fits else targets.maximum(choices.get(name, targets) * unit).clamp(max=size)
+    return None if history["is_unmasked"] else known / size, has_changed
 
 
 def must_check_padding(history: dict[str, Any], size: int, divides: bool) -> bool:
@@ -301,18 +285,20 @@ def must_check_padding(history: dict[str, Any], size: int, divides: bool) -> boo
     return is_open or age % 256 < 8 or bool(history.get("is_unmasked"))
 
 
-def _known(counts: Counts) -> dict[str, Count]:
-    return {name: count for name, compute in counts.items() if (count := compute())}
+def _count(hypothesis: str, counts: Counts) -> Count | None:
+    name = hypothesis[1:]
+    return Count(1, 1.0) if hypothesis == CONSTANT else counts[name]() if name in counts else None
 
 
-def _digits(number: float) -> int:
-    """Return the significant digits of a positive number or of its inverse, whichever has fewer."""
-    return min(len(f"{x:.5e}".partition("e")[0].rstrip("0")) - 1 for x in (number, 1 / number))
+def _shared(values: Tensor | float | None) -> float:
+    """Return the value that all samples have, or else NaN."""
+    if isinstance(values, Tensor):
+        return float(values[0]) if (values == values[0]).all() else math.nan
+    return math.nan if values is None else values
 
 
-def _at_least_one(counts: Tensor) -> Tensor:
-    """Replace 0 by 1, as ``max(1, count)`` does; without that bound, such a sample has nothing to divide."""
-    return counts.where(counts != 0, 1.0)
+def _is_integer(number: float) -> bool:
+    return _equal(number, round(number))
 
 
 def _equal(one: float, other: float) -> bool:

@@ -11,7 +11,16 @@ from collections import Counter, defaultdict
 from functools import partial
 
 from support import programs
-from support.programs.judge import CALLBACKS, DECLINED, PACKAGE, RIGHT, WRONG, judge, script_of
+from support.programs.judge import (
+    CALLBACKS,
+    DECLINED,
+    PACKAGE,
+    RIGHT,
+    UNDECIDABLE,
+    WRONG,
+    judge,
+    script_of,
+)
 
 generate = partial(programs.generate, has_divisors=True)
 
@@ -34,7 +43,7 @@ def report_counts(name, results):
     crashes = sum(verdict.is_crash for _, verdict in results)
     separable = [verdict.outcome for program, verdict in results if program.is_separable]
     say(
-        f"\n{name}: {counts[RIGHT]} right, {counts[DECLINED]} declined, "
+        f"\n{name}: {counts[RIGHT]} right, {counts[DECLINED]} declined, {counts[UNDECIDABLE]} undecidable, "
         f"{counts[WRONG]} silently wrong ({crashes} of them crashes)"
     )
     say(

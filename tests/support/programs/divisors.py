@@ -17,6 +17,18 @@ BY_SIZE = {
 }
 # While all batches have one size, these make the same calls as a program with other losses alone.
 NEED_TWO_SIZES = ("scaled_inverse", "fixed_size", "times_size")
+# These are also what a constant looks like, and count as one until the batch size changes.
+HIDE_SIZE = ("product", "classes", "inverse", "scaled_inverse")
+# Weights of a term that do not depend on the batch, though they may look so.
+WEIGHTS = {
+    "inverse_size": "{inverse} * {term}",
+    "size": "{size} * {term}",
+    "multiple_of_size": "{term} / {multiple}",
+    "cyclic": "(self.global_step % 3 + 1) / 4 * {term}",
+    "by_epoch": "(self.current_epoch + 1) / 10 * {term}",
+    "decay": "{term} / (self.current_epoch + 11)",
+    "adaptive": "(1 + 0.3 * torch.tensor(7.0 * self.global_step**2).sin().item()) * {term}",
+}
 BY_COUNT = {
     "item": "{sum} / max(1, {count}.item())",
     "item_product": "{sum} / (2 * max(1, int({count})))",
@@ -51,7 +63,7 @@ def respell(d, name, total, mean, valid, positions, /, **details):
         wrapped = "torch.tensor({})" if kind == "collator_tensor" else "{}"
         d.derived["num_targets"] = wrapped.format(d.num_targets)
         expression, count = f"{total()} / num_targets", parts["count"]
-    d.term(name, expression, count=count, **details)
+    d.term(name, expression, count=count, hides_size=str(kind in HIDE_SIZE), **details)
     if count == "1" and kind not in NEED_TWO_SIZES:
         after_warmup(d, name, f"{total()} / {d.size}")
     return True
@@ -79,5 +91,41 @@ def after_warmup(d, name, first):
     if d.extra is not None and d.extra.random() < 0.4:
         d.traits.add("changes_form")
         later = d.step.pop()
-        d.write(f"if {d.extra.choice(SWITCHES)}:", f"    {later}", "else:", f"    {name} = {first}")
+        switch = d.extra.choice(SWITCHES)
+        d.write(f"if {switch}:", f"    {later}", "else:", f"    {name} = {first}")
+        d.terms[-1].hides_size += f" and {switch}"
         d.terms[-1].changes_form = True
+
+
+def reweigh(d):
+    """Give a term one of the weights above; a sum that is divided by the batch size gets it before the division."""
+    if d.spelling is None or d.spelling.random() > 0.3:
+        return
+    term = d.spelling.choice([each for each in d.terms if not each.is_penalty])
+    kind, size = d.spelling.choice(list(WEIGHTS)), d.constants["BATCH_SIZE"]
+    d.traits.add(f"weight={kind}")
+    numbers = {"inverse": 1 / size, "size": size, "multiple": 64 * size}
+    name, _, value = d.step[-1].partition(" = ")
+    if name == term.value and value.endswith(f" / {d.size}"):
+        total = WEIGHTS[kind].format(term=value.removesuffix(f" / {d.size}"), **numbers)
+        d.step[-1] = f"{name} = ({total}) / {d.size}"
+    else:
+        term.value = f"({WEIGHTS[kind].format(term=term.value, **numbers)})"
+
+
+def round_padding(d):
+    """Pad to a multiple of 4 where the padding is masked, and ignore a rare target besides."""
+    is_masked = d.is_padded and not any(each.startswith("padded=") for each in d.traits)
+    if d.spelling is None or not is_masked or d.spelling.random() > 0.4:
+        return
+    d.traits.add("padding=to_multiple")
+    d.classes.append(
+        "def pad_to_multiple(sequences, batch_first, padding_value):\n"
+        "    rows = pad_sequence(sequences, True, padding_value)\n"
+        "    rows = F.pad(rows, (0, -rows.shape[1] % 4), value=padding_value)\n"
+        "    return rows if batch_first else rows.t().contiguous()\n"
+    )
+    d.fields = {k: x and x.replace("pad_sequence", "pad_to_multiple") for k, x in d.fields.items()}
+    if d.num_targets and not {"level=masked", "layout=packed"} & d.traits:
+        ignored = d.fields["tags"].rpartition("=")[2].rstrip(")")
+        d.sample.append(f"tags[-1] = {ignored} if index % 7 == 3 and length > 2 else tags[-1]")

@@ -22,12 +22,15 @@ class Term:
     condition: str = "True"
     total: str | None = None  # what divides the term of a batch, if not the sum of `count`
     changes_form: bool = False
+    # When a run with one batch size cannot tell the size in its divisor from a constant.
+    hides_size: str = "False"
 
 
 class Draft:
     def __init__(self, seed, has_divisors=False):
         self.seed, self.random = seed, random.Random(seed)
         self.extra = random.Random(f"divisors {seed}") if has_divisors else None
+        self.spelling = random.Random(f"weights {seed} 16") if has_divisors else None
         self.needs_two_sizes = self.is_padded = self.counts_padding = False
         self.num_targets = None  # how `collate` can count the targets of the first term
         self.traits = set()

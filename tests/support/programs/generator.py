@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from support.programs import losses
+from support.programs import divisors, losses
 from support.programs.draft import Draft, Term
 from support.programs.models import FAMILIES
 
@@ -121,6 +121,8 @@ def generate(seed, has_divisors=False):
     if d.chance(0.1, "logged_loss"):
         losses.log_only(d)
     losses.weigh_terms(d)
+    divisors.reweigh(d)
+    divisors.round_padding(d)
     add_terms(d)
     if d.needs_two_sizes:
         d.constants["NUM_SAMPLES"] += 2 * (

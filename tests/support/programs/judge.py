@@ -22,6 +22,8 @@ from support.programs.generator import QUIET
 from support.programs.oracle import TOLERANCE, Oracle, Step
 
 RIGHT, DECLINED, WRONG = "right", "declined", "silently wrong"
+UNDECIDABLE = "undecidable"
+"""All batches have one size, and the scores are exact if a multiple of it, or its inverse, is a constant."""
 CALLBACKS = ("HardSampleMonitor", "PrioritySampling")
 PACKAGE = str(Path(lightning_sgd.__file__).parent)
 # Remarks on what the scores show, which every run of two short epochs may get.
@@ -207,12 +209,25 @@ def judge_monitor(program, monitor, messages):
         for a, b in zip(steps, recorder.steps, strict=True)
     ):
         return Verdict(WRONG, "training differs from the plain run")
-    visits = [[] for _ in range(len(oracle.dataset))]
-    for step in steps:
-        with torch.no_grad():
-            batch = oracle.replay(step)
+    with torch.no_grad():
+        batches = [oracle.replay(step) for step in steps]
+    verdict = compare_monitor(program, monitor, messages, steps, batches, ())
+    if verdict.outcome == WRONG and len({len(step.indices) for step in steps}) == 1:
+        for hidden in hiding_terms(program):
+            if compare_monitor(program, monitor, messages, steps, batches, hidden).outcome != WRONG:
+                return Verdict(UNDECIDABLE)
+    return verdict
+
+
+def hiding_terms(program):
+    return subsets([k for k, x in enumerate(program.terms) if x.hides_size.startswith("True")])[1:]
+
+
+def compare_monitor(program, monitor, messages, steps, batches, hidden):
+    visits = [[] for _ in range(len(batches[0].oracle.dataset))]
+    for step, batch in zip(steps, batches, strict=True):
         for row, index in enumerate(step.indices):
-            values = batch.losses[:, row].tolist()
+            values = batch.losses_if_constant(hidden)[:, row].tolist()
             terms = dict(zip(map(program.terms.index, batch.terms), values, strict=True))
             visits[index].append(terms if batch.has_loss[row] else None)
     scores = monitor.scores.double()
@@ -275,14 +290,20 @@ def judge_sampling(program, sampling, messages):
         return Verdict(DECLINED, messages[0])
     oracle = Oracle(program, loader.dataset, loader.collate_fn)
     score = arguments_of(program, "PrioritySampling")["score"]
+    outcome, tolerance = RIGHT, TOLERANCE[program.precision]
     for number, step in enumerate(recorder.steps):
         batch = oracle.replay(step)
         where = f"batch {number}, indices {step.indices}"
         if details := wrong_gradient(batch, step, program.precision):
             return Verdict(WRONG, "the gradient is not the weighted sum", f"{where}\n{details}")
-        if details := wrong_scores(batch, step, score, TOLERANCE[program.precision]):
-            return Verdict(WRONG, f"wrong scores for {score}", f"{where}\n{details}")
-    return Verdict(RIGHT)
+        if details := wrong_scores(batch, step, score, tolerance):
+            # A factor of the whole loss is corrected in the table after the first smaller batch.
+            is_open = len({len(each.indices) for each in recorder.steps[: number + 1]}) == 1
+            readings = hiding_terms(program) if is_open else []
+            if all(wrong_scores(batch, step, score, tolerance, each) for each in readings):
+                return Verdict(WRONG, f"wrong scores for {score}", f"{where}\n{details}")
+        outcome = UNDECIDABLE if details else RIGHT
+    return Verdict(outcome)
 
 
 def wrong_gradient(batch, step, precision):
@@ -299,16 +320,15 @@ def wrong_gradient(batch, step, precision):
     return f"relative error {min(errors):.3g} with weights {step.sample_weights.tolist()}"
 
 
-def wrong_scores(batch, step, score, tolerance):
+def wrong_scores(batch, step, score, tolerance, hidden=()):
     rows = batch.has_loss.clone()
     if batch.oracle.is_random:  # a sample that was drawn twice has two scores
         rows &= torch.tensor([step.indices.count(index) == 1 for index in step.indices])
     if not rows.any():
         return None
     found, is_norm, readings = step.scores[rows], score == "grad_norm_bound", []
-    for reading in (
-        batch.output_gradient_norms() if is_norm else batch.loss_scores(score == "loss_per_token")
-    ):
+    losses = batch.loss_scores(score == "loss_per_token", hidden)
+    for reading in batch.output_gradient_norms() if is_norm else losses:
         expected = reading[rows]
         if is_norm and found.sum() > 0 and expected.sum() > 0:
             expected = expected * found.sum() / expected.sum()

@@ -122,6 +122,7 @@ class Batch:
         self.penalty = sum(
             (evaluate(term.value, whole) for term in active if term.is_penalty), torch.zeros(())
         )
+        self.hiding = [k for k, term in enumerate(self.terms) if evaluate(term.hides_size, whole)]
         self.counts = self.table(lambda term: term.count or "1")
         self.positions = self.table(lambda term: term.positions or "1")
         # The mean over no targets is NaN; such a sample has no part in the term.
@@ -173,9 +174,16 @@ class Batch:
         for choice in itertools.product(*options):
             yield [sum(parts) for parts in zip(*choice, strict=True)]
 
-    def loss_scores(self, per_token):
+    def losses_if_constant(self, hidden):
+        """Return the losses if the batch size in the terms ``hidden`` of the program is taken for a constant."""
+        losses = self.losses.detach().clone()
+        rows = [k for k in self.hiding if self.oracle.program.terms.index(self.terms[k]) in hidden]
+        losses[rows] /= losses.shape[1]
+        return losses
+
+    def loss_scores(self, per_token, hidden=()):
         """Yield the readings of a score that is a loss."""
-        losses = self.losses.detach()
+        losses = self.losses_if_constant(hidden)
         yield losses.sum(0)
         options = []
         for term, row, counts, positions in zip(
