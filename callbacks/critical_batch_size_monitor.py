@@ -51,6 +51,8 @@ _TIGHT = 3.0
 _MARGIN = 10
 _MEANING = f"The critical batch size is typically 1 to {_MARGIN} times the noise scale."
 _Rule: TypeAlias = Literal["SGD", "Adam"] | None
+FREE_PASSES = 4.0
+"""Seconds beyond the budget for the extra passes that ``auto`` takes."""
 MAX_RECORDED = 16384
 """Coordinates that are kept of a training step's gradient."""
 
@@ -295,10 +297,12 @@ class CriticalBatchSizeMonitor(StepMonitor):
         return {}
 
     def _agreed_progress(self, trainer: Trainer) -> tuple[float, float]:
-        """Add the training time that would pay for reading the sums, so that a fast model gets all its points."""
+        """Add the training time that would pay for a few seconds, so that a fast model gets all its points."""
         seconds, progress = super()._agreed_progress(trainer)
-        if not self._uses_collector and (budget := self.schedule.max_overhead):
-            seconds += FREE_SECONDS / budget
+        if self._follows_steps and (budget := self.schedule.max_overhead):
+            # Passes are spread over the run, because only its second half is pooled.
+            free = FREE_PASSES * (progress or 1.0) if self._uses_collector else FREE_SECONDS
+            seconds += free / budget
         return seconds, progress
 
     @property

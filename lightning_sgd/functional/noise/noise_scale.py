@@ -50,7 +50,7 @@ class NoiseScale:
     """A gradient noise scale estimate with a confidence interval.
 
     Attributes:
-        value: The noise scale in samples; infinite if the mean gradient is indistinguishable from zero.
+        value: The noise scale in samples, never negative; infinite if the mean gradient is indistinguishable from zero.
         low: Lower bound of Fieller's interval at two standard errors.
         high: Upper bound; infinite if the mean gradient may be zero.
     """
@@ -136,7 +136,8 @@ def noise_scale(noise: GradientNoise) -> NoiseScale:
         >>> scale.low < 3200 < scale.high
         True
     """
-    s, g = noise.trace, noise.gradient_sq
+    # An estimate of the trace from successive steps can be negative, though a variance cannot.
+    s, g = max(noise.trace, 0.0), noise.gradient_sq
     value = s / g if g > 0 else (math.inf if s > 0 else math.nan)
     if noise.num_pairs < 2 or not math.isfinite(s + g):
         return NoiseScale(value, 0.0, math.inf)

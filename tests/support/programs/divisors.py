@@ -125,6 +125,7 @@ def round_padding(d):
         "    rows = F.pad(rows, (0, -rows.shape[1] % 4), value=padding_value)\n"
         "    return rows if batch_first else rows.t().contiguous()\n"
     )
+    d.init = [line.replace("nn.Embedding(LENGTH,", "nn.Embedding(LENGTH + 3,") for line in d.init]
     d.fields = {k: x and x.replace("pad_sequence", "pad_to_multiple") for k, x in d.fields.items()}
     if d.num_targets and not {"level=masked", "layout=packed"} & d.traits:
         ignored = d.fields["tags"].rpartition("=")[2].rstrip(")")
