@@ -275,7 +275,7 @@ class Snapshots(HardSampleMonitor):
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Take a snapshot."""
         self.look(trainer, pl_module)
-        self.kept.append((self.scores, "Check their" in self.describe_end(trainer, pl_module)))
+        self.kept.append((self.scores, "stands out" in self.describe_end(trainer, pl_module)))
 
 
 def findings(data: Images, num_seeds: int, folder: str, texts: Path) -> list[str]:

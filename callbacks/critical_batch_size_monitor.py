@@ -13,7 +13,7 @@ from torch.optim import SGD, Adam, AdamW
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
-from lightning_sgd._run._message import action, detail
+from lightning_sgd._run._message import action, detail, returns_str
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._tensors.batches import has_plain_batches, loader_batch_size
 from lightning_sgd._tensors.distributed import reduce_max
@@ -364,6 +364,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
         return samples_per_step(trainer, size)
 
 
+@returns_str
 def describe_noise_scale(scale: NoiseScale, times: Sequence[int]) -> str:
     """Return the noise scale with its interval, or its lower bound alone, and the steps at which it was measured."""
     when = f"at step {times[-1]}" if len(times) == 1 else f"over steps {times[0]} to {times[-1]}"
@@ -378,6 +379,7 @@ def describe_noise_scale(scale: NoiseScale, times: Sequence[int]) -> str:
     return f"noise scale {scale.value:.3g} samples ({interval})" + detail(f" {when}")
 
 
+@returns_str
 def recommend_batch_size(scale: NoiseScale, batch_size: int | None, rule: _Rule = None) -> str:
     """Return which batch size the noise scale supports; continues :func:`describe_noise_scale`.
 

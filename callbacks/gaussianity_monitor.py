@@ -14,7 +14,7 @@ from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
-from lightning_sgd._run._message import action, detail
+from lightning_sgd._run._message import action, detail, returns_str
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector, GradientSource
 from lightning_sgd.callbacks._monitoring.gradient_monitor import GradientMonitor
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
@@ -293,6 +293,7 @@ class GaussianityHistory(TimeSeries):
             "coordinate": found.coordinate.num_directions,
         }
 
+    @returns_str
     def describe(self, settings: GaussianitySettings) -> str:
         """Return the last verdict with its reason, and when noise was not Gaussian."""
         when = f" (step {self.times[-1]}, batch size {self.tested['batch_size']})"

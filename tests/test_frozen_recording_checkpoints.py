@@ -185,6 +185,11 @@ def test_a_checkpoint_loads_whole(name, stored, tmp_path):
     assert_equal(as_earlier(content(tmp_path / "loaded.ckpt"), expected), expected, "the state")
 
 
+def hypotheses_of(state):
+    (form,) = state["loss_history"].pop("forms").values()
+    return [factor["hypothesis"] for factor in form.values()]
+
+
 @each_case
 def test_a_checkpoint_resumes_to_what_the_release_reached(name, stored, tmp_path):
     train(CASES[name], tmp_path, stored / "middle.ckpt")
@@ -199,6 +204,10 @@ def test_a_checkpoint_resumes_to_what_the_release_reached(name, stored, tmp_path
         assert 0 < len(before["times"]) < len(now["times"])
         for key, past in before["values"].items():
             assert_equal(now["values"][key][: len(past)], past, key)
+    if name == "hard_samples-factors":  # the evidence on factors is migrated to another form
+        now, then = (hypotheses_of(*x["callbacks"].values()) for x in (ours, expected))
+        assert then == ["constant", "schedule", "/samples"]
+        assert now == ["constant", "constant", "/samples"]
     assert_nearly_equal(as_earlier(ours, expected), expected)
     with pytest.raises(AssertionError):  # the comparison can fail
         assert_nearly_equal(middle["state_dict"], expected["state_dict"])

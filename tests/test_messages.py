@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import pickle
 from functools import partial
 
 import pytest
@@ -15,13 +14,18 @@ from support.terminal import Transcript, check_layout
 from support.training import Regression, TwoOptimizers, batches, trainer
 
 from lightning_sgd import (
+    ByzantineStrategy,
     CriticalBatchSizeMonitor,
     GaussianityMonitor,
     HardSampleMonitor,
     NoEffectWarning,
+    OverlapLocalSGDStrategy,
     RankMonitor,
+    ShardedStepStrategy,
+    StochasticSignStrategy,
+    TailIndexMonitor,
 )
-from lightning_sgd._run._message import action, detail, path, terminal_lines
+from lightning_sgd._run._message import action, detail, path, returns_str, terminal_lines
 
 sgd = partial(torch.optim.SGD, lr=0.05)
 
@@ -33,17 +37,59 @@ def test_parts_survive_concatenation():
     assert terminal_lines("M", detail("stored")) == []
 
 
-def test_a_message_is_saved_as_a_plain_string(tmp_path):
-    message = "α = 1.9" + detail(" ± 0.1") + action(". Stop.")
-    torch.save(message, tmp_path / "message.pt")
-    for loaded in (
-        torch.load(tmp_path / "message.pt", weights_only=True),
-        yaml.safe_load(yaml.safe_dump(message)),
-        yaml.safe_load(yaml.dump(message)),
-    ):
-        assert type(loaded) is str
-        assert loaded == "α = 1.9 ± 0.1. Stop."
-    assert b"lightning_sgd" not in pickle.dumps(message)
+def test_a_plain_result_keeps_its_short_form():
+    text = returns_str(
+        lambda: "α = 1.9" + detail(" ± 0.1") + action(". Stop.") + action(" Wait.")
+    )()
+    assert type(text) is str
+    assert terminal_lines("M", f"Mine: {text} Done.") == ["M: Mine: α = 1.9. Stop. Done."]
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        CriticalBatchSizeMonitor,
+        GaussianityMonitor,
+        HardSampleMonitor,
+        RankMonitor,
+        TailIndexMonitor,
+    ],
+)
+def test_public_methods_return_plain_strings(tmp_path, kind):
+    class Mine(kind):
+        def describe_end(self, trainer, pl_module):  # also while the closing message is made
+            found.append(super().describe_end(trainer, pl_module))
+            return found[-1]
+
+    found, module = [], Regression(partial(torch.optim.Adam, lr=0.003))
+    monitor = Mine(save_figure=False, **({"min_side": 2} if kind is RankMonitor else {}))
+    run = trainer(tmp_path, callbacks=[monitor], max_steps=40, max_epochs=-1)
+    run.fit(module, batches())
+    found += [each(run, module) for each in (monitor.describe_start, monitor.conclude)]
+    found.append(monitor.too_few(run, 1))
+    assert {type(each) for each in found} == {str}
+    assert yaml.safe_load(yaml.safe_dump(found)) == found
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [ByzantineStrategy, OverlapLocalSGDStrategy, ShardedStepStrategy, StochasticSignStrategy],
+)
+def test_a_strategy_describes_itself_in_a_plain_string(kind):
+    assert type(kind().describe()) is str
+
+
+def test_a_subclass_can_assign_the_recorder(tmp_path):
+    class Mine(TailIndexMonitor):
+        def reset(self):
+            super().reset()
+            self.recorder = None
+
+    monitor = Mine(save_figure=False)
+    trainer(tmp_path, callbacks=[monitor]).fit(Regression(sgd), batches())
+    assert monitor.times[0] == 0  # only extra passes measure before the first step
+    monitor.recorder = recorder = monitor.make_recorder()
+    assert monitor.recorder is recorder
 
 
 def test_two_lines_break_between_sentences():

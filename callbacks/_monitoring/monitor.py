@@ -8,6 +8,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial, wraps
+from inspect import isfunction
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 import torch
@@ -22,7 +23,7 @@ from lightning_sgd._inputs.validation import expect, warn_no_effect
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._run._message import action, detail
+from lightning_sgd._run._message import action, detail, returns_str
 from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._run.log import announce, keep_metrics, log_metrics, logger_names
 from lightning_sgd._run.observer import observe
@@ -71,7 +72,7 @@ def _guarded_method(method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _guard_hooks(cls: type[T]) -> type[T]:
-    """Run the hooks that one of our classes defines through the monitor's guard."""
+    """Run the hooks that one of our classes defines through the monitor's guard, and keep its messages plain."""
     for name, hook in list(vars(cls).items()):
         if name in ("state_dict", "on_fit_end", "teardown"):  # also after the monitor has stopped
             setattr(cls, name, _guarded_method(hook))
@@ -79,6 +80,8 @@ def _guard_hooks(cls: type[T]) -> type[T]:
             name.startswith(("setup", "on_")) and hasattr(Callback, name) and name != "on_exception"
         ):
             setattr(cls, name, _guarded_hook(name, hook))
+        elif isfunction(hook) and name[0] != "_" and hook.__annotations__.get("return") == "str":
+            setattr(cls, name, returns_str(hook))
     return cls
 
 

@@ -53,6 +53,10 @@ class StepMonitor(GradientMonitor):
         """What follows the training steps; ``None`` while gradients come from the collector."""
         return None if self._uses_collector else self._source
 
+    @recorder.setter
+    def recorder(self, recorder: Recorder | None) -> None:
+        self._source = Collected() if recorder is None else recorder
+
     def choose_source(self, source: Source, *, wants_passes: bool) -> GradientSource:
         """Return the collector's source, given whether an argument of extra passes is set; call it first."""
         expect_one_of(source, Source, "source", "The default is 'auto'.")

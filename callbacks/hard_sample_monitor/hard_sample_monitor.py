@@ -9,7 +9,6 @@ from typing import Any, ClassVar
 
 from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
-from torch.utils.data import Subset
 
 from lightning_sgd._inputs._errors import deliberate
 from lightning_sgd._inputs.arguments import check_arguments
@@ -21,7 +20,7 @@ from lightning_sgd._tensors.distributed import gather_numbers
 from lightning_sgd.callbacks._monitoring.messages import describe_idle
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.callbacks.hard_sample_monitor.capture import LossCapture, capture_obstacle
-from lightning_sgd.callbacks.hard_sample_monitor.outputs import dataset_of, describe_index, publish
+from lightning_sgd.callbacks.hard_sample_monitor.outputs import origins_in, publish
 from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable, exchange
 from lightning_sgd.callbacks.priority_sampling import PrioritySampling
 from lightning_sgd.functional.sampling._score_gap import MIN_GAP, score_gap
@@ -40,8 +39,8 @@ class HardSampleMonitor(Monitor):
     A model fits a mislabeled sample late or never, so its mean loss stays high. The losses are those of the real
     training steps: a sample's loss is the one that it would have in a batch of its own. That is checked on the step,
     and a loss for which it fails causes a warning. There is no extra forward pass, no sample is dropped, and training
-    is bitwise identical, except that a compiled loss gets a graph break. The closing message says whether a group of
-    samples stands out from the others, or that the run was too short to tell.
+    is bitwise identical, except that a compiled loss gets a graph break. The closing message names the samples to
+    inspect first, or says that the run was too short to tell.
 
     :attr:`scores` has one score per index of the training data set. At the end, ``hard_samples.csv`` in the log
     directory lists all samples, hardest first, ``hard_samples.pt`` holds the same as tensors, and ``lightning-sgd
@@ -213,13 +212,16 @@ class HardSampleMonitor(Monitor):
         return self.describe_end(trainer, pl_module) + files
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Say what the scores support, and what makes the ranking doubtful."""
-        table, dataset = self._table, dataset_of(trainer)
-        hardest, scores = table.ranking(NUM_NAMED), table.scores
-        indices = ", ".join(describe_index(dataset, index) for index in hardest.tolist())
-        if isinstance(dataset, Subset):
-            plain = f"{', '.join(map(str, hardest.tolist()))} of the subset"
-            indices = detail(f"{indices}; in parentheses: before the split", plain)
+        """Say which samples to inspect, and what makes the ranking doubtful."""
+        table, hardest = self._table, self._table.ranking(NUM_NAMED)
+        scores, origins = table.scores, origins_in(trainer, hardest)
+        own, whole = (", ".join(map(str, each.tolist())) for each in (hardest, origins.indices))
+        if origins.indices[0] < 0:
+            indices = f"{own} of the training data set"
+        elif origins.is_split:
+            indices = f"{whole} of the whole data set" + detail(f" ({own} of the subset)")
+        else:
+            indices = own
         losses = (
             f"mean losses up to {scores[hardest[0]]:.3g} against {scores.nanmean():.3g} on average"
         )
@@ -230,13 +232,14 @@ class HardSampleMonitor(Monitor):
                 detail(f" ({losses})")
                 + f". Train until each sample has been seen {_MIN_VISITS} times."
             )
-        elif score_gap(scores) > MIN_GAP:
-            said = "a group of samples stands out" + detail(f", with {losses}")
-            said += ". Check their labels, first at indices " + indices + "."
         else:
-            said = "no group of samples stands out" + detail(f" ({losses})")
-            said += ", which does not rule out wrong labels. The hardest are at indices "
-            said += indices + "."
+            said = "inspect the hardest samples, first at indices " + indices + "."
+            if score_gap(scores) > MIN_GAP:
+                said += " A group stands out" + detail(f", with {losses}") + ", as wrong labels do."
+            else:
+                said += detail(
+                    f" No gap sets them apart ({losses}), which does not rule out wrong labels."
+                )
         if (scored := len(visits) / len(scores)) < 0.995:
             said += detail(
                 f" {scored:.0%} of the samples were scored.", f" {scored:.0%} were scored."

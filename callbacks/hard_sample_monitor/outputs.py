@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import json
 import math
+import os
+from collections.abc import Iterator, Sized
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -13,10 +16,9 @@ import torch
 from lightning.fabric.utilities.cloud_io import get_filesystem
 from lightning.pytorch import Trainer
 from torch import Tensor, nn
-from torch.utils.data import Subset
 
 from lightning_sgd._capture.row_values import as_array
-from lightning_sgd._run._message import detail, path
+from lightning_sgd._run._message import detail, path, returns_str
 from lightning_sgd._run.log import log_folder, reporting, save_file
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._system.commands import HARD_SAMPLES
@@ -26,6 +28,7 @@ from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.module_state import module_state_kept, training_devices
 from lightning_sgd.callbacks.hard_sample_monitor import _csv_rows
+from lightning_sgd.callbacks.hard_sample_monitor.origins import Origins, origins_of, path_in
 from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable
 
 if TYPE_CHECKING:
@@ -40,85 +43,98 @@ MAX_TEXT, ROWS_PER_WRITE = 400, 10_000
 class Sample:
     """One of the hardest samples, as it is shown."""
 
-    index: str
+    index: int
     score: float
     label: str
     prediction: str
     text: str = ""
     image: NDArray[Any] | None = None
+    original: int = -1
 
 
+@returns_str
 def publish(trainer: Trainer, table: SampleTable, save_figure: bool) -> str:
     """Write the files on rank 0, and return the sentences that say where; to be called on all ranks."""
     folder, said = log_folder(trainer), ""
     samples: list[Sample] = []
     if trainer.is_global_zero:
+        origins = origins_in(trainer, torch.arange(len(table.counts), device="cpu"))
         with reporting(trainer, f"{STEM}.csv and {STEM}.pt cannot be written to {folder}"):
-            said = _write_scores(table, folder, dataset_of(trainer))
+            said = _write_scores(table, folder, origins)
         with reporting(trainer, "The hardest samples cannot be shown"):
-            samples = _hardest(trainer, table)
-            rows = [[x.index, f"{x.score:.3g}", x.label, x.prediction, x.text] for x in samples]
+            samples = _hardest(trainer, table, origins)
+            rows = [[_index(x), f"{x.score:.3g}", x.label, x.prediction, x.text] for x in samples]
             save_file(folder, HARD_SAMPLES, json.dumps(rows).encode())
     images = [sample for sample in samples if sample.image is not None]
     # Only rank 0 knows whether there are images, and publishing is a collective.
     if save_figure and reduce_max(trainer, [len(images)])[0]:
         figure = publish_if_possible(trainer, partial(_draw, images), STEM, f"{STEM}/hardest")
-        said += detail(figure)
+        is_saved = f"{STEM}.png" in figure
+        said = figure + (detail(said, f" All scores: {STEM}.csv") if is_saved and said else said)
     return said
 
 
-def dataset_of(trainer: Trainer) -> Any:
-    """Return the training data set, if there is one."""
-    return getattr(trainer.train_dataloader, "dataset", None)
+def origins_in(trainer: Trainer, indices: Tensor) -> Origins:
+    """Trace samples of the training data set, which may have been replaced since they were scored."""
+    dataset = getattr(trainer.train_dataloader, "dataset", None)
+    is_known = isinstance(dataset, Sized) and int(indices.max()) < len(dataset)
+    with _loading(trainer):
+        return origins_of(dataset if is_known else None, indices)
 
 
-def original_index(dataset: Any, index: int) -> int:
-    """Return the index in the data set from which ``random_split`` or ``Subset`` made this one."""
-    while isinstance(dataset, Subset):
-        dataset, index = dataset.dataset, int(dataset.indices[index])
-    return index
+@contextmanager
+def _loading(trainer: Trainer) -> Iterator[None]:
+    """Undo what loading samples does to random generators and to the loader."""
+    with (
+        random_states_kept(training_devices(trainer)),
+        module_state_kept(nn.Module(), trainer.train_dataloader),
+    ):
+        yield
 
 
-def describe_index(dataset: Any, index: int) -> str:
-    """Return the index, and in parentheses the original one if the data set is a subset."""
-    return (
-        f"{index} ({original_index(dataset, index)})" if isinstance(dataset, Subset) else str(index)
-    )
+def _index(sample: Sample) -> str:
+    is_other = sample.original not in (-1, sample.index)
+    return f"{sample.original} ({sample.index} of the subset)" if is_other else str(sample.index)
 
 
-def _write_scores(table: SampleTable, folder: str, dataset: Any) -> str:
-    """Write numbers only, so that no cell can be a spreadsheet formula; return the sentence that says where."""
+def _write_scores(table: SampleTable, folder: str, origins: Origins) -> str:
+    """Write the tables, and return the sentence that says where."""
     files, stem = get_filesystem(folder), f"{folder.rstrip('/')}/{STEM}"
-    original = torch.arange(len(table.counts), device="cpu")
-    while isinstance(dataset, Subset):
-        dataset, original = (
-            dataset.dataset,
-            torch.as_tensor(dataset.indices, device="cpu")[original],
-        )
     columns = {
         "score": table.scores,
         "visits": table.counts,
         "label": table.labels,
         "prediction": table.predictions,
-        "original_index": original,
+        "original_index": origins.indices,
     }
     files.makedirs(folder, exist_ok=True)
     with files.open(f"{stem}.csv", "wb") as file:
-        file.write(f"index,{','.join(columns)}\n".encode())
+        file.write(f"index,{','.join(columns)}{',path' if origins.files else ''}\n".encode())
         for part in map(Tensor.numpy, table.ranking().split(ROWS_PER_WRITE)):
-            file.write(_lines(part, *(x.numpy().take(part) for x in columns.values())))
+            lines = _lines(part, *(x.numpy().take(part) for x in columns.values()))
+            if origins.files:
+                cells = (_cell(origins.files[k]) for k in origins.indices[part].tolist())
+                lines = b"".join(map(bytes.__add__, lines.splitlines(), cells))
+            file.write(lines)
     with files.open(f"{stem}.pt", "wb") as file:
         torch.save(columns, file)
     return path("All scores", f"{stem}.csv")
 
 
 def _lines(*columns: NDArray[Any]) -> bytes:
-    """Format rows, with empty cells for a score without a visit and for the class -1."""
+    """Format rows, with empty cells for a score without a visit and for a class or an index of -1."""
     index, scores, visits, labels, predictions, original = columns
     score_cells = _csv_rows.floats(np.where(visits > 0, scores, 1)) * (visits > 0)
-    classes = (_csv_rows.integers(each) * (each >= 0) for each in (labels, predictions))
-    first, counts, last = map(_csv_rows.integers, (index, visits, original))
-    return _csv_rows.lines([first, score_cells, counts, *classes, last])
+    optional = (_csv_rows.integers(each) * (each >= 0) for each in (labels, predictions, original))
+    first, counts = map(_csv_rows.integers, (index, visits))
+    return _csv_rows.lines([first, score_cells, counts, *optional])
+
+
+def _cell(entry: Any) -> bytes:
+    """Format a path as the last cell. With ``./`` before it, a spreadsheet takes none for a formula or a number."""
+    text = str(path_in(entry))
+    text = text if text[:1].isalpha() else os.path.join(os.curdir, text)  # noqa: PTH118  # keeps the dot
+    return (',"' + text.replace('"', '""') + '"\n').encode(errors="backslashreplace")
 
 
 def _name(label: int, classes: Any = None) -> str:
@@ -126,7 +142,7 @@ def _name(label: int, classes: Any = None) -> str:
     return printable(classes[label]) if is_named else "" if label < 0 else str(label)
 
 
-def _hardest(trainer: Trainer, table: SampleTable) -> list[Sample]:
+def _hardest(trainer: Trainer, table: SampleTable, origins: Origins) -> list[Sample]:
     loader: Any = trainer.train_dataloader
     owners = (
         loader.collate_fn,
@@ -136,24 +152,15 @@ def _hardest(trainer: Trainer, table: SampleTable) -> list[Sample]:
     )
     tokenizers = (getattr(owner, "tokenizer", None) for owner in owners)
     tokenizer = next((each for each in tokenizers if hasattr(each, "decode")), None)
-    classes = getattr(getattr(loader.dataset, "dataset", loader.dataset), "classes", None)
     samples = []
-    with random_states_kept(training_devices(trainer)), module_state_kept(nn.Module(), loader):
+    with _loading(trainer):
         for index in table.ranking(NUM_SHOWN).tolist():
-            label, prediction = (
-                _name(int(each[index]), classes) for each in (table.labels, table.predictions)
+            names = (
+                _name(int(x[index]), origins.classes) for x in (table.labels, table.predictions)
             )
             item, score = loader.dataset[index], float(table.sums[index] / table.counts[index])
-            samples.append(
-                Sample(
-                    describe_index(loader.dataset, index),
-                    score,
-                    label,
-                    prediction,
-                    _text(item, tokenizer),
-                    _image(item),
-                )
-            )
+            shown = _text(item, tokenizer), _image(item), int(origins.indices[index])
+            samples.append(Sample(index, score, next(names), next(names), *shown))
     return samples
 
 
@@ -197,8 +204,7 @@ def _draw(samples: list[Sample]) -> Figure:
         classes = (
             f"\nlabel {sample.label:.14}\npredicted {sample.prediction:.12}" if sample.label else ""
         )
-        axes.set_title(
-            f"#{sample.index}\nloss {sample.score:.3g}{classes}", fontsize=8, parse_math=False
-        )
+        index = sample.index if sample.original < 0 else sample.original
+        axes.set_title(f"#{index}\nloss {sample.score:.3g}{classes}", fontsize=8, parse_math=False)
         axes.set_axis_off()
     return figure

@@ -23,7 +23,7 @@ from lightning_sgd._capture.step_scores import StepScores
 from lightning_sgd._capture.torch_internals import capture_obstacle
 from lightning_sgd._capture.transfer import BatchTransfer
 from lightning_sgd._inputs.validation import warn_at_user_line
-from lightning_sgd._run._message import action, detail
+from lightning_sgd._run._message import action, detail, returns_str
 from lightning_sgd._tensors.batches import clone_batch
 from lightning_sgd._tensors.devices import to_host
 from lightning_sgd._tensors.distributed import gather_numbers
@@ -309,6 +309,7 @@ class PriorityRun:
         values = priority_values(table.scores, 1e-3 * float(table.scores.mean()), 1.0)
         return values / values.sum()
 
+    @returns_str
     def conclusion(self) -> str:
         """Report how concentrated sampling was and which samples are hardest, then what to do."""
         table, spread = self.sampler.table, self.spread()

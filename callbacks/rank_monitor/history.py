@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import detail, returns_str
 
 NORM = "frobenius_norm"
 HEADLINES = ("effective_rank", "stable_rank")
@@ -68,6 +68,7 @@ def mean_over_alive(values: Tensor, alive: Tensor) -> Tensor:
     return torch.where(alive, values, 0.0).sum(dim=-1) / alive.sum(dim=-1)
 
 
+@returns_str
 def describe_falls(
     quantity: str, names: Sequence[str], times: Sequence[int], values: Tensor, alive: Tensor
 ) -> str:
@@ -218,6 +219,7 @@ class RankHistory:
         alive = self.alive(torch.stack([self.tables[look] for look in looks]))
         return Series(key.replace("_", " "), [self.times[look] for look in looks], values, alive)
 
+    @returns_str
     def describe(self, names: Sequence[str], end: int) -> str:
         """Describe the headline in one line; ``end`` is the step at which training ended."""
         quantity, times, values, alive = self.headline()

@@ -52,10 +52,13 @@ class Problem(Enum):
     UNSCORED = "has no score of the chosen kind. Use score='loss'"
     COUNT = (
         "is scaled by an untraced number that changes with the batch. In your own code, compute that count from the "
-        "batch's tensors in the step; otherwise that is unsupported"
+        "batch's tensors in the step, or return `lightning_sgd.priority_mean(losses)`; otherwise that is unsupported"
     )
     UNTRACED = "had a new term in a block of the model that was not traced. All blocks are traced from now on"
-    PADDED = "counts the padding that longer samples cause. In your own code, mask it; otherwise that is unsupported"
+    PADDED = (
+        "counts the padding that longer samples cause. In your own code, mask it, or return "
+        "`lightning_sgd.priority_mean(losses)`; otherwise that is unsupported"
+    )
 
 
 @dataclass

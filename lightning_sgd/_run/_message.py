@@ -1,7 +1,7 @@
 r"""Messages of plug-ins: the full text is stored, and the terminal shows the finding and one action.
 
 Build a message with ``+`` from strings, :func:`detail`, :func:`action` and :func:`path`. An f-string makes it a plain
-string, which is printed whole.
+string, which is printed whole. Users never get a :class:`Message`: public functions have :func:`returns_str`.
 
 Example:
     >>> message = "loss 0.3" + detail(" at step 9") + "." + action(" Stop.") + action(" Or wait.")
@@ -12,17 +12,18 @@ Example:
 
 from __future__ import annotations
 
-import codecs
 import logging
-from typing import Any, NamedTuple
-
-import yaml
+from collections import deque
+from collections.abc import Callable
+from functools import wraps
+from typing import NamedTuple, ParamSpec
 
 LOGGER = logging.getLogger("lightning_sgd")
 """At level ``DEBUG``, messages are printed in full."""
 WIDTH = 118
 """Characters of a line without paths; ``lightning-sgd fit`` indents it by two more."""
 _PATH_SPACE = "\0"
+_P = ParamSpec("_P")
 
 
 class _Part(NamedTuple):
@@ -31,7 +32,7 @@ class _Part(NamedTuple):
 
 
 class Message(str):
-    """A string that knows which of its parts are printed. Users can get hold of it, so it is saved as ``str``."""
+    """A string that knows which of its parts are printed."""
 
     _parts: tuple[_Part, ...] = ()
 
@@ -41,13 +42,23 @@ class Message(str):
     def __radd__(self, other: str) -> Message:
         return _message(f"{other}{self}", *_parts_of(other), *self._parts)
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        # `torch.load(weights_only=True)` refuses to call `str`. It allows `encode`, and ROT13 maps `str` to `str`.
-        return codecs.encode, (codecs.encode(self, "rot13"), "rot13")
+
+_RETURNED: deque[Message] = deque(maxlen=32)
+"""The latest results of public functions, whose parts are restored wherever their text comes back."""
 
 
-for _dumper in (yaml.Dumper, yaml.SafeDumper):
-    _dumper.add_representer(Message, lambda dumper, message: dumper.represent_str(str(message)))
+def returns_str(function: Callable[_P, str]) -> Callable[_P, str]:
+    """Make a function return a plain string in place of a message, since serializers reject subclasses of ``str``."""
+
+    @wraps(function)
+    def call(*args: _P.args, **kwargs: _P.kwargs) -> str:
+        if not isinstance(result := function(*args, **kwargs), Message):
+            return result
+        if result:
+            _RETURNED.appendleft(result)
+        return str(result)
+
+    return call
 
 
 def detail(text: str, printed: str = "") -> Message:
@@ -104,4 +115,9 @@ def _message(text: str, *parts: _Part) -> Message:
 
 
 def _parts_of(text: str) -> tuple[_Part, ...]:
-    return text._parts if isinstance(text, Message) else (_Part(text),)
+    if isinstance(text, Message):
+        return text._parts
+    if (known := next((each for each in tuple(_RETURNED) if each in text), None)) is None:
+        return (_Part(text),)
+    before, _, after = text.partition(known)
+    return *_parts_of(before), *known._parts, *_parts_of(after)

@@ -40,12 +40,14 @@ def read_training(run_folder: str, latency: float) -> dict[str, Any]:
     blocked = float(_values(log, "comm/blocked_seconds_per_step").mean())
     share = float(_values(log, "comm/blocked_share").mean())
     frozen = facts.get("frozen_parameters", "")
+    # Without an upper bound, the point value may be far too large.
+    estimate = "low" if _values(log, "critical_batch_size/high")[-1] == math.inf else "noise_scale"
     found = {
         "frozen_parameters": int(frozen) if re.fullmatch(r"\d{1,15}", frozen) else 0,
         "ranks": 0 if is_elastic else ranks,
         "accumulated": accumulated,
         "batch_size": _whole(log.config, "data", "init_args", "batch_size"),
-        "noise_scale": float(_values(log, "critical_batch_size/noise_scale")[-1]),
+        "noise_scale": float(_values(log, f"critical_batch_size/{estimate}")[-1]),
         "step_time": (blocked / share - blocked) / accumulated if share else math.nan,
     }
     # The counters of other runs cover a compressed slice of the model, on a link that ranks may share.

@@ -23,7 +23,7 @@ from lightning_sgd._inputs.validation import (
     warn_no_effect,
     warn_outside_intended_use,
 )
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import detail, returns_str
 from lightning_sgd.aggregation import Aggregator, Attack, Mimic, get_aggregator
 from lightning_sgd.functional.distributed.flat_buffers import carry_over
 from lightning_sgd.strategies._base.common_model import BufferRule
@@ -221,6 +221,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
     def _replaces_all_reduce(self) -> bool:
         return not self.is_alone
 
+    @returns_str
     def describe(self) -> str:
         """Describe the rule, and whose gradients it combines."""
         units = {

@@ -19,7 +19,7 @@ from lightning_sgd._inputs.validation import (
     expect_whole,
     warn_no_effect,
 )
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import detail, returns_str
 from lightning_sgd.functional.distributed.flat_buffers import elements
 from lightning_sgd.functional.distributed.outer_optimizer import (
     MakeOptimizer,
@@ -246,6 +246,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         self._peak_bytes = PeakBytes()
         self._scheduled_lrs: dict[int, list[Any]] = {}
 
+    @returns_str
     def describe(self) -> str:
         """Describe when models are pulled back, and how that changes the learning rate."""
         waits = "" if self.in_background else ", without overlap"

@@ -18,7 +18,7 @@ from lightning_sgd._inputs.validation import Words, expect, expect_switch
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._lightning.plugins import AFTER_CLOSURE_HOOK, run_after_closure
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import detail, returns_str
 from lightning_sgd.strategies._base.common_model import BufferRule
 from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
 from lightning_sgd.strategies._base.gradient_hooks import STEP_HOOKS, GradientReads, user_hooks
@@ -129,6 +129,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
     def _replaces_all_reduce(self) -> bool:
         return not self.is_alone
 
+    @returns_str
     def describe(self) -> str:
         """Describe how the optimizer step is sharded."""
         how = "sharded" + detail(": every rank updates one slice and keeps its optimizer state")

@@ -19,7 +19,7 @@ from lightning_sgd._inputs.validation import (
     is_finite_at_least,
     warn_no_effect,
 )
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import detail, returns_str
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import carry_over
 from lightning_sgd.functional.distributed.stochastic_sign import common_widths, smooth_widths
@@ -199,6 +199,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         self._found: dict[str, float] = {}
         self._logged_shares: dict[str, float] = {}
 
+    @returns_str
     def describe(self) -> str:
         """Describe how gradients are compressed and aggregated."""
         unit = "micro-batch" if self._micro_batches_vote else "rank"

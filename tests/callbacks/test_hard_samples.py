@@ -11,6 +11,7 @@ import re
 import signal
 from collections import defaultdict
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
@@ -26,7 +27,9 @@ from torch import nn
 from torch.nn import functional
 from torch.utils.data import (
     BatchSampler,
+    ConcatDataset,
     DataLoader,
+    Dataset,
     RandomSampler,
     Subset,
     TensorDataset,
@@ -45,6 +48,7 @@ from lightning_sgd import (
 from lightning_sgd._lightning.position import restart_batches
 from lightning_sgd._lightning.requeue import is_requeueing
 from lightning_sgd.callbacks.hard_sample_monitor import outputs
+from lightning_sgd.callbacks.hard_sample_monitor.origins import origins_of
 from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable
 from lightning_sgd.report import report
 
@@ -317,7 +321,112 @@ def test_the_file_has_the_indices_from_before_a_split(tmp_path):
     )
     rows = list(csv.DictReader((tmp_path / "hard_samples.csv").read_text().splitlines()))
     assert sorted(int(row["original_index"]) for row in rows[:3]) == WRONG
-    assert f"{NUM - 2 - 17} (17)" in (tmp_path / "findings.json").read_text()
+    assert f'"17 ({NUM - 2 - 17} of the subset)"' in (tmp_path / "hard_samples.json").read_text()
+    said = re.search(r"indices (.*?) of the whole", (tmp_path / "findings.json").read_text())
+    assert sorted(map(int, said[1].split(","))) == WRONG
+
+
+class Files(Dataset):
+    """Lists its files as `ImageFolder` does."""
+
+    classes = ("a", "b", "c")
+
+    def __init__(self, names=None):
+        names = names or [f"images/{k}.png" for k in range(NUM)]
+        self.items = dict(zip(names, dataset(), strict=True))
+        self.samples = [(name, int(item[1])) for name, item in self.items.items()]
+        Path("images").mkdir(exist_ok=True)
+        Path(names[0]).touch()
+
+    def __len__(self):
+        return len(self.samples)
+
+    def __getitem__(self, index):
+        return self.items[self.samples[index][0]]
+
+
+class Wrapper(Dataset):
+    def __init__(self, inner, read=lambda inner, index: inner[index]):
+        self.inner, self.read = inner, read
+
+    def __len__(self):
+        return len(self.inner)
+
+    def __getitem__(self, index):
+        return self.read(self.inner, index)
+
+
+def split(data):
+    return Subset(data, [(7 * k) % NUM for k in range(NUM)])
+
+
+def backwards(inner, index):
+    return inner[len(inner) - 1 - index]
+
+
+def cached(inner):
+    items = list(inner)
+    return Wrapper(inner, lambda _, index: items[index])
+
+
+ORIGINS = {
+    "a folder": (Files, True, True),
+    "a wrapper": (lambda: Wrapper(split(Files())), True, True),
+    "wrappers between splits": (lambda: Wrapper(split(Wrapper(split(Files())))), True, True),
+    "past the subset": (lambda: Wrapper(split(Files()), lambda x, k: x.dataset[x.indices[k]]), True, True),
+    "negative indices": (lambda: Wrapper(Subset(Files(), range(-NUM, 0))), True, True),
+    "no files": (lambda: Wrapper(split(dataset())), True, False),
+    "reordered": (lambda: Wrapper(split(Files()), backwards), False, False),
+    "cached": (lambda: cached(split(Files())), False, False),
+    "concatenated": (lambda: ConcatDataset([Subset(Files(), range(9, NUM)), Subset(Files(), range(9))]), False, False),
+}  # fmt: skip
+
+
+def rows_of(folder):
+    with (folder / "hard_samples.csv").open(newline="", encoding="utf-8") as file:
+        return list(csv.DictReader(file))
+
+
+@pytest.mark.parametrize(("make", "has_indices", "has_files"), ORIGINS.values(), ids=ORIGINS)
+def test_an_index_and_a_path_name_the_sample_or_are_left_out(
+    tmp_path, monkeypatch, make, has_indices, has_files
+):
+    monkeypatch.chdir(tmp_path)
+    data = make()
+    fit(tmp_path, lambda: DataLoader(data, 8), HardSampleMonitor(save_figure=False))
+    rows = rows_of(tmp_path)
+    assert len(rows) == NUM
+    for row in rows:
+        true = int(data[int(row["index"])][2])
+        assert row["original_index"] == (str(true) if has_indices else "")
+        assert row.get("path") == (f"images/{true}.png" if has_files else None)
+    while data is not None:  # nothing stays patched
+        assert type(getattr(data, "samples", [])) is list
+        assert isinstance(data, Dataset)
+        data = getattr(data, "inner", getattr(data, "dataset", None))
+
+
+def test_a_wrapper_that_reorders_a_folder_gets_no_paths(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    data = Wrapper(Files(), backwards)
+    fit(tmp_path, lambda: DataLoader(data, 8), HardSampleMonitor(save_figure=False))
+    assert "path" not in rows_of(tmp_path)[0]
+
+
+def test_a_path_stays_text_in_a_spreadsheet(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    odd = ["=1+1", "+a", "-b", "@c", "\t=d", " =e", "007", 'f,"g"\n=h', "é\r.png"]
+    names = odd + [f"k{k}" for k in range(NUM - len(odd))]
+    fit(tmp_path, lambda: DataLoader(Files(names), 8), HardSampleMonitor(save_figure=False))
+    found = {int(row["index"]): row["path"] for row in rows_of(tmp_path)}
+    assert [Path(found[k]) for k in range(NUM)] == list(map(Path, names))
+    assert all(each[0] == "." or each[0].isalpha() for each in found.values())
+
+
+def test_the_message_names_the_figure(tmp_path, caplog):
+    fit(tmp_path, shuffled, HardSampleMonitor())
+    assert f"Figure: {tmp_path}/hard_samples.png" in caplog.text
+    assert "All scores: hard_samples.csv" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -325,8 +434,8 @@ def test_the_file_has_the_indices_from_before_a_split(tmp_path):
     [
         (0, 1, "the run is too short"),
         (30, 2, "the run is too short"),
-        (0, 3, "no group of samples stands out"),
-        (30, 3, "a group of samples stands out"),
+        (0, 3, "inspect the hardest"),
+        (30, 3, "inspect the hardest"),
     ],
 )
 def test_labels_are_questioned_only_if_some_stand_out(
@@ -339,9 +448,10 @@ def test_labels_are_questioned_only_if_some_stand_out(
     *_, said = (each for each in caplog.messages if each.startswith("HardSampleMonitor"))
     assert said.startswith(f"HardSampleMonitor: {finding}")
     assert len(said.replace(str(tmp_path / "hard_samples.csv"), "")) <= 2 * 120
-    named = re.search(r"Check their labels, first at indices (\d+), (\d+), (\d+)\.", said)
-    assert bool(named) == finding.startswith("a group")
-    assert not named or set(map(int, named.groups())) <= set(wrong)
+    named = re.search(r"first at indices (\d+), (\d+), (\d+)\.", said)
+    assert bool(named) == finding.startswith("inspect")
+    assert ("stands out" in said) == ("wrong labels do" in said) == bool(named and wrong)
+    assert not (named and wrong) or set(map(int, named.groups())) <= set(wrong)
 
 
 @pytest.mark.parametrize("scale", ["any bits", "usual", "ties"])
@@ -359,7 +469,7 @@ def test_the_table_is_written_as_python_formats_and_sorts_it(tmp_path, scale):
     sums[: len(edges)], counts[: len(edges)] = edges, 1
     labels, predictions = (integers(-1, 1001).where(counts > 0, -1) for _ in range(2))
     table = SampleTable(sums * (counts > 0), counts, labels, predictions)
-    outputs._write_scores(table, str(tmp_path), None)
+    outputs._write_scores(table, str(tmp_path), origins_of(None, torch.arange(size)))
     rows = zip(*(x.tolist() for x in (table.scores, counts, labels, predictions)), strict=True)
     ranked = sorted(enumerate(rows), key=lambda x: -x[1][0] if x[1][1] else math.inf)
     expected = [
@@ -368,12 +478,6 @@ def test_the_table_is_written_as_python_formats_and_sorts_it(tmp_path, scale):
     ]
     lines = (tmp_path / "hard_samples.csv").read_text().splitlines()[1:]
     assert lines == [",".join(map(str, row)) for row in expected]
-
-
-def test_negative_indices_of_a_subset_are_written_as_they_are(tmp_path):
-    outputs._write_scores(SampleTable.empty(3), str(tmp_path), Subset(range(200), [-1, 0, -120]))
-    lines = (tmp_path / "hard_samples.csv").read_text().splitlines()[1:]
-    assert lines == ["0,,0,,,-1", "1,,0,,,0", "2,,0,,,-120"]
 
 
 def test_both_files_have_every_sample(tmp_path, monkeypatch, caplog):

@@ -6,14 +6,17 @@ The oracle is the same step on a batch of one sample.
 from __future__ import annotations
 
 import copy
+import math
 import pickle
 import warnings
+from contextlib import nullcontext
 from functools import partial, reduce
 
 import numpy as np
 import pytest
 import torch
 from lightning.pytorch import LightningModule
+from lightning.pytorch.callbacks import ModelCheckpoint
 from support.callback_training import gloo
 from support.training import trainer
 from support.waiting import HANG_SECONDS
@@ -24,7 +27,7 @@ from torch.nn import functional
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader
 
-from lightning_sgd import HardSampleMonitor, NoEffectWarning, PrioritySampling
+from lightning_sgd import HardSampleMonitor, NoEffectWarning, PrioritySampling, ResumableDataLoader
 from lightning_sgd._capture.step_trace import StepTrace
 
 N, B, CLASSES = 29, 8, 7
@@ -132,7 +135,16 @@ ANSWERED = {
     "a sum over the padded size": lambda m, b: total(m, b) / b["x"].numel(),
     "a sum over both sizes": lambda m, b: total(m, b) / size(b) / b["x"].shape[1],
     "a mean over shifted padding": lambda m, b: tokens(m, b)[:, 1:].mean(),
+    "a weight that is the inverse size": lambda m, b: (first(m, b, "sum") + 0.125 * total(m, b)) / size(b),
+    "a divisor that is a multiple of the size": lambda m, b: first(m, b, "sum") + total(m, b) / 4096,
+    "a constant that equals the size": lambda m, b: 8 * first(m, b),
 }  # fmt: skip
+# While all batches have one size, these are constants.
+WITH_ONE_SIZE = {
+    "a product with the size": lambda m, b: total(m, b) / (2 * B),
+    "a small multiple of the inverse size": lambda m, b: first(m, b) + total(m, b) * (0.3 / B),
+    "times the size": lambda m, b: first(m, b) * B,
+}
 
 
 @pytest.mark.parametrize("drop_last", [False, True])
@@ -140,34 +152,56 @@ ANSWERED = {
 def test_a_score_is_the_loss_alone_for_any_divisor(tmp_path, name, drop_last):
     found = fit(tmp_path, Model(ANSWERED[name]), data=loader(drop_last=drop_last)).scores
     num = N - N % B * drop_last
-    torch.testing.assert_close(found[:num], alone(ANSWERED[name])[:num])
+    loss = (ANSWERED | WITH_ONE_SIZE if drop_last else ANSWERED)[name]
+    torch.testing.assert_close(found[:num], alone(loss)[:num])
 
 
 @pytest.mark.parametrize("name", ANSWERED)
 def test_priority_sampling_has_the_same_losses(tmp_path, name):
     callback = PrioritySampling("loss_per_token", half_life=None, save_figure=False)
-    fit(tmp_path, Model(ANSWERED[name]), callback)
-    torch.testing.assert_close(callback.run.sampler.table.scores, alone(ANSWERED[name]))
+    is_stale = name == "a small multiple of the inverse size"  # one of two terms is corrected
+    with pytest.warns(UserWarning, match="earlier priorities") if is_stale else nullcontext():
+        fit(tmp_path, Model(ANSWERED[name]), callback)
+    table = callback.run.sampler.table
+    rows = table.measured_at >= (N // B + 1) * is_stale
+    torch.testing.assert_close(table.scores[rows], alone(ANSWERED[name])[rows])
+    assert rows.sum() > (N // 3 if is_stale else N - 1)
 
 
-@pytest.mark.parametrize(
-    "loss", [lambda m, b: total(m, b) / B, lambda m, b: B * first(m, b)], ids=["sum", "mean"]
-)
-def test_a_smaller_batch_corrects_the_scale_of_earlier_scores_also_after_resuming(tmp_path, loss):
+CORRECTED = {
+    "sum": lambda m, b: total(m, b) / B,
+    "mean": lambda m, b: B * first(m, b),
+    "inverse": lambda m, b: total(m, b) * (1 / size(b)),
+    "one term": lambda m, b: first(m, b) + total(m, b) / B,
+    "nested": lambda m, b: (first(m, b, "sum") + 3 * (total(m, b) * (1 / size(b)))) * (0.5 / size(b)),
+}  # fmt: skip
+
+
+@pytest.mark.filterwarnings("ignore:Be aware that when using `ckpt_path`")
+@pytest.mark.parametrize("name", CORRECTED)
+@pytest.mark.parametrize("num_steps", [2, 4], ids=["saved before", "saved after"])
+def test_a_smaller_batch_corrects_earlier_scores_also_after_resuming(tmp_path, name, num_steps):
     make = partial(HardSampleMonitor, every_n_steps=1, max_overhead=None, save_figure=False)
-    monitor = make()
-    run = trainer(tmp_path, callbacks=[monitor], max_epochs=1)
-    run.fit(Model(loss), loader())
-    torch.testing.assert_close(monitor.scores, alone(loss))
-    run.save_checkpoint(path := tmp_path / "first.ckpt")
-    resumed = fit(tmp_path, Model(loss), make(), ckpt_path=path, max_epochs=3)
-    assert torch.equal(resumed.scores, fit(tmp_path, Model(loss), make(), max_epochs=3).scores)
+    loss, data = CORRECTED[name], partial(ResumableDataLoader, sequences(), B, collate_fn=collate)
+    saver = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=1, save_top_k=-1)
+    run = trainer(tmp_path, callbacks=[make(), saver], max_epochs=2, enable_checkpointing=True)
+    run.fit(Model(loss), data())
+    path = (tmp_path / f"step={num_steps}.ckpt").rename(tmp_path / "saved.ckpt")
+    resumed = fit(tmp_path, Model(loss), make(), data(), ckpt_path=path)
+    torch.testing.assert_close(resumed.scores, alone(loss))
+    assert torch.equal(resumed.scores, fit(tmp_path, Model(loss), make(), data()).scores)
+    table = resumed.state_dict()["table"]
+    assert table["counts"].tolist() == [2] * N
+    assert not table["contributions"].numel()  # the terms are no longer kept apart
 
 
-def test_scores_that_cannot_be_corrected_are_discarded_once(tmp_path):
-    def loss(m, b):
-        return first(m, b) + total(m, b) / B
+def twice(m, b):
+    term = total(m, b)
+    return first(m, b) + term + term / B
 
+
+@pytest.mark.parametrize("loss", [twice, lambda m, b: first(m, b) + size(b) * tokens(m, b, "mean")])
+def test_scores_that_cannot_be_corrected_are_discarded_once(tmp_path, loss):
     with pytest.warns(UserWarning, match="discards 24 earlier losses") as caught:
         monitor = fit(tmp_path, Model(loss), max_epochs=3)
     assert sum("discards" in str(each.message) for each in caught) == 1
@@ -184,13 +218,68 @@ def test_a_diverged_run_keeps_its_scores_and_blames_no_factor(tmp_path, name):
     torch.testing.assert_close(fit(tmp_path, Model(loss)).scores, alone(ANSWERED[name]))
 
 
-def test_a_schedule_counts_with_its_value(tmp_path):
-    def loss(m, b):
-        return first(m, b) + (m.global_step + 1) / 7 * total(m, b)
+def mean_over_epochs(weight, num_epochs, size=B):
+    """Return each sample's mean of a weight that is a function of step and epoch."""
+    num = -(-N // size)
+    steps = [[(k * num + row // size, k) for row in range(N)] for k in range(num_epochs)]
+    return torch.tensor([[float(weight(*each)) for each in row] for row in steps]).mean(0)
 
-    weights = (torch.arange(N) // B + 3) / 7
-    expected = alone(first) + weights * alone(total)
-    torch.testing.assert_close(fit(tmp_path, Model(loss)).scores, expected)
+
+SCHEDULES = {
+    "a ramp": lambda step, epoch: (step + 1) / 7,
+    "a ramp from the inverse size": lambda step, epoch: min(1, (step + 1) / B),
+    "cycles of steps": lambda step, epoch: (step % 4 + 1) / 4,
+    "cycles by the ratio of the sizes": lambda step, epoch: (0.5, 0.8)[epoch % 2],  # of 5 and 8 rows
+    "adaptive": lambda step, epoch: 1 + 0.3 * math.sin(7 * step**2),
+    "a decay": lambda step, epoch: 1 / (epoch + 2),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("is_alone", [False, True])
+@pytest.mark.parametrize("name", SCHEDULES)
+def test_a_schedule_counts_with_its_value(tmp_path, name, is_alone):
+    def loss(m, b):
+        weight, term = SCHEDULES[name](m.global_step, m.current_epoch), total(m, b)
+        term = term / round(1 / weight) if name == "a decay" else weight * term
+        return (term if is_alone else first(m, b, "sum") + term) / size(b)
+
+    expected = alone(first) * (not is_alone) + mean_over_epochs(SCHEDULES[name], 8) * alone(total)
+    torch.testing.assert_close(fit(tmp_path, Model(loss), max_epochs=8).scores, expected)
+
+
+def test_a_count_keeps_its_history_beside_a_weight_for_each_epoch(tmp_path):
+    def loss(m, b):
+        return first(m, b) + total(m, b) * ((m.current_epoch + 1) / 10 / size(b))
+
+    expected = alone(first) + 0.25 * alone(total)
+    torch.testing.assert_close(fit(tmp_path, Model(loss), max_epochs=4).scores, expected)
+
+
+@pytest.mark.filterwarnings("ignore:HardSampleMonitor discards")
+def test_a_schedule_that_is_divided_by_a_count_gives_no_score(tmp_path):
+    def loss(m, b):
+        return first(m, b) + total(m, b) * ((1 + m.global_step / 100) / size(b))
+
+    with pytest.warns(UserWarning, match="untraced number that changes.*priority_mean"):
+        assert fit(tmp_path, Model(loss), max_epochs=3).scores.isnan().all()
+
+
+def test_a_guess_in_a_checkpoint_of_0_4_0_is_withdrawn(tmp_path):
+    """That release took 0.125 for the inverse batch size. This is its state, without unused hypotheses."""
+    loss = lambda m, b: 0.125 * first(m, b, "sum")  # noqa: E731
+    run = trainer(tmp_path, callbacks=[HardSampleMonitor(save_figure=False)], max_epochs=1)
+    run.fit(Model(loss), loader(drop_last=True))
+    run.save_checkpoint(path := tmp_path / "old.ckpt")
+    (state,) = (checkpoint := torch.load(path))["callbacks"].values()
+    ratios = {"constant": 0.125, "/samples": 1.0}
+    factor = {"hypothesis": "/samples", "ratios": ratios, "shared": ratios, "is_confirmed": False}
+    factor |= {"num_restarts": 0, "last": [], "changes": [0, 0, 0]}
+    state["loss_history"] = {"forms": {"mul": {"0 mul True False": factor}}, "num_terms": 1}
+    state["table"]["sums"] *= 8
+    del state["table"]["contributions"]
+    torch.save(checkpoint, path)
+    found = fit(tmp_path, Model(loss), data=loader(drop_last=True), ckpt_path=path).scores
+    torch.testing.assert_close(found[:24], alone(loss)[:24])
 
 
 UNTRACEABLE = {
@@ -266,6 +355,18 @@ def test_padding_to_a_multiple_is_left_out(tmp_path):
         :-1
     ]  # the last sample is alone in its batch
     torch.testing.assert_close(found, alone(errors)[:-1])
+
+
+@pytest.mark.parametrize("reduction", ["mean", "sum"])
+def test_rare_ignored_targets_do_not_look_like_unmasked_padding(tmp_path, reduction):
+    def with_unknown(samples):
+        x = padded_to(lambda x: -(-max(map(len, x)) // 8) * 8, samples)["x"]
+        is_unknown = (x == 1) & (x.roll(1, 1) == 1) & (torch.arange(x.shape[1]) > 0)
+        return {"x": x, "y": x.masked_fill((x == 0) | is_unknown, -100)}
+
+    loss, data = partial(tokens, reduction=reduction), partial(loader, collate_fn=with_unknown)
+    found = fit(tmp_path, Model(loss), data=data(3)).scores
+    torch.testing.assert_close(found, alone(loss, data(1)))
 
 
 @pytest.mark.filterwarnings("ignore:HardSampleMonitor discards")
@@ -415,9 +516,11 @@ def test_a_count_is_followed_through_collectives(tmp_path, name):
 
 
 @pytest.mark.ranks
-def test_ranks_correct_the_scale_together(tmp_path):
-    found = on_two_ranks(tmp_path, lambda m, b: total(m, b) / 4)
-    torch.testing.assert_close(found, alone(total) / 4)
+@pytest.mark.parametrize(
+    "loss", [lambda m, b: total(m, b) / 4, lambda m, b: first(m, b) + total(m, b) / 4]
+)
+def test_ranks_correct_the_scale_together(tmp_path, loss):
+    torch.testing.assert_close(on_two_ranks(tmp_path, loss), alone(loss))
 
 
 @pytest.mark.ranks

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import time
 from functools import partial
 
@@ -60,6 +61,15 @@ def fit(tmp_path, monkeypatch):
         return run
 
     return fit
+
+
+def test_a_fast_model_gets_its_passes_and_spreads_them_over_the_run(fit, monkeypatch):
+    monkeypatch.setattr(time, "perf_counter", lambda: Timed.now / 400)  # 2.5 ms per pass
+    monitor = CriticalBatchSizeMonitor(save_figure=False)
+    fit(monitor, max_steps=640)
+    assert sum(step > 320 for step in monitor.times) >= 15
+    assert Timed.now / 400 - 1.6 < 0.02 * 1.6 + 4
+    assert math.isfinite(monitor.noise_scale.high)
 
 
 def stop_at(step):

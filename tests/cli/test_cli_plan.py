@@ -128,6 +128,10 @@ def test_a_run_tells_all_but_the_samples(planned, tmp_path):
     known |= {"compression": "auto"}
     assert given == {"samples": 4_000_000, "latency": 0.001, "frozen_parameters": 7, **known}
     assert planned(run, "--samples", "4M", "--ranks", "64")["given"]["ranks"] == 64
+    logged |= {"critical_batch_size/low": 200, "critical_batch_size/high": "inf"}
+    rows = [["step", *logged], ["9", *logged.values()]]
+    (run / "metrics.csv").write_text("\n".join(",".join(map(str, row)) for row in rows))
+    assert planned(run, "--samples", "4M")["given"]["noise_scale"] == 200, "only a lower bound"
 
 
 def test_the_ranks_of_one_elastic_replica_are_not_taken_for_the_cluster(command, tmp_path, capsys):

@@ -202,9 +202,11 @@ def apparent_hypothesis(
                 return "/" + SAMPLES
         # A count that differs between samples changes with the next batch, so a wrong guess is loud.
         is_uneven = math.isnan(_shared(count.alone))
-        multiples = range(1, 5 if is_division and is_uneven and name == TARGETS else 2)
-        totals = [*(k * count.total for k in multiples), *(sizes if name == ELEMENTS else ())]
-        if (is_division or (is_uneven and sizes)) and any(_equal(divisor, x) for x in totals):
+        is_round = name in (ELEMENTS, LENGTH)  # as padded sizes and constants both are
+        totals = [count.total] if is_division or (is_uneven and not is_round) else []
+        if is_division and (name == ELEMENTS or (name == TARGETS and is_uneven)):
+            totals += sizes if name == ELEMENTS else [k * count.total for k in (2, 3, 4)]
+        if any(_equal(divisor, total) for total in totals):
             return "/" + name
     return CONSTANT
 

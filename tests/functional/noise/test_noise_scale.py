@@ -138,3 +138,10 @@ def test_steps_are_those_of_the_quadratic_model():
 def test_a_single_gradient_is_refused():
     with pytest.raises(ValueError, match="Expected `rows` to be of two gradients or more"):
         gradient_noise(torch.ones(1, 3), 1)
+
+
+@pytest.mark.parametrize("trace", [-0.5, -50.0])
+def test_a_negative_estimate_of_the_variance_counts_as_zero(trace):
+    found = noise_scale(GradientNoise(trace, 2.0, 1.0, 0.0, 0.0, num_pairs=5))
+    # With an exact ‖G‖², the interval is that of the trace: two standard errors, widened by √(5/4).
+    assert (found.value, found.low, found.high) == pytest.approx((0, 0, math.sqrt(5) / 2))

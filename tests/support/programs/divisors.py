@@ -17,8 +17,8 @@ BY_SIZE = {
 }
 # While all batches have one size, these make the same calls as a program with other losses alone.
 NEED_TWO_SIZES = ("scaled_inverse", "fixed_size", "times_size")
-# These are also what a constant looks like, and count as one until the batch size changes.
-HIDE_SIZE = ("product", "classes", "inverse", "scaled_inverse")
+# Until the batch size changes, these cannot be told from a constant, or the reverse.
+HIDE_SIZE = ("product", "classes", "inverse", *NEED_TWO_SIZES)
 # Weights of a term that do not depend on the batch, though they may look so.
 WEIGHTS = {
     "inverse_size": "{inverse} * {term}",
@@ -64,6 +64,7 @@ def respell(d, name, total, mean, valid, positions, /, **details):
         d.derived["num_targets"] = wrapped.format(d.num_targets)
         expression, count = f"{total()} / num_targets", parts["count"]
     d.term(name, expression, count=count, hides_size=str(kind in HIDE_SIZE), **details)
+    d.terms[-1].size_power = 1 if kind in ("fixed_size", "times_size") else -1
     if count == "1" and kind not in NEED_TWO_SIZES:
         after_warmup(d, name, f"{total()} / {d.size}")
     return True

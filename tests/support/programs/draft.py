@@ -24,6 +24,7 @@ class Term:
     changes_form: bool = False
     # When a run with one batch size cannot tell the size in its divisor from a constant.
     hides_size: str = "False"
+    size_power: int = -1  # of the batch size, by which the term then seems larger
 
 
 class Draft:

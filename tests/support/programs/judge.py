@@ -290,16 +290,16 @@ def judge_sampling(program, sampling, messages):
         return Verdict(DECLINED, messages[0])
     oracle = Oracle(program, loader.dataset, loader.collate_fn)
     score = arguments_of(program, "PrioritySampling")["score"]
-    outcome, tolerance = RIGHT, TOLERANCE[program.precision]
+    outcome, tolerance, sizes = RIGHT, TOLERANCE[program.precision], set()
     for number, step in enumerate(recorder.steps):
         batch = oracle.replay(step)
         where = f"batch {number}, indices {step.indices}"
         if details := wrong_gradient(batch, step, program.precision):
             return Verdict(WRONG, "the gradient is not the weighted sum", f"{where}\n{details}")
+        sizes |= {len(step.indices)} if batch.hiding else set()
         if details := wrong_scores(batch, step, score, tolerance):
             # A factor of the whole loss is corrected in the table after the first smaller batch.
-            is_open = len({len(each.indices) for each in recorder.steps[: number + 1]}) == 1
-            readings = hiding_terms(program) if is_open else []
+            readings = hiding_terms(program) if len(sizes) == 1 else []
             if all(wrong_scores(batch, step, score, tolerance, each) for each in readings):
                 return Verdict(WRONG, f"wrong scores for {score}", f"{where}\n{details}")
         outcome = UNDECIDABLE if details else RIGHT

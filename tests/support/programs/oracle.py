@@ -177,8 +177,9 @@ class Batch:
     def losses_if_constant(self, hidden):
         """Return the losses if the batch size in the terms ``hidden`` of the program is taken for a constant."""
         losses = self.losses.detach().clone()
-        rows = [k for k in self.hiding if self.oracle.program.terms.index(self.terms[k]) in hidden]
-        losses[rows] /= losses.shape[1]
+        for k in self.hiding:
+            if self.oracle.program.terms.index(self.terms[k]) in hidden:
+                losses[k] *= losses.shape[1] ** self.terms[k].size_power
         return losses
 
     def loss_scores(self, per_token, hidden=()):

@@ -1,0 +1,118 @@
+"""Trace the samples of a data set to the whole data set that it was split from, and to their files."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence, Sized
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import Dataset, Subset
+
+_NUM_PROBES = _MAX_DEPTH = 8
+
+
+class Origins(NamedTuple):
+    """Where the samples of a data set come from.
+
+    Attributes:
+        indices: In the whole data set; -1 if they are unknown.
+        is_split: Whether the data set is made of a ``Subset``.
+        files: By those indices, a path or a tuple that begins with one; empty if they are unknown.
+        classes: Names, if a layer of the data set has them.
+    """
+
+    indices: Tensor
+    is_split: bool
+    files: Sequence[Any]
+    classes: Any
+
+
+class _Spy:
+    """Stand in for a sequence, and note which items are read."""
+
+    def __init__(self, items: Any) -> None:
+        self._items, self.keys_read = items, set[Any]()
+
+    def __getitem__(self, key: Any) -> Any:
+        self.keys_read.add(int(key) % len(self))
+        return self._items[key]
+
+    def __len__(self) -> int:
+        return len(self._items)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._items, name)
+
+
+def origins_of(dataset: Any, own: Tensor) -> Origins:
+    """Follow indices through subsets, and wrappers that are seen to keep the order; a few samples are loaded."""
+    indices, layer, classes = own, dataset, None
+    split, is_wrapped, is_in_doubt = None, False, False
+    for _ in range(_MAX_DEPTH):
+        classes = getattr(layer, "classes", None) if classes is None else classes
+        if isinstance(layer, Subset):
+            found = layer.indices
+            is_few = len(own) <= _NUM_PROBES  # converting a long list takes a second
+            found = [found[k] for k in indices.tolist()] if is_few else np.asarray(found)[indices]
+            indices = torch.as_tensor(found, device="cpu").long() % len(layer.dataset)  # type: ignore[arg-type]  # it has a length
+            split, layer, is_in_doubt = layer, layer.dataset, is_wrapped
+        elif name := _field(layer, lambda x: isinstance(x, Dataset)):
+            layer, is_wrapped = getattr(layer, name), True
+        else:
+            break
+    is_hidden = split is None and _has_subset(layer)
+    if is_hidden or (is_in_doubt and not _reads(dataset, own, indices, split, "dataset")):
+        return Origins(torch.full_like(indices, -1), True, (), classes)
+    name = _field(layer, lambda x: isinstance(x, (list, tuple)) and _is_file(x[0]))
+    files = getattr(layer, name) if name and _reads(dataset, own, indices, layer, name) else ()
+    return Origins(indices, split is not None, files, classes)
+
+
+def path_in(entry: Any) -> Any:
+    """Return the path of an entry of :attr:`Origins.files`."""
+    return entry[0] if isinstance(entry, (list, tuple)) and entry else entry
+
+
+def _field(layer: Any, accepts: Callable[[Any], bool]) -> str | None:
+    """Return the name of the first suitable attribute that has one item for each sample."""
+    for name, value in getattr(layer, "__dict__", {}).items():
+        with suppress(TypeError, NotImplementedError):  # it has no length
+            if isinstance(value, Sized) and len(value) == len(layer) > 0 and accepts(value):
+                return str(name)
+    return None
+
+
+def _is_file(entry: Any) -> bool:
+    return isinstance(path := path_in(entry), (str, os.PathLike)) and os.path.isfile(path)  # noqa: PTH113  # does not raise for a long text
+
+
+def _has_subset(value: Any, depth: int = _MAX_DEPTH) -> bool:
+    """Return whether a data set holds a subset, as a ``ConcatDataset`` may."""
+    fields = vars(value).values() if hasattr(value, "__dict__") and depth else ()
+    inner = (
+        x for each in fields for x in (each[:8] if isinstance(each, (list, tuple)) else [each])
+    )
+    return any(
+        isinstance(x, Subset) or (isinstance(x, Dataset) and _has_subset(x, depth - 1))
+        for x in inner
+    )
+
+
+def _reads(dataset: Any, own: Tensor, expected: Tensor, holder: Any, name: str) -> bool:
+    """Return whether samples from all over a data set read the expected item of an attribute, and no other."""
+    fields, items = vars(holder), getattr(holder, name)
+    try:
+        for k in {(len(own) - 1) * k // (_NUM_PROBES - 1) for k in range(_NUM_PROBES)}:
+            fields[name] = spy = _Spy(items)
+            dataset[int(own[k])]
+            if spy.keys_read != {int(expected[k])}:
+                return False
+    except Exception:  # the data set needs more of the attribute than the spy offers
+        return False
+    finally:
+        fields[name] = items
+    return True
