@@ -87,7 +87,8 @@ class CriticalBatchSizeMonitor(StepMonitor):
 
     Cost: by default, small parts of the gradients of training are copied. Extra passes take up to ``num_batches``
     forward and backward passes per measurement, split over the ranks; to fit ``max_overhead``, a measurement shrinks
-    to as few as 2 gradients, and the final one to 8. Training stays bitwise identical.
+    to as few as 2 gradients, and the final one to 8. Those that ``auto`` takes may exceed the budget by 4 s in all.
+    Training stays bitwise identical.
 
     Args:
         num_batches: Extra batches per full measurement [m].
@@ -190,7 +191,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
             return super().more_gradients()
         if self._uses_collector:
             return f"use a larger batch or {super().more_gradients()}"
-        extra = " or `source='extra'` with `max_overhead=1`"
+        extra = " or `source='extra', num_batches=64, max_overhead=1`"
         return "use a larger batch" + extra * (self._can_take_passes and not self._is_per_example)
 
     def reset(self) -> None:
@@ -238,7 +239,8 @@ class CriticalBatchSizeMonitor(StepMonitor):
         if times[0] == 0 and len(times) < ENOUGH_LOOKS:
             return f"{found}."
         advice = recommend_batch_size(scale, self.batch_of_step, self._rule)
-        if self.batch_of_step is not None and _advised(scale, self.batch_of_step) is None:
+        size = self.batch_of_step
+        if size is not None and (math.isinf(scale.high) or _advised(scale, size) is None):
             advice += action(f" For a narrower interval, {self.more_gradients()}.")
         return found + advice
 

@@ -187,11 +187,8 @@ class PriorityRun:
         values = self._values(*self._unapplied[-1]) if wants_values else {}
         if ends_group:
             self.apply_scores()
-        if ends_epoch and self.score in LOSS_SCORES:
-            history = self.listener.checks.history
-            units = gather_numbers(self.module.trainer, [history.get("unit", 1.0)])
-            if "unit" in history and all(each == units[0] for each in units):
-                self.sampler.table.scores.mul_(history.pop("unit"))
+        if ends_epoch and self.score in LOSS_SCORES and self.selection is None:
+            self._restore_unit()
         self._draw = None
         self.num_batches += 1
         self.num_by_priority += not draw.is_uniform
@@ -469,6 +466,15 @@ class PriorityRun:
                 "PrioritySampling found that a factor or the padding of the loss depends on the batch in another way "
                 "than it seemed. The earlier priorities are inexact until their samples are drawn again."
             )
+
+    def _restore_unit(self) -> None:
+        """Rescale the table if all ranks have found the same correction. Called on all ranks."""
+        history = self.listener.checks.history
+        units = [own := [history.get("unit", 1.0)]]
+        if self.sampler.num_replicas > 1:
+            units = gather_numbers(self.module.trainer, own)
+        if "unit" in history and all(each == units[0] for each in units):
+            self.sampler.table.scores.mul_(history.pop("unit"))
 
     def _rejection(self, problem: Problem | None, num_rows: int) -> str:
         if self._draw is not None and not self._rows.is_known and problem is not Problem.UNSCORED:

@@ -523,6 +523,23 @@ def test_ranks_correct_the_scale_together(tmp_path, loss):
     torch.testing.assert_close(on_two_ranks(tmp_path, loss), alone(loss))
 
 
+class SavesTable(PrioritySampling):
+    def on_train_end(self, trainer, pl_module):
+        super().on_train_end(trainer, pl_module)
+        torch.save(
+            self.run.sampler.table.scores, f"{trainer.default_root_dir}/{trainer.global_rank}"
+        )
+
+
+@pytest.mark.ranks
+def test_ranks_rescale_their_priorities_together(tmp_path):
+    callback = SavesTable("loss_per_token", half_life=None, save_figure=False)
+    model = Model(lambda m, b: total(m, b) * (1 / size(b)))
+    fit(tmp_path, model, callback, loader(4), devices=2, strategy=gloo(HANG_SECONDS))
+    for rank in "01":
+        torch.testing.assert_close(torch.load(tmp_path / rank), alone(total))
+
+
 @pytest.mark.ranks
 @pytest.mark.filterwarnings("ignore:HardSampleMonitor (scores each|discards)")
 @pytest.mark.parametrize("collective", [broadcast, functional_sum])
