@@ -47,8 +47,8 @@ class HardSampleMonitor(Monitor):
     report`` shows the 32 hardest with their image or text, label and prediction. The training data must come from one
     ``DataLoader`` over a map-style data set, with any sampler; otherwise the monitor warns and stays idle.
 
-    Every rank keeps 16 bytes per sample on the host, and so does a checkpoint. Ranks exchange their losses every 256
-    batches, and at each measurement, epoch and checkpoint.
+    Every rank keeps 16 bytes per sample on the host, up to 48 for a loss of several sums, and so does a checkpoint.
+    Ranks exchange their losses every 256 batches, and at each measurement, epoch and checkpoint.
 
     =========================== ==========================================
     key                         meaning

@@ -230,6 +230,7 @@ SCHEDULES = {
     "a ramp from the inverse size": lambda step, epoch: min(1, (step + 1) / B),
     "cycles of steps": lambda step, epoch: (step % 4 + 1) / 4,
     "cycles by the ratio of the sizes": lambda step, epoch: (0.5, 0.8)[epoch % 2],  # of 5 and 8 rows
+    "alternating integers": lambda step, epoch: (1, 10, 3)[step % 3],
     "adaptive": lambda step, epoch: 1 + 0.3 * math.sin(7 * step**2),
     "a decay": lambda step, epoch: 1 / (epoch + 2),
 }  # fmt: skip
@@ -285,6 +286,7 @@ def test_a_guess_in_a_checkpoint_of_0_4_0_is_withdrawn(tmp_path):
 UNTRACEABLE = {
     "divisor": lambda m, b: total(m, b) / (sum(b["lengths"]) + 3),
     "inverse": lambda m, b: total(m, b) * (1 / (sum(b["lengths"]) + 3)),
+    "unrelated": lambda m, b: total(m, b) * (1 / (3 + 7 * m.global_step**2 % 11)),
     "factor of a mean": lambda m, b: tokens(m, b, "mean") * (sum(b["lengths"]) + 3),
 }
 

@@ -192,13 +192,18 @@ def test_the_remedy_for_an_uncertain_tail_index_narrows_it():
 
 
 @pytest.mark.parametrize(
-    ("remedy", "size", "source"), [("a larger batch", 64, "auto"), ("`source='extra'`", 4, "extra")]
+    ("remedy", "size", "source"),
+    [
+        ("a larger batch", 64, "auto"),
+        ("`source='extra', num_batches=64, max_overhead=1`", 4, "extra"),
+    ],
 )
 @mock.patch("time.perf_counter", stopped_clock)
 def test_the_remedies_for_an_unbounded_noise_scale_bound_it(remedy, size, source):
     def fit(size, source):
         torch.manual_seed(0)
-        monitor = CriticalBatchSizeMonitor(save_figure=False, source=source, max_overhead=1)
+        more = {"source": source, "num_batches": 64} if source == "extra" else {}
+        monitor = CriticalBatchSizeMonitor(save_figure=False, max_overhead=1, **more)
         data = TensorDataset(torch.randn(4096, WIDTH), torch.randn(4096))
         trainer(monitor, steps=24).fit(Regression(momentum=0.9), DataLoader(data, size))
         return monitor

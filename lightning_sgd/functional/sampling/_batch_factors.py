@@ -51,7 +51,8 @@ class Factor:
         streaks: Comparisons in a row in which they were proportional; negative if they were not.
         leads: Changes of the count that the factor has roughly followed, minus those that it has not.
         corrections: What the scores so far would have to be multiplied by, if that is one number.
-        course: The factor's batches, changes, turns, last direction, and values that were no integer or inverse of one.
+        course: Number of batches, changes and turns of the factor, and its last direction.
+        integers: Its first four values, while each has been an integer or the inverse of one.
     """
 
     hypothesis: str
@@ -59,7 +60,8 @@ class Factor:
     streaks: dict[str, int] = field(default_factory=dict)
     leads: dict[str, int] = field(default_factory=dict)
     corrections: dict[str, float] = field(default_factory=dict)
-    course: tuple[int, ...] = (0, 0, 0, 0, 0)
+    course: tuple[int, ...] = (0, 0, 0, 0)
+    integers: list[float] | None = field(default_factory=list)
 
     @classmethod
     def of(cls, state: Mapping[str, Any]) -> Factor:
@@ -69,7 +71,7 @@ class Factor:
         name, shared = state["hypothesis"].replace("schedule", CONSTANT), state["shared"]
         used, lead = shared.get(state["hypothesis"]), int(state["is_confirmed"])
         corrections = {other: x / used for other, x in shared.items()} if used and not lead else {}
-        return cls(name, {}, {}, {name: lead}, corrections, (1, 0, 0, 0, 0))
+        return cls(name, {}, {}, {name: lead}, corrections, (1, 0, 0, 0))
 
     def holds(self, name: str, value: float, counts: Counts) -> bool:
         """Return whether a hypothesis predicts the value from the last comparison."""
@@ -90,7 +92,7 @@ class Factor:
             seems: Returns the hypothesis that this batch suggests by itself.
             divides: Whether it is the inverse of a number that divides a sum.
         """
-        before, (num, changes, turns, direction, fractions) = self.hypothesis, self.course
+        before, (num, changes, turns, direction) = self.hypothesis, self.course
         if (count := _count(before, counts)) is None or not count.total:
             return 1.0  # without anything to count, the step has used a lower bound
         holds, is_still = (self.holds(name, value, counts) for name in (before, CONSTANT))
@@ -100,11 +102,15 @@ class Factor:
         names = dict.fromkeys([before, *_ON_HOST, *("/" + name for name in counts if is_open)])
         # A schedule may meet a count by chance, so it takes two comparisons, unless the factor looks like a count.
         is_count = divides and _is_integer(1 / value) and _is_integer(1 / previous)
-        shown = [name for name in names if self._compare(name, value, counts) > (not is_count)]
+        streaks = {name: self._compare(name, value, counts) for name in names}
+        shown = [x for x in names if streaks[x] >= (1 if is_count and x[0] == "/" else 2)]
         step = 0 if is_still else (value > previous) - (value < previous)
         changes, turns = changes + abs(step), turns + (step * direction < 0)
-        fractions += not (_is_integer(value) or _is_integer(1 / value))
-        self.course = num + 1, changes, turns, step or direction, fractions
+        self.course = num + 1, changes, turns, step or direction
+        if self.integers is None or not (_is_integer(value) or _is_integer(1 / value)):
+            self.integers = None
+        elif value not in self.integers:
+            self.integers = [*self.integers, value][:4]
         # A factor that follows a count may get another coefficient, as for each epoch, but not twice in a row.
         is_rescaled = follows and not is_still and self.streaks.get(before) == -1
         is_rescaled &= was_confirmed or _is_integer(1 / value / count.total)
@@ -112,7 +118,8 @@ class Factor:
             self.hypothesis = seems() if follows and not was_confirmed else before
         elif not holds and (shown or not is_rescaled):
             # An unknown count is an integer that goes up and down, or it roughly follows a known one.
-            is_lost = not fractions and turns > (0 if is_count else max(2, num / 8, changes / 2))
+            is_erratic = len(self.integers or ()) > 3 and turns > max(2, num / 8, changes / 2)
+            is_lost = is_erratic or bool(is_count and turns and self.integers)
             is_lost |= was_confirmed or max([0, *self.leads.values()]) > (0 if is_count else 2)
             self.hypothesis = [*shown, UNTRACEABLE if is_lost and not is_still else CONSTANT][0]
         known = self.corrections
