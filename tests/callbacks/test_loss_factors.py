@@ -230,6 +230,7 @@ SCHEDULES = {
     "a ramp from the inverse size": lambda step, epoch: min(1, (step + 1) / B),
     "cycles of steps": lambda step, epoch: (step % 4 + 1) / 4,
     "cycles by the ratio of the sizes": lambda step, epoch: (0.5, 0.8)[epoch % 2],  # of 5 and 8 rows
+    "a switch at a smaller batch": lambda step, epoch: 0.5 if step < 7 else 0.8,
     "alternating integers": lambda step, epoch: (1, 10, 3)[step % 3],
     "adaptive": lambda step, epoch: 1 + 0.3 * math.sin(7 * step**2),
     "a decay": lambda step, epoch: 1 / (epoch + 2),
