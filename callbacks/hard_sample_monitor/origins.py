@@ -7,7 +7,6 @@ from collections.abc import Callable, Sequence, Sized
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor
 from torch.utils.data import Dataset, Subset
@@ -55,10 +54,10 @@ def origins_of(dataset: Any, own: Tensor) -> Origins:
     for _ in range(_MAX_DEPTH):
         classes = getattr(layer, "classes", None) if classes is None else classes
         if isinstance(layer, Subset):
-            found = layer.indices
             is_few = len(own) <= _NUM_PROBES  # converting a long list takes a second
-            found = [found[k] for k in indices.tolist()] if is_few else np.asarray(found)[indices]
-            indices = torch.as_tensor(found, device="cpu").long() % len(layer.dataset)  # type: ignore[arg-type]  # it has a length
+            found = [layer.indices[k] for k in indices.tolist()] if is_few else layer.indices
+            indices = torch.as_tensor(found, device="cpu").long()[... if is_few else indices]
+            indices = indices % len(layer.dataset) if isinstance(layer.dataset, Sized) else indices
             split, layer, is_in_doubt = layer, layer.dataset, is_wrapped
         elif name := _field(layer, lambda x: isinstance(x, Dataset)):
             layer, is_wrapped = getattr(layer, name), True

@@ -55,10 +55,7 @@ class Problem(Enum):
         "batch's tensors in the step, or return `lightning_sgd.priority_mean(losses)`; otherwise that is unsupported"
     )
     UNTRACED = "had a new term in a block of the model that was not traced. All blocks are traced from now on"
-    PADDED = (
-        "counts the padding that longer samples cause. In your own code, mask it, or return "
-        "`lightning_sgd.priority_mean(losses)`; otherwise that is unsupported"
-    )
+    PADDED = "counts the padding that longer samples cause. In your own code, mask it; otherwise that is unsupported"
 
 
 @dataclass
