@@ -356,6 +356,11 @@ class Wrapper(Dataset):
         return self.read(self.inner, index)
 
 
+class WithoutLength(Dataset):
+    def __getitem__(self, index):
+        return dataset()[index]
+
+
 def split(data):
     return Subset(data, [(7 * k) % NUM for k in range(NUM)])
 
@@ -375,7 +380,7 @@ ORIGINS = {
     "wrappers between splits": (lambda: Wrapper(split(Wrapper(split(Files())))), True, True),
     "past the subset": (lambda: Wrapper(split(Files()), lambda x, k: x.dataset[x.indices[k]]), True, True),
     "negative indices": (lambda: Wrapper(Subset(Files(), range(-NUM, 0))), True, True),
-    "no length": (lambda: split(type("Unsized", (Dataset,), {"__getitem__": lambda _, k: dataset()[k]})()), True, False),
+    "no length": (lambda: split(WithoutLength()), True, False),
     "no files": (lambda: Wrapper(split(dataset())), True, False),
     "reordered": (lambda: Wrapper(split(Files()), backwards), False, False),
     "cached": (lambda: cached(split(Files())), False, False),
