@@ -11,6 +11,8 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, Subset
 
+from lightning_sgd._lightning.patches import Patches
+
 _NUM_PROBES = _MAX_DEPTH = 8
 
 
@@ -63,11 +65,19 @@ def origins_of(dataset: Any, own: Tensor) -> Origins:
             layer, is_wrapped = getattr(layer, name), True
         else:
             break
-    is_hidden = split is None and _has_subset(layer)
-    if is_hidden or (is_in_doubt and not _reads(dataset, own, indices, split, "dataset")):
+    is_known = split is not None or not _has_subset(layer)
+    if split is not None and is_in_doubt:
+        with Patches() as patches:
+            patches.replace(split, "dataset", spy := _Spy(split.dataset))
+            is_known = _reads(dataset, own, indices, spy)
+    if not is_known:
         return Origins(torch.full_like(indices, -1), True, (), classes)
-    name = _field(layer, lambda x: isinstance(x, (list, tuple)) and _is_file(x[0]))
-    files = getattr(layer, name) if name and _reads(dataset, own, indices, layer, name) else ()
+    files: Sequence[Any] = ()
+    listing = _field(layer, _lists_files, ("samples", "files", "paths", "images", "image_paths"))
+    if listing:
+        with Patches() as patches:
+            patches.replace(layer, listing, spy := _Spy(listed := getattr(layer, listing)))
+            files = listed if _reads(dataset, own, indices, spy) else ()
     return Origins(indices, split is not None, files, classes)
 
 
@@ -76,17 +86,20 @@ def path_in(entry: Any) -> Any:
     return entry[0] if isinstance(entry, (list, tuple)) and entry else entry
 
 
-def _field(layer: Any, accepts: Callable[[Any], bool]) -> str | None:
+def _field(layer: Any, accepts: Callable[[Any], bool], names: Sequence[str] = ()) -> str | None:
     """Return the name of the first suitable attribute that has one item for each sample."""
-    for name, value in getattr(layer, "__dict__", {}).items():
+    fields = getattr(layer, "__dict__", {})
+    for name in names or fields:
+        value = fields.get(name)
         with suppress(TypeError, NotImplementedError):  # it has no length
             if isinstance(value, Sized) and len(value) == len(layer) > 0 and accepts(value):
                 return str(name)
     return None
 
 
-def _is_file(entry: Any) -> bool:
-    return isinstance(path := path_in(entry), (str, os.PathLike)) and os.path.isfile(path)  # noqa: PTH113  # does not raise for a long text
+def _lists_files(value: Any) -> bool:
+    path = path_in(value[0]) if isinstance(value, (list, tuple)) else None
+    return isinstance(path, (str, os.PathLike)) and os.path.isfile(path)  # noqa: PTH113  # does not raise for a long text
 
 
 def _has_subset(value: Any, depth: int = _MAX_DEPTH) -> bool:
@@ -101,17 +114,14 @@ def _has_subset(value: Any, depth: int = _MAX_DEPTH) -> bool:
     )
 
 
-def _reads(dataset: Any, own: Tensor, expected: Tensor, holder: Any, name: str) -> bool:
-    """Return whether samples from all over a data set read the expected item of an attribute, and no other."""
-    fields, items = vars(holder), getattr(holder, name)
-    try:
-        for k in {(len(own) - 1) * k // (_NUM_PROBES - 1) for k in range(_NUM_PROBES)}:
-            fields[name] = spy = _Spy(items)
+def _reads(dataset: Any, own: Tensor, expected: Tensor, spy: _Spy) -> bool:
+    """Return whether samples from all over a data set read the expected item of a sequence, and no other."""
+    for k in {(len(own) - 1) * k // (_NUM_PROBES - 1) for k in range(_NUM_PROBES)}:
+        spy.keys_read.clear()
+        try:
             dataset[int(own[k])]
-            if spy.keys_read != {int(expected[k])}:
-                return False
-    except Exception:  # the data set needs more of the attribute than the spy offers
-        return False
-    finally:
-        fields[name] = items
+        except Exception:  # the data set needs more of the sequence than the spy offers
+            return False
+        if spy.keys_read != {int(expected[k])}:
+            return False
     return True

@@ -18,7 +18,7 @@ from lightning.pytorch import Trainer
 from torch import Tensor, nn
 
 from lightning_sgd._capture.row_values import as_array
-from lightning_sgd._run._message import detail, path, returns_str
+from lightning_sgd._run._message import detail, path
 from lightning_sgd._run.log import log_folder, reporting, save_file
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._system.commands import HARD_SAMPLES
@@ -52,7 +52,6 @@ class Sample:
     original: int = -1
 
 
-@returns_str
 def publish(trainer: Trainer, table: SampleTable, save_figure: bool) -> str:
     """Write the files on rank 0, and return the sentences that say where; to be called on all ranks."""
     folder, said = log_folder(trainer), ""

@@ -23,7 +23,7 @@ LOGGER = logging.getLogger("lightning_sgd")
 WIDTH = 118
 """Characters of a line without paths; ``lightning-sgd fit`` indents it by two more."""
 _PATH_SPACE = "\0"
-_P = ParamSpec("_P")
+_Arguments = ParamSpec("_Arguments")
 
 
 class _Part(NamedTuple):
@@ -47,11 +47,11 @@ _RETURNED: deque[Message] = deque(maxlen=32)
 """The latest results of public functions, whose parts are restored wherever their text comes back."""
 
 
-def returns_str(function: Callable[_P, str]) -> Callable[_P, str]:
+def returns_str(function: Callable[_Arguments, str]) -> Callable[_Arguments, str]:
     """Make a function return a plain string in place of a message, since serializers reject subclasses of ``str``."""
 
     @wraps(function)
-    def call(*args: _P.args, **kwargs: _P.kwargs) -> str:
+    def call(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> str:
         if not isinstance(result := function(*args, **kwargs), Message):
             return result
         if result:

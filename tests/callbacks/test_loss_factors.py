@@ -268,7 +268,10 @@ def test_a_schedule_that_is_divided_by_a_count_gives_no_score(tmp_path):
 
 def test_a_guess_in_a_checkpoint_of_0_4_0_is_withdrawn(tmp_path):
     """That release took 0.125 for the inverse batch size. This is its state, without unused hypotheses."""
-    loss = lambda m, b: 0.125 * first(m, b, "sum")  # noqa: E731
+
+    def loss(m, b):
+        return 0.125 * first(m, b, "sum")
+
     run = trainer(tmp_path, callbacks=[HardSampleMonitor(save_figure=False)], max_epochs=1)
     run.fit(Model(loss), loader(drop_last=True))
     run.save_checkpoint(path := tmp_path / "old.ckpt")
