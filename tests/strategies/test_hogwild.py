@@ -455,8 +455,8 @@ def test_only_the_origin_of_a_nan_reports_it(tmp_path):
             return super().training_step(batch, batch_idx) * (torch.nan if is_bad else 1)
 
         def on_fit_end(self):
-            said = [*(str(w.message) for w in caught), self.trainer.strategy._conclusion()]
-            torch.save(said, tmp_path / f"said.{self.global_rank}")
+            said = [*(w.message for w in caught), self.trainer.strategy._conclusion()]
+            torch.save([str(each) for each in said], tmp_path / f"said.{self.global_rank}")
 
     with warnings.catch_warnings(record=True) as caught:
         warnings.filterwarnings("always", ".*non-finite")
