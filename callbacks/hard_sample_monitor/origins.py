@@ -54,7 +54,8 @@ def origins_of(dataset: Any, own: Tensor) -> Origins:
     indices, layer, classes = own, dataset, None
     split, is_wrapped, is_in_doubt = None, False, False
     for _ in range(_MAX_DEPTH):
-        classes = getattr(layer, "classes", None) if classes is None else classes
+        with suppress(Exception):  # a property may raise, and labels are shown as numbers then
+            classes = getattr(layer, "classes", None) if classes is None else classes
         if isinstance(layer, Subset):
             is_few = len(own) <= _NUM_PROBES  # converting a long list takes a second
             found = [layer.indices[k] for k in indices.tolist()] if is_few else layer.indices

@@ -76,9 +76,12 @@ def publish(trainer: Trainer, table: SampleTable, save_figure: bool) -> str:
 def origins_in(trainer: Trainer, indices: Tensor) -> Origins:
     """Trace samples of the training data set, which may have been replaced since they were scored."""
     dataset = getattr(trainer.train_dataloader, "dataset", None)
-    is_known = isinstance(dataset, Sized) and int(indices.max()) < len(dataset)
-    with _loading(trainer):
-        return origins_of(dataset if is_known else None, indices)
+    origins = Origins(torch.full_like(indices, -1), True, (), None)
+    with reporting(trainer, "Samples cannot be traced to the whole data set"):
+        is_known = isinstance(dataset, Sized) and int(indices.max()) < len(dataset)
+        with _loading(trainer):
+            origins = origins_of(dataset if is_known else None, indices)
+    return origins
 
 
 @contextmanager

@@ -361,6 +361,17 @@ class WithoutLength(Dataset):
         return dataset()[index]
 
 
+class WithoutClasses(Files):
+    @property
+    def classes(self):
+        raise NotImplementedError
+
+
+class ByName(Dataset):
+    def __getitem__(self, name):
+        return dataset()[int(name[1:])]
+
+
 def split(data):
     return Subset(data, [(7 * k) % NUM for k in range(NUM)])
 
@@ -381,6 +392,7 @@ ORIGINS = {
     "past the subset": (lambda: Wrapper(split(Files()), lambda x, k: x.dataset[x.indices[k]]), True, True),
     "negative indices": (lambda: Wrapper(Subset(Files(), range(-NUM, 0))), True, True),
     "no length": (lambda: split(WithoutLength()), True, False),
+    "classes that raise": (lambda: Wrapper(split(WithoutClasses())), True, True),
     "no files": (lambda: Wrapper(split(dataset())), True, False),
     "reordered": (lambda: Wrapper(split(Files()), backwards), False, False),
     "cached": (lambda: cached(split(Files())), False, False),
@@ -410,6 +422,18 @@ def test_an_index_and_a_path_name_the_sample_or_are_left_out(
         assert type(getattr(data, "samples", [])) is list
         assert isinstance(data, Dataset)
         data = getattr(data, "inner", getattr(data, "dataset", None))
+
+
+@pytest.mark.parametrize("wrap", [Wrapper, lambda data: data], ids=["wrapped", "bare"])
+def test_the_scores_are_written_if_the_samples_cannot_be_traced(tmp_path, caplog, wrap):
+    data = wrap(Subset(ByName(), [f"k{k}" for k in range(NUM)]))
+    monitor = HardSampleMonitor(save_figure=False)
+    with pytest.warns(UserWarning, match="cannot be traced to the whole data set"):
+        fit(tmp_path, lambda: DataLoader(data, 8), monitor)
+    rows = sorted(rows_of(tmp_path), key=lambda row: int(row["index"]))
+    assert [float(row["score"]) for row in rows] == pytest.approx(monitor.scores.tolist(), rel=1e-4)
+    assert {row["original_index"] for row in rows} == {""}
+    assert "All scores" in caplog.text
 
 
 def test_a_wrapper_that_reorders_a_folder_gets_no_paths(tmp_path, monkeypatch):
