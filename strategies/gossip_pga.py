@@ -258,7 +258,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         moved = self.average(replica, measure=True)
         assert moved is not None
         self._moved[replica.index] = moved
-        self._update_correction(replica)
+        self._rounds.update_correction(replica)
         for tensor in replica.extra_tensors:
             self._adapt(replica, float(tensor))
 
@@ -295,12 +295,12 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
             "mixers": [mixer.state_dict() for mixer in self._mixers],
             "periods": [period.state_dict() for period in self._periods],
             "losses": [loss.value for loss in self._losses],
-            **self._correction_state(),
+            **self._rounds.own_state(),
         }
 
     def load_own_state(self, state: dict[str, Any]) -> None:
         """Restore :meth:`own_state`."""
-        self._load_correction_state(state)
+        self._rounds.load_own_state(state)
         for mixer, saved in zip(self._mixers, state["mixers"], strict=True):
             mixer.load_state_dict(saved)
         for period, saved in zip(self._periods, state["periods"], strict=True):

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from functools import partial
 from typing import Any, ClassVar, Literal, TypeAlias
 
-import torch
 from lightning.pytorch import Trainer
 from torch import Tensor
 
@@ -23,22 +21,15 @@ from lightning_sgd.functional.distributed.outer_optimizer import (
 from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.functional.optim.averaging import RunningMean
 from lightning_sgd.strategies._base.common_model import BufferPolicy, OptimizerStatePolicy
-from lightning_sgd.strategies._base.outer_rounds import (
-    OuterRounds,
-    PeakBytes,
-    load_outer_states,
-    read_outer_settings,
-    refuse_on_shards,
-)
 from lightning_sgd.strategies._base.parameter_averaging import (
     InitialWeights,
     ParameterAveragingStrategy,
     StartMethod,
     describe_warm_up,
-    expect_compression,
 )
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.replica_layout import RanksPerReplica
+from lightning_sgd.strategies._base.rounds import PeakBytes, Rounds
 
 WhatToAverage: TypeAlias = Literal["last", "tail"]
 
@@ -173,14 +164,8 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         self.warmup_steps, self.tail_start = warmup_steps, tail_start
         self._first_step_of_tail = 0
         self._tails: list[RunningMean] = []
-        self.make_outer = read_outer_settings(outer_optimizer, outer_lr, fragments, self.period)
-        self.outer_optimizer, self.outer_lr, self.fragments = outer_optimizer, outer_lr, fragments
-        expect_compression(compression)
-        remedy = "Only rounds are compressed, not the final average. Set a period, such as 32."
-        is_possible = compression is None or period is not None
-        expect(is_possible, "compression", "null without a period", compression, remedy)
-        self.compression = compression
-        self._rounds: list[OuterRounds] = []
+        self._set_rounds(period, outer_optimizer, outer_lr, fragments, compression)
+        self.outer_optimizer = outer_optimizer
         self._peak_bytes = PeakBytes()
 
     def describe(self) -> str:
@@ -196,11 +181,9 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         every = "step" if self.period == 1 else f"{self.period} steps"
         if isinstance(self.period, dict):
             every = ", ".join(f"{h} steps from step {k}" for k, h in self.schedule.table.items())
-        parts = f" in {self.fragments} fragments" if self.fragments > 1 else ""
         outer = "" if self.make_outer is None else f", then {describe_outer_step(self.make_outer)}"
-        wire = "" if self.compression is None else f" as {self.compression}"
         drift = ", with drift correction" if self.drift_correction and self._peers else ""
-        return f"{begin}averaged every {every}{parts}{wire}{outer}{drift}"
+        return f"{begin}averaged every {every}{self._describe_exchange()}{outer}{drift}"
 
     def describe_alone(self) -> str:
         """Describe what also applies on a single rank: the outer optimizer or the tail average."""
@@ -216,21 +199,11 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
 
     def setup(self, trainer: Trainer) -> None:
         """Prepare the training, without a tail."""
-        self._tails, self._rounds, self._peak_bytes = [], [], PeakBytes()
+        self._tails, self._peak_bytes = [], PeakBytes()
         super().setup(trainer)
-        self._make_means(self.fragments)
-        make = self.make_outer
-        if self._layout.is_sharded:
-            refuse_on_shards(make)
-        if make is None and self.compression is not None and self._peers is not None:
-            make = partial(torch.optim.SGD, lr=1.0)  # an average that remembers the round's start
-        if self.common_model is not None and (make is not None or self.fragments > 1):
-            self._rounds = [
-                OuterRounds(
-                    self.common_model, replica, make, self.fragments, self._means[replica.index]
-                )
-                for replica in self.replicas
-            ]
+
+    def _make_rounds(self) -> Rounds:
+        return Rounds(self.replicas, self._round_settings())
 
     def begin(self) -> None:
         """Create the replicas, and let the tail averages follow their trainable parameters."""
@@ -262,8 +235,8 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         """Average gradients where they are shared; after the warm-up, let the rounds follow the parameters."""
         self._peak_bytes.begin_step(self.exchange)
         super().before_step(replica)
-        if self._rounds and replica.num_steps >= self.warmup_steps:
-            self._rounds[replica.index].begin()
+        if replica.num_steps >= self.warmup_steps:
+            self._rounds.begin_step(replica)
 
     def after_step(self, replica: Replica) -> None:
         """Average models if a period has ended, and update the tail."""
@@ -273,18 +246,26 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
             step = replica.num_steps - self.warmup_steps
             assert isinstance(self.period, int)  # checked by `read_outer_settings`
             for fragment in due_fragments(step, self.period, self.fragments):
-                self._rounds[replica.index].average(fragment)
-                if fragment == self.fragments - 1:
-                    self._update_correction(replica)
+                self._synchronize(replica, fragment)
         elif self.schedule.is_due(replica.num_steps, replica.num_since):
-            if self._rounds:
-                self._rounds[replica.index].average()
-            else:
-                self.average(replica)
-            self._update_correction(replica)
+            self._synchronize(replica, 0)
         self._peak_bytes.end_step(self.exchange)
         if self.average_of == "tail" and replica.num_steps > self._first_step_of_tail:
             self._tail(replica).update(replica.tensors)
+
+    def _synchronize(self, replica: Replica, fragment: int) -> None:
+        assert self.common_model is not None
+        is_last = fragment == self.fragments - 1
+        if self.fragments == 1 and self._rounds[replica.index].origin is None:
+            self.average(replica)  # which subclasses may override
+        else:
+            self._rounds.synchronize(replica, fragment)
+            if self.fragments == 1:
+                replica.share()
+            if is_last:
+                self.common_model.average_rest(replica)
+        if is_last:
+            self._rounds.update_correction(replica)
 
     def model_to_average(self, replica: Replica) -> list[Tensor] | None:
         """Return the mean of this rank's models since the tail began."""
@@ -299,21 +280,20 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
     def shared_state(self) -> dict[str, Any]:
         """Return the states of the outer optimizers."""
         has_outer = self.make_outer is not None or self.compression is not None
-        return {"outer": [rounds.state_dict() for rounds in self._rounds]} if has_outer else {}
+        return self._rounds.shared_state("outer" if has_outer else None)
 
     def load_shared_state(self, state: dict[str, Any]) -> None:
         """Restore the states of the outer optimizers."""
-        load_outer_states(self._rounds, state.get("outer", []))
+        self._rounds.load_shared_state(state, "outer")
 
     def own_state(self) -> dict[str, Any]:
         """Return the tails, the error feedback and the control variates."""
         tails = [tail.state_dict() for tail in self._tails]
-        return {"tails": tails, **self._residuals(), **self._correction_state()}
+        return {"tails": tails, **self._rounds.own_state()}
 
     def load_own_state(self, state: dict[str, Any]) -> None:
         """Restore :meth:`own_state`."""
-        self._load_correction_state(state)
-        self._load_residuals(state)
+        self._rounds.load_own_state(state)
         self._tails = []
         for replica, saved in zip(self.replicas, state["tails"], strict=False):
             self._tail(replica).load_state_dict(saved)

@@ -16,7 +16,7 @@ from lightning_sgd._inputs.validation import Words, expect, expect_one_of, expec
 from lightning_sgd._lightning.loops import _skips_backward
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
-from lightning_sgd.functional.distributed.outer_optimizer import MakeOptimizer
+from lightning_sgd.functional.distributed.outer_optimizer import MakeOptimizer, OuterOptimizerName
 from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.strategies._base._user_clipping import _UserClipping
 from lightning_sgd.strategies._base.agreement import verify_trainable
@@ -26,16 +26,20 @@ from lightning_sgd.strategies._base.common_model import (
     MeanModel,
     OptimizerStatePolicy,
 )
-from lightning_sgd.strategies._base.drift_correction import DriftCorrection
 from lightning_sgd.strategies._base.hook_edits import FollowedBuffers
 from lightning_sgd.strategies._base.master_weights import MasterWeightCheck
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.replica_layout import refuse_other_shards
+from lightning_sgd.strategies._base.rounds import (
+    Rounds,
+    RoundSettings,
+    read_outer_settings,
+    refuse_on_shards,
+)
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod, UnwrappedStrategy
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.finite_means import FiniteCounterparts, NonFiniteError, count
 from lightning_sgd.strategies._comm.replica_groups import Counterparts, ReplicaGroup
-from lightning_sgd.strategies._comm.round_means import CompressedMean, ExactMean
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -60,6 +64,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     make_outer: MakeOptimizer | None = None
     drift_correction = False
     warmup_steps = 0
+    fragments = 1
     _takes_shards = True
 
     against_sync_batchnorm = (
@@ -74,8 +79,27 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         remedy = "The default is 'keep'."
         expect_one_of(optimizer_state, OptimizerStatePolicy, "optimizer_state", remedy)
         self.buffer_policy, self.state_policy = buffers, optimizer_state
-        self._corrections: list[DriftCorrection] = []
-        self._clipping = _UserClipping()
+        self._rounds, self._clipping = Rounds([], RoundSettings()), _UserClipping()
+
+    def _set_rounds(
+        self,
+        period: int | Mapping[int, int] | None,
+        outer_optimizer: OuterOptimizerName | MakeOptimizer,
+        outer_lr: float | None,
+        fragments: int,
+        compression: Compression | None,
+    ) -> None:
+        self.make_outer = read_outer_settings(outer_optimizer, outer_lr, fragments, period)
+        if compression is not None:
+            remedy = "Omit it to send 32 bits per weight."
+            expect_one_of(compression, Compression, "compression", remedy)
+            remedy = "Only rounds are compressed, not the final average. Set a period, such as 32."
+            expect(period is not None, "compression", "null without a period", compression, remedy)
+        self.outer_lr, self.fragments, self.compression = outer_lr, fragments, compression
+
+    def _describe_exchange(self) -> str:
+        parts = f" in {self.fragments} fragments" if self.fragments > 1 else ""
+        return parts if self.compression is None else f"{parts} as {self.compression}"
 
     def _set_drift_correction(self, is_on: bool, period: object) -> None:
         expect_switch(is_on, "drift_correction")
@@ -133,44 +157,19 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         """What connects the replicas; ``None`` if there is only one."""
         return None if self.exchange is None or self.num_replicas == 1 else self.exchange.peers
 
-    def _make_means(self, num_fragments: int) -> None:
-        """Create what averages each fragment of each optimizer's parameters; nothing for a single replica."""
-        self._means: list[list[ExactMean]] = [[] for _ in self.replicas]
-        if (peers := self._peers) is None:
-            return
-        for means in self._means:
-            for _ in range(num_fragments):
-                if self.compression is None:
-                    means.append(ExactMean(peers))
-                else:
-                    assert isinstance(peers, Counterparts)
-                    means.append(CompressedMean(peers, self.compression))
+    def _round_settings(self) -> RoundSettings:
+        return RoundSettings(
+            peers=self._peers,
+            make_outer=self.make_outer,
+            num_fragments=self.fragments,
+            compression=self.compression,
+            drift_correction=self.drift_correction,
+            in_background=self.in_background,
+        )
 
-    def _residuals(self) -> dict[str, Any]:
-        """Return the error feedback of the compression, as a part of :meth:`own_state`."""
-        if self.compression is None:
-            return {}
-        return {"residuals": [mean.state_dict() for means in self._means for mean in means]}
-
-    def _load_residuals(self, state: Mapping[str, Any]) -> None:
-        means, saved = [mean for means in self._means for mean in means], state.get("residuals", [])
-        if len(saved) == len(means):  # else of other fragments
-            for mean, each in zip(means, saved, strict=True):
-                mean.load_state_dict(each)
-
-    def _update_correction(self, replica: Replica) -> None:
-        if self._corrections:
-            self._corrections[replica.index].update()
-
-    def _correction_state(self) -> dict[str, Any]:
-        """Return the control variates, as a part of :meth:`own_state`."""
-        states = [correction.state_dict() for correction in self._corrections]
-        return {"drift_correction": states} if states else {}
-
-    def _load_correction_state(self, state: Mapping[str, Any]) -> None:
-        saved = state.get("drift_correction", [{}] * len(self._corrections))
-        for correction, each in zip(self._corrections, saved, strict=False):
-            correction.load_state_dict(each)
+    def _make_rounds(self) -> Rounds:
+        """Create the rounds of this rank; by default only their drift corrections."""
+        return Rounds(self.replicas, self._round_settings(), None)
 
     def _norm(self, parts: Iterable[Tensor]) -> float:
         """Combine norms of this rank's tensors into that of the replica; its ranks call this together."""
@@ -195,8 +194,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             average_inside(self._layout.inside, replica)
         if replica.num_steps < self.warmup_steps and self._peers is not None:
             average_gradients(self._peers, replica)
-        elif self._corrections:
-            self._corrections[replica.index].apply(self._trainer, limit)
+        elif self._rounds.corrections:
+            self._rounds.corrections[replica.index].apply(self._trainer, limit)
         if limit is not None:
             self.precision_plugin.clip_gradients(replica.optimizer, *limit)
 
@@ -245,9 +244,10 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     def begin(self) -> None:
         """Reset everything for a new run."""
         super().begin()
-        self._corrections = []
-        if self.drift_correction and isinstance(peers := self._peers, Counterparts):
-            self._corrections = [DriftCorrection(peers, replica) for replica in self.replicas]
+        if self._layout.is_sharded:
+            refuse_on_shards(self.make_outer)
+        self._rounds = self._make_rounds()
+        if self._rounds.corrections:
             self._clipping.attach(self._trainer, self.replicas, self.warmup_steps)
         for replica in self.replicas if self._overwrites_weights and self.is_global_zero else ():
             check = MasterWeightCheck(type(self).__name__, combines_state=self._combines_state)
@@ -304,13 +304,6 @@ def describe_warm_up(num_steps: int) -> str:
         ('exchanged as gradients for 5 steps, then averaged every step', '')
     """
     return f"exchanged as gradients for {num_steps} steps, then " if num_steps else ""
-
-
-def expect_compression(compression: object) -> None:
-    """Raise unless this is a format of compression or ``None``."""
-    if compression is not None:
-        remedy = "Omit it to send 32 bits per weight."
-        expect_one_of(compression, Compression, "compression", remedy)
 
 
 @torch.no_grad()

@@ -119,13 +119,16 @@ class Slices:
         wire[HEADER : HEADER + len(part)] = part
         return wire
 
+    def join(self, part: Tensor, purpose: Purpose, step: int) -> Tensor:
+        """Concatenate the padded slices of all ranks of the replica."""
+        if self.ranks is None:
+            return part
+        self.ranks.meet(purpose, step)
+        return self.ranks.join(part, purpose, step)
+
     def put(self, part: Tensor, buffer: Tensor, purpose: Purpose, step: int) -> None:
         """Fill a flat buffer from the padded slices of all ranks of the replica."""
-        part = part.to(buffer.device)
-        if self.ranks is not None:
-            self.ranks.meet(purpose, step)
-            part = self.ranks.join(part, purpose, step)
-        buffer[HEADER:] = part[: len(buffer) - HEADER]
+        buffer[HEADER:] = self.join(part.to(buffer.device), purpose, step)[: len(buffer) - HEADER]
 
 
 @dataclass(eq=False, kw_only=True)

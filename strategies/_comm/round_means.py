@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Protocol
+from typing import Protocol
 
 import torch
 from torch import Tensor
 
 from lightning_sgd._tensors.devices import chunks
-from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, difference
+from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers, difference
 from lightning_sgd.functional.distributed.quantization import (
     BLOCK,
     Compression,
@@ -20,7 +20,6 @@ from lightning_sgd.functional.distributed.quantization import (
 )
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.finite_means import FiniteMeans
-from lightning_sgd.strategies._comm.in_flight import PendingMean
 from lightning_sgd.strategies._comm.replica_groups import PendingPacked, Slices
 
 
@@ -47,85 +46,134 @@ class PackedPeers(Peers, Protocol):
         """Wait for its result."""
 
 
-class ExactMean:
-    """Averages one fragment of the weights, round after round."""
+class Mean:
+    """The mean of one exchange, in flat buffers.
 
-    def __init__(self, peers: Peers) -> None:
-        self.peers = peers
-        self._pending: PendingMean | None = None
+    Args:
+        receive: Waits for the exchange; ``None`` if it has ended.
+    """
 
-    def compute(self, flat: FlatBuffers, origin: Sequence[Tensor], step: int) -> None:
-        """Replace packed weights by their mean.
+    def __init__(self, flat: FlatBuffers, receive: Callable[[], None] | None = None) -> None:
+        self._flat, self._receive = flat, receive
+        self.has_arrived = receive is None
+
+    def wait(self) -> None:
+        """Wait for the exchange, unless that has been tried."""
+        receive, self._receive = self._receive, None
+        if receive is not None:
+            receive()
+            self.has_arrived = True
+
+    def read(self) -> FlatBuffers:
+        """Return the mean, which the caller may overwrite if it does not read it again."""
+        return self._flat
+
+    def write(self, out: FlatBuffers) -> None:
+        """Write the mean into buffers of the same layout, which may be the origin."""
+        for into, mean in zip(out.buffers, self._flat.buffers, strict=True):
+            into.copy_(mean)
+
+
+class PackedMean(Mean):
+    """A mean that stays a packed displacement from the origin until it is read.
+
+    Args:
+        keeps: Whether reading must leave ``flat`` as it is.
+    """
+
+    def __init__(
+        self,
+        exchange: CompressedExchange,
+        flat: FlatBuffers,
+        origin: FlatBuffers,
+        pending: Sequence[PendingPacked],
+        keeps: bool,
+    ) -> None:
+        super().__init__(flat, partial(self._collect, exchange.peers, pending))
+        self._compression, self._origin, self._keeps = exchange.compression, origin, keeps
+        self._packed: list[Tensor] = []
+
+    def _collect(self, peers: PackedPeers, pending: Sequence[PendingPacked]) -> None:
+        for buffer, each in zip(self._flat.buffers, pending, strict=True):
+            packed = peers.wait_packed(each).flatten(0, 1)[: peers.slices.length(buffer) // BLOCK]
+            whole = peers.slices.join(packed.flatten().to(buffer.device), each.purpose, each.step)
+            self._packed.append(whole.view(-1, packed.shape[1]))
+        if pending and isinstance(peers, FiniteMeans):
+            peers.check(self.read(), Purpose.ROUND, pending[0].step)
+
+    def read(self) -> FlatBuffers:
+        """Decode the mean."""
+        out = self._flat.clone() if self._keeps else self._flat
+        self.write(out)
+        return out
+
+    def write(self, out: FlatBuffers) -> None:
+        """Add the decoded displacement to the origin."""
+        for into, begin, packed in zip(
+            out.buffers, self._origin.buffers, self._packed, strict=True
+        ):
+            _unpack_into_(into[HEADER:], packed, self._compression)
+            into[HEADER:] += begin[HEADER:]
+
+
+class ExactExchange:
+    """Averages one fragment of the weights, round after round.
+
+    Args:
+        is_async: Whether :meth:`start` may return before the mean has arrived.
+    """
+
+    def __init__(self, peers: Peers, is_async: bool) -> None:
+        self.peers, self.is_async = peers, is_async
+        self.residuals: dict[str, Tensor] = {}
+
+    def start(self, flat: FlatBuffers, origin: FlatBuffers | None, step: int, keeps: bool) -> Mean:
+        """Start averaging packed weights; neither they nor the origin may change until the mean is read.
 
         Args:
             origin: The same weights at the start of the round, identical in all replicas.
+            keeps: Whether the mean must not take the place of the weights.
         """
-        self.peers.all_reduce_mean(flat, Purpose.ROUND, step)
-
-    def start(self, flat: FlatBuffers, origin: Sequence[Tensor], step: int) -> None:
-        """Start :meth:`compute`; neither argument may change before :meth:`finish`."""
-        assert isinstance(self.peers, Collectives)
-        self._pending = self.peers.all_reduce_mean_async(flat, step)
-
-    def finish(self) -> None:
-        """Wait for the mean."""
-        pending, self._pending = self._pending, None
-        assert pending is not None
-        assert isinstance(self.peers, Collectives)
-        self.peers.wait_mean(pending)
-
-    def reset(self) -> None:
-        """Forget earlier rounds, because the parameters have changed."""
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return what this rank carries from round to round."""
-        return {}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore :meth:`state_dict`."""
+        flat, peers = flat.clone() if keeps else flat, self.peers
+        if not self.is_async:
+            peers.all_reduce_mean(flat, Purpose.ROUND, step)
+            return Mean(flat)
+        assert isinstance(peers, Collectives)
+        return Mean(flat, partial(peers.wait_mean, peers.all_reduce_mean_async(flat, step)))
 
 
-class CompressedMean(ExactMean):
+class CompressedExchange:
     """Sends the displacement from the origin in quantized blocks, with error feedback in both directions.
 
     Each rank quantizes its displacement. Rank i averages the i-th parts of all ranks in float32 or better, and
     quantizes the result. Every rank decodes the same bytes, so replicas agree bitwise.
+
+    Attributes:
+        residuals: Rounding errors by direction and index of the buffer, such as ``sent 0``.
     """
 
-    peers: PackedPeers
-
     def __init__(self, peers: PackedPeers, compression: Compression) -> None:
-        super().__init__(peers)
-        self.compression = compression
-        # Rounding errors by direction and index of the buffer, such as "sent 0".
-        self._residuals: dict[str, Tensor] = {}
-        self._round: tuple[FlatBuffers, Sequence[Tensor], list[PendingPacked]] | None = None
+        self.peers, self.compression = peers, compression
+        self.residuals: dict[str, Tensor] = {}
 
-    def compute(self, flat: FlatBuffers, origin: Sequence[Tensor], step: int) -> None:
-        """Replace packed weights by the origin plus the mean displacement."""
-        self.start(flat, origin, step)
-        self.finish()
-
-    @torch.no_grad()
-    def start(self, flat: FlatBuffers, origin: Sequence[Tensor], step: int) -> None:
-        """Quantize the displacement, and start averaging it."""
-        for view, begin in zip(flat.views, origin, strict=True):
-            for now, then in chunks(view, begin):
-                now.copy_(difference(now, then))
-        peers, pending = self.peers, []
-        for index, buffer in enumerate(flat.buffers):
+    def start(self, flat: FlatBuffers, origin: FlatBuffers | None, step: int, keeps: bool) -> Mean:
+        """Quantize the displacement, and start averaging it, as :meth:`ExactExchange.start` describes."""
+        assert origin is not None
+        peers, take, pending = self.peers, self.peers.slices.take, []
+        for index, (buffer, begin) in enumerate(zip(flat.buffers, origin.buffers, strict=True)):
             per_rank = -(-peers.slices.length(buffer) // (peers.num_ranks * BLOCK))
             residual = self._residual(
                 f"sent {index}", peers.num_ranks * per_rank, buffer, buffer.dtype
             )
-            displacement = peers.slices.take(buffer)
-            residual.view(-1)[: len(displacement)] += displacement
+            mine = take(buffer)
+            for now, then, error in chunks(mine, take(begin), residual.view(-1)[: len(mine)]):
+                error.add_(difference(now, then))
             packed = pack_with_feedback_(residual, self.compression).unflatten(
                 0, (peers.num_ranks, per_rank)
             )
             combine = partial(self._combine, f"returned {index}", buffer.dtype)
             pending.append(peers.start_packed(packed, combine, Purpose.ROUND, step))
-        self._round = flat, origin, pending
+        return PackedMean(self, flat, origin, pending, keeps)
 
     def _combine(self, key: str, dtype: torch.dtype, received: Tensor) -> Tensor:
         residual = self._residual(key, received.shape[1], received, dtype)
@@ -133,39 +181,10 @@ class CompressedMean(ExactMean):
             add_unpacked_(residual, packed, self.compression, 1 / len(received))
         return pack_with_feedback_(residual, self.compression)
 
-    @torch.no_grad()
-    def finish(self) -> None:
-        """Wait for the mean displacement, and add the origin to it."""
-        assert self._round is not None
-        (flat, origin, pending), self._round = self._round, None
-        slices = self.peers.slices
-        for buffer, each in zip(flat.buffers, pending, strict=True):
-            packed = self.peers.wait_packed(each).flatten(0, 1).to(buffer.device)
-            is_whole = slices.ranks is None
-            mean = slices.take(buffer) if is_whole else buffer.new_empty(slices.length(buffer))
-            _unpack_into_(mean, packed, self.compression)
-            if not is_whole:
-                slices.put(mean, buffer, each.purpose, each.step)
-        if flat.views:
-            torch._foreach_add_(flat.views, list(origin))
-        if pending and isinstance(self.peers, FiniteMeans):
-            self.peers.check(flat, Purpose.ROUND, pending[0].step)
-
     def _residual(self, key: str, num_blocks: int, like: Tensor, dtype: torch.dtype) -> Tensor:
-        residual = self._residuals.get(key)
+        residual = self.residuals.get(key)
         if residual is None or len(residual) != num_blocks:
             residual = like.new_zeros(num_blocks, BLOCK, dtype=dtype)
-        self._residuals[key] = residual.to(
-            like.device, dtype
-        )  # checkpoints are loaded onto the CPU
-        return self._residuals[key]
-
-    def reset(self) -> None:
-        """Drop the rounding errors of the last round, whose blocks no longer match the parameters."""
-        self._residuals = {}
-
-    def state_dict(self) -> dict[str, Any]:
-        return dict(self._residuals)
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._residuals = {key: residual.clone() for key, residual in state.items()}
+        # Checkpoints are loaded onto the CPU.
+        residual = self.residuals[key] = residual.to(like.device, dtype)
+        return residual

@@ -140,7 +140,7 @@ class Coordinator:
                 self.link.vote()
             except LinkError as error:
                 self.num_failures += 1
-                self.model.reset_feedback()
+                self.model.round.reset_feedback()
                 is_timeout = self.anywhere(time.monotonic() - began >= self._exchange_seconds)
                 self._timed_out_with = roster.key if is_timeout else 0
                 self._probes.check(m.store for m in roster.members if m.name != self._name)
@@ -308,7 +308,7 @@ class Coordinator:
         self.link.contributors = roster.contributors
         if group != roster.leader.group:
             if self.has_joined or len(names) < self.membership.num_replicas:
-                self.model.reset_feedback()
+                self.model.round.reset_feedback()
             rank, store, began = names.index(self._name), roster.leader.store, time.monotonic()
             self.link.connect(group, store, rank, len(names), self._address, self._exchange_seconds)
             self._connect_seconds = time.monotonic() - began
@@ -326,7 +326,7 @@ class Coordinator:
                 self.load_state_dict(extra)
                 self.events.members, has_received = extra["members"], True
                 self._copied_at = self.model.replica.num_steps
-                self.model.reset_feedback()
+                self.model.round.reset_feedback()
                 record_events(self.trainer, self.events.entries)
         return has_received
 

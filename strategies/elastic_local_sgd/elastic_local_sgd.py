@@ -40,13 +40,12 @@ from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.strategies._base.checkpoints.contents import KEY
 from lightning_sgd.strategies._base.checkpoints.saved_weights import SavedWeights
-from lightning_sgd.strategies._base.outer_rounds import read_outer_settings, refuse_on_shards
 from lightning_sgd.strategies._base.parameter_averaging import (
     ParameterAveragingStrategy,
     StartMethod,
-    expect_compression,
 )
 from lightning_sgd.strategies._base.replica import Replica
+from lightning_sgd.strategies._base.rounds import Rounds
 from lightning_sgd.strategies._base.traffic_log import format_bytes
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.fingerprints import checksums, short_hash
@@ -179,10 +178,8 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         remedy = "Replicas join and recover in rounds."
         expect(period is not None, "period", "a number of steps", period, remedy)
         self.period, self.schedule = period, PeriodSchedule(period)
-        self.make_outer = read_outer_settings(outer_optimizer, outer_lr, fragments, period)
-        self.outer_optimizer, self.outer_lr, self.fragments = outer_optimizer, outer_lr, fragments
-        expect_compression(compression)
-        self.compression = compression
+        self._set_rounds(period, outer_optimizer, outer_lr, fragments, compression)
+        self.outer_optimizer = outer_optimizer
         self._given: dict[str, Any] = {
             "lighthouse": lighthouse,
             "replica_id": replica_id,
@@ -235,10 +232,8 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         """Describe when models are averaged."""
         every = ", ".join(f"{h} steps from step {k}" for k, h in self.schedule.table.items())
         every = every if isinstance(self.period, dict) else f"{self.period} steps"
-        parts = f" in {self.fragments} fragments" if self.fragments > 1 else ""
         outer = "" if self.make_outer is None else f", then {describe_outer_step(self.make_outer)}"
-        wire = "" if self.compression is None else f" as {self.compression}"
-        return f"averaged every {every}{parts}{wire}{outer}"
+        return f"averaged every {every}{self._describe_exchange()}{outer}"
 
     def first_effect(self, trainer: Trainer) -> tuple[float, str]:
         """Return the step at which the first round ends, and the argument that controls it."""
@@ -267,28 +262,27 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
     def make_common_model(self) -> CommittedModel:
         """Create the rounds and the link to the other replicas, which connects after the first step."""
         settings.check_module(self._trainer, self.optimizers)
-        if self._layout.is_sharded:
-            refuse_on_shards(self.make_outer)
         traffic = Traffic() if self.exchange is None else self.exchange.traffic
         return CommittedModel(
             self.exchange,
             Link(self._layout.inside, self._layout.is_sharded, traffic),
             self._module,
             self.optimizers[0],
-            self.make_outer,
-            self.fragments,
-            self.compression,
+            self._round_settings(),
             self.buffer_policy,
         )
+
+    def _make_rounds(self) -> Rounds:
+        return self._committed.rounds
 
     def begin(self) -> None:
         """Reset everything for a new run."""
         super().begin()
         assert self._membership is not None
         self._timed_out, self._has_final_weights, self._averaged = None, False, None
-        self._means, self._validated_rounds = [self._rounds.means], 0
+        self._validated_rounds = 0
         self._coordinator = Coordinator(
-            self._trainer, self._membership, self._rounds, self._due_fragment, self._is_signalled
+            self._trainer, self._membership, self._committed, self._due_fragment, self._is_signalled
         )
         shared = {
             "num_replicas": self.num_replicas,
@@ -349,7 +343,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
     def before_step(self, replica: Replica) -> None:
         """Average the gradients inside this replica."""
         super().before_step(replica)
-        self._rounds.begin_step()
+        self._committed.begin_step()
         self._has_final_weights, self._averaged = False, None
 
     def after_step(self, replica: Replica) -> None:
@@ -401,7 +395,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         if action == "end":
             self._averaged = self._checksum(with_buffers=True)
         elif action == "leave":
-            self._has_final_weights = self._rounds.is_closed = True
+            self._has_final_weights = self._committed.is_closed = True
         if action in ("end", "leave") and is_in_step and not self._is_last_step:
             self._trainer.should_stop = True  # another replica has stopped early
         return True
@@ -416,7 +410,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
 
     def _checksum(self, *, with_buffers: bool) -> int:
         tensors = [*self._module.parameters(), *(self._module.buffers() if with_buffers else ())]
-        return short_hash(str(self._rounds.checksums(tensors)).encode())
+        return short_hash(str(self._committed.checksums(tensors)).encode())
 
     def _end_batch(self, original: Callable[..., None], *args: Any) -> None:
         trainer = self._trainer
@@ -469,12 +463,12 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
             checkpoint = self._checkpoints.load(self._rank, *self._resumed_from, is_common=True)
             self._module.on_load_checkpoint(checkpoint)
             self.load_model_state_dict(checkpoint, strict=self._module.strict_loading)
-        self._rounds.is_closed = True
+        self._committed.is_closed = True
 
     def on_train_end(self) -> None:
         """Leave the same weights in all replicas."""
         self._layout.reshard(self._module)
-        self._rounds._continue_from_edits(self._running.anywhere)
+        self._committed._continue_from_edits(self._running.anywhere)
         if not self._average_finally():
             self._raise_if_timed_out()
             raise sigterm_exception(self._trainer)
@@ -493,7 +487,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         }
 
     def _conclusion(self) -> str:
-        coordinator, traffic = self._running, self._rounds.link.traffic
+        coordinator, traffic = self._running, self._committed.link.traffic
         num_lost = sum(event["kind"] == "lost" for event in self.events)
         return (
             f"{self._num_steps} steps, {coordinator.num_commits} rounds, replicas lost: {num_lost}; "
@@ -520,7 +514,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         self, checkpoint: dict[str, Any], filepath: CheckpointPath, storage_options: Any = None
     ) -> None:
         """Write the last round's model and this replica's state, unless its weights are not finite."""
-        is_training = self.common_model is not None and self._rounds.is_diverged
+        is_training = self.common_model is not None and self._committed.is_diverged
         # A dictionary that the user has made may be saved by rank 0 alone. After a timeout the file is new, and the
         # replica that resumes from it recovers from a peer.
         is_checked = is_training and self._checkpoints.written.state and self._timed_out is None
@@ -531,7 +525,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
     def _may_save(self) -> bool:
         """Tell whether a checkpoint could be resumed from, so that it may replace an earlier one."""
         self._layout.reshard(self._module)
-        has_nan = not self._rounds.is_finite()
+        has_nan = not self._committed.is_finite()
         has_nan = has_nan if self._has_failed else self._running.anywhere(has_nan)
         if has_nan and self.is_global_zero:
             warn_at_user_line(
@@ -555,21 +549,21 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
 
     def shared_state(self) -> dict[str, Any]:
         """Return the state of the rounds."""
-        state = self._rounds.state_dict() | self._running.state_dict()
+        state = self._committed.state_dict() | self._running.state_dict()
         return state | {"replica_id": self.replica_id}
 
     def load_shared_state(self, state: dict[str, Any]) -> None:
         """Restore the state of the rounds."""
-        self._rounds.load_state_dict(state)
+        self._committed.load_state_dict(state)
         self._running.load_state_dict(state)
 
     def own_state(self) -> dict[str, Any]:
         """Return the error feedback."""
-        return self._residuals()
+        return self._rounds.own_state()
 
     def load_own_state(self, state: dict[str, Any]) -> None:
         """Restore the error feedback."""
-        self._load_residuals(state)
+        self._rounds.load_own_state(state)
 
     @property
     def _saved_copies(self) -> tuple[int, int]:
@@ -584,7 +578,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         return False
 
     @property
-    def _rounds(self) -> CommittedModel:
+    def _committed(self) -> CommittedModel:
         assert self.common_model is not None
         return self.common_model
 

@@ -78,7 +78,7 @@ class Recovery:
             self.cancel()
             link = Link(None, False, self.link.traffic) if self._is_active else None
             self.prefetch = (
-                Sender(name, link, self._layout, len(self.model.means))
+                Sender(name, link, self._layout, self.model.num_fragments)
                 if is_source
                 else Receiver(name, link, self._weights)
             )
@@ -213,7 +213,7 @@ class Recovery:
 
     @property
     def _all_fragments(self) -> range:
-        return range(len(self.model.means))
+        return range(self.model.num_fragments)
 
     @property
     def _layout(self) -> object:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
+from dataclasses import replace
 from itertools import compress
 from typing import TYPE_CHECKING, Any
 
@@ -14,39 +14,18 @@ from torch import Tensor, nn
 from lightning_sgd._tensors.devices import to_host
 from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, elements, real
-from lightning_sgd.functional.distributed.outer_optimizer import (
-    MakeOptimizer,
-    OuterOptimizer,
-    fragment_of,
-)
+from lightning_sgd.functional.distributed.outer_optimizer import fragment_of
 from lightning_sgd.strategies._base.common_model import BufferPolicy, MeanModel
 from lightning_sgd.strategies._base.hook_edits import _have_means, is_unedited
-from lightning_sgd.strategies._base.outer_rounds import OuterRounds, load_outer_states
 from lightning_sgd.strategies._base.replica import Replica, copy_all_
+from lightning_sgd.strategies._base.rounds import Rounds, RoundSettings
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import checksums
-from lightning_sgd.strategies._comm.round_means import CompressedMean, ExactMean
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
 
-    from lightning_sgd.functional.distributed.quantization import Compression
     from lightning_sgd.strategies.elastic_local_sgd.link import Link
-
-
-class LastMean(OuterOptimizer):
-    """The outer step of a plain average: it only remembers the mean."""
-
-    def __init__(self, num_fragments: int) -> None:
-        super().__init__(partial(torch.optim.SGD, lr=1.0), num_fragments)
-
-    def _step(
-        self, tensors: Sequence[Tensor], means: Sequence[Tensor], fragment: int, *, overwrites: bool
-    ) -> list[Tensor]:
-        """Copy the mean, which a step of SGD would round."""
-        weights = self.fragment(tensors, fragment)
-        copy_all_(weights, means)
-        return weights
 
 
 class CommittedModel(MeanModel):
@@ -57,7 +36,6 @@ class CommittedModel(MeanModel):
 
     Args:
         exchange: Connects the ranks of this replica; ``None`` if it has one.
-        make_outer: Builds the outer optimizer; ``None`` for an average.
         buffer_policy: ``average`` or ``local``.
     """
 
@@ -67,23 +45,16 @@ class CommittedModel(MeanModel):
         link: Link,
         module: nn.Module,
         optimizer: Optimizer,
-        make_outer: MakeOptimizer | None,
-        num_fragments: int,
-        compression: Compression | None,
+        settings: RoundSettings,
         buffer_policy: BufferPolicy,
     ) -> None:
         tensors = list(module.parameters()), lambda: dict(module.named_buffers())
         super().__init__(exchange, [optimizer], *tensors, lambda _: None, buffer_policy, "keep")
         self.link, self.module, self.replica = link, module, self.replicas[0]
-        self._make_outer = make_outer
-        if make_outer is None and compression is not None:  # as LocalSGDStrategy rounds it
-            self._make_outer = partial(torch.optim.SGD, lr=1.0)
-        self.means = [
-            ExactMean(link) if compression is None else CompressedMean(link, compression)
-            for _ in range(num_fragments)
-        ]
-        self._rounds = OuterRounds(self, self.replica, None, num_fragments, self.means)
-        self._outer = self._reset_outer()
+        self.rounds = Rounds(self.replicas, replace(settings, peers=link, keeps_origin=True))
+        self.round, self.num_fragments = self.rounds[0], settings.num_fragments
+        assert self.round.origin is not None
+        self._outer = self.round.origin
         self.committed_buffers: dict[str, Tensor] = {}
         buffers = self._averaged_buffers()
         self._initial_buffers = dict(zip(buffers, checksums(list(buffers.values())), strict=True))
@@ -91,16 +62,10 @@ class CommittedModel(MeanModel):
         self._final: dict[Tensor, Tensor] = {}
         self.replica.on_change.append(self._roll_back_frozen)
 
-    def _reset_outer(self) -> OuterOptimizer:
-        make, count = self._make_outer, len(self.means)
-        self._rounds.outer = LastMean(count) if make is None else OuterOptimizer(make, count)
-        return self._rounds.outer
-
     def begin_step(self) -> None:
         """Let the shared weights follow the trainable parameters."""
         self._final, self.is_closed = {}, False
-        self._outer.include(self.replica.tensors)
-        self._outer.retain(self.replica.tensors)
+        self.round.begin_step()
 
     def _roll_back_frozen(self, replica: Replica, before: list[Tensor]) -> None:
         """Reset newly frozen parameters to their shared weights, because no later round includes them."""
@@ -108,8 +73,8 @@ class CommittedModel(MeanModel):
 
     def put_shared(self, tensors: Sequence[Tensor]) -> None:
         """Reset parameters to their shared weights."""
-        for k in range(len(self.means)):
-            parts = [real(fragment_of(tensor, k, len(self.means))) for tensor in tensors]
+        for k in range(self.num_fragments):
+            parts = [real(fragment_of(tensor, k, self.num_fragments)) for tensor in tensors]
             copy_all_(parts, self._outer.fragment(tensors, k))
 
     @torch.no_grad()
@@ -131,14 +96,16 @@ class CommittedModel(MeanModel):
 
     def stage_round(self, fragment: int) -> Callable[[], None]:
         """Average a fragment, and with the last one the buffers."""
-        mean = self._rounds.exchange(fragment)
-        has_buffers = fragment == len(self.means) - 1
+        commit_weights = self.round.stage(fragment)
+        has_buffers = fragment == self.num_fragments - 1
         named = self._averaged_buffers() if has_buffers else {}
         sums = self.checksums(list(named.values())) if named else []
         means = self._mean_of(self._differing(list(named.values()), sums))
 
         def commit() -> None:
-            self._rounds.apply(mean, fragment)
+            commit_weights()
+            if self.num_fragments == 1:
+                self.replica.share()
             copy_all_(list(map(elements, means)), list(means.values()))
             # Only those that training changes: constant ones, such as attention masks, may be large.
             for (name, buffer), checksum in zip(named.items(), sums, strict=True):
@@ -163,11 +130,6 @@ class CommittedModel(MeanModel):
             self._final = final | dict(zip(flat.tensors, flat.views, strict=True))
 
         return commit
-
-    def reset_feedback(self) -> None:
-        """Drop the rounding errors of the compression, which belong to other members or to a lost message."""
-        for mean in self.means:
-            mean.reset()
 
     def checksums(self, tensors: Sequence[Tensor]) -> list[int]:
         """Return a checksum of each tensor; that of a shard covers the whole replica."""
@@ -254,12 +216,13 @@ class CommittedModel(MeanModel):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the shared weights and buffers, and the state of the outer optimizer."""
-        return {"outer": [self._outer.state_dict()], "buffers": dict(self.committed_buffers)}
+        return self.rounds.shared_state("outer") | {"buffers": dict(self.committed_buffers)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore :meth:`state_dict`, or the outer state of ``LocalSGDStrategy``."""
-        self._outer, self._final = self._reset_outer(), {}
-        load_outer_states([self._rounds], state.get("outer", []))
+        self._final = {}
+        self.round.load_state_dict({})
+        self.rounds.load_shared_state(state, "outer")
         self.committed_buffers = {name: x.clone() for name, x in state.get("buffers", {}).items()}
 
     def fragment_state(self, fragment: int) -> dict[str, Any]:
@@ -268,7 +231,7 @@ class CommittedModel(MeanModel):
         state = {} if outer.optimizer is None else outer.optimizer.state_dict()["state"]
         return {
             "weights": outer.fragment(list(outer.weights), fragment),
-            "state": {i: each for i, each in state.items() if i % len(self.means) == fragment},
+            "state": {i: each for i, each in state.items() if i % self.num_fragments == fragment},
         }
 
     def load_fragments(self, fragments: Mapping[int, Any], buffers: Mapping[str, Tensor]) -> None:

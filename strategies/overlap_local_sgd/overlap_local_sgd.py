@@ -20,33 +20,25 @@ from lightning_sgd._inputs.validation import (
     warn_no_effect,
 )
 from lightning_sgd._run._message import detail, returns_str
-from lightning_sgd.functional.distributed.flat_buffers import elements
 from lightning_sgd.functional.distributed.outer_optimizer import (
     MakeOptimizer,
     describe_outer_step,
     due_fragments,
-    join_fragments,
 )
 from lightning_sgd.functional.distributed.overlap_local_sgd import effective_step
 from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.strategies._base.common_model import BufferPolicy
-from lightning_sgd.strategies._base.outer_rounds import (
-    PeakBytes,
-    load_outer_states,
-    read_outer_settings,
-    refuse_on_shards,
-)
 from lightning_sgd.strategies._base.parameter_averaging import (
     InitialWeights,
     ParameterAveragingStrategy,
     StartMethod,
     describe_warm_up,
-    expect_compression,
 )
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.replica_layout import RanksPerReplica
-from lightning_sgd.strategies.overlap_local_sgd.anchor import Anchor
-from lightning_sgd.strategies.overlap_local_sgd.delayed_rounds import DelayedRounds
+from lightning_sgd.strategies._base.rounds import PeakBytes, Rounds
+from lightning_sgd.strategies.overlap_local_sgd.anchor import AnchorRound
+from lightning_sgd.strategies.overlap_local_sgd.delayed_rounds import DelayedRound
 
 EvaluatedModel: TypeAlias = Literal["mean", "anchor", "local"]
 _OuterRule: TypeAlias = Literal["average", "delayed_average", "nesterov", "adam"]
@@ -207,10 +199,8 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
             )
             expect_one_of(outer_optimizer, _OuterRule, "outer_optimizer", remedy)
         outer = partial(SGD, lr=1.0) if outer_optimizer == "delayed_average" else outer_optimizer
-        self.make_outer = read_outer_settings(outer, outer_lr, fragments, period)
-        self.outer_optimizer, self.outer_lr, self.fragments = outer_optimizer, outer_lr, fragments
-        expect_compression(compression)
-        self.compression = compression
+        self._set_rounds(period, outer, outer_lr, fragments, compression)
+        self.outer_optimizer = outer_optimizer
         if self.make_outer is not None:
             self._expect_no_anchor()
         # Anchors of other fragments are those of another strategy, from whose mean all ranks start.
@@ -241,8 +231,6 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         return True  # all ranks must start with the same anchor
 
     def _reset(self) -> None:
-        self._anchors: list[Anchor] = []  # by replica, then by fragment
-        self._delayed: list[DelayedRounds] = []
         self._peak_bytes = PeakBytes()
         self._scheduled_lrs: dict[int, list[Any]] = {}
 
@@ -250,9 +238,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
     def describe(self) -> str:
         """Describe when models are pulled back, and how that changes the learning rate."""
         waits = "" if self.in_background else ", without overlap"
-        parts = f" in {self.fragments} fragments" if self.fragments > 1 else ""
-        parts += "" if self.compression is None else f" as {self.compression}"
-        begin = describe_warm_up(self.warmup_steps)
+        begin, parts = describe_warm_up(self.warmup_steps), self._describe_exchange()
         if self.make_outer is not None:
             step = f"after each exchange {describe_outer_step(self.make_outer)}"
             if self.outer_optimizer == "delayed_average":
@@ -276,35 +262,24 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         return 0 if is_idle else self.warmup_steps + self.period // self.fragments, "period"
 
     def setup(self, trainer: Trainer) -> None:
-        """Prepare the training, with anchors or an outer optimizer for each optimizer."""
+        """Prepare the training."""
         super().setup(trainer)
         self._reset()
-        self._make_means(self.fragments)
-        if self._layout.is_sharded:
-            refuse_on_shards(self.make_outer)
-        if self.make_outer is not None:
-            self._delayed = [
-                DelayedRounds(self._means[replica.index], replica, self.make_outer, self.fragments)
-                for replica in self.replicas
-            ]
-        elif self.exchange is not None and self._peers is not None:
-            self._anchors = [
-                Anchor(
-                    self._means[replica.index][fragment],
-                    self._peers if self._layout.is_sharded else self.exchange,
-                    replica,
-                    (fragment, self.fragments),
-                    self.pullback,
-                    self.anchor_momentum,
-                    scales_with_lr=self.scale_velocity_with_lr,
-                )
-                for replica in self.replicas
-                for fragment in range(self.fragments)
-            ]
 
-    def _anchors_of(self, replica: Replica) -> list[Anchor]:
-        begin = replica.index * self.fragments
-        return self._anchors[begin : begin + self.fragments]
+    def _make_rounds(self) -> Rounds:
+        settings = self._round_settings()
+        if self.make_outer is not None:
+            return Rounds(self.replicas, settings, DelayedRound)
+        if self.exchange is None or self._peers is None:
+            return super()._make_rounds()
+        anchored = partial(
+            AnchorRound,
+            holders=self._peers if self._layout.is_sharded else self.exchange,
+            pullback=self.pullback,
+            momentum=self.anchor_momentum,
+            scales_with_lr=self.scale_velocity_with_lr,
+        )
+        return Rounds(self.replicas, settings, anchored)
 
     def before_step(self, replica: Replica) -> None:
         """Average gradients during the warm-up; after it initialize anchors of new parameters, and enlarge the step."""
@@ -312,12 +287,9 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         super().before_step(replica)
         if replica.num_steps < self.warmup_steps:
             return
-        if self._delayed:
-            self._delayed[replica.index].initialize()
+        self._rounds.begin_step(replica)
         if self._peers is None:
             return
-        for anchor in self._anchors_of(replica):
-            anchor.initialize()
         if self.lr_compensation and replica.index not in self._scheduled_lrs:
             groups = replica.optimizer.param_groups
             self._scheduled_lrs[replica.index] = [group["lr"] for group in groups]
@@ -336,81 +308,46 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
             replica.share()
         else:
             for fragment in due_fragments(num_steps, self.period, self.fragments):
-                self._start_round(replica, fragment)
+                self._rounds.synchronize(replica, fragment)
         self._peak_bytes.end_step(self.exchange)
-
-    def _start_round(self, replica: Replica, fragment: int) -> None:
-        if self._delayed:
-            self._delayed[replica.index].start_round(fragment)
-        elif self._anchors:
-            self._anchors_of(replica)[fragment].start_round()
-        if not self.in_background:
-            self._finish_rounds()
 
     def model_to_average(self, replica: Replica) -> list[Tensor] | None:
         """Return the anchor, or the weights of the outer optimizer, if that is to be evaluated."""
-        if self.eval_model != "anchor" or not (self._anchors or self._delayed):
+        if self.eval_model != "anchor":
             return None
-        if self._delayed:
-            outer = self._delayed[replica.index].outer
-            return outer.whole(replica.tensors) if outer.weights else None
-        parts = []
-        for anchor in self._anchors_of(replica):
-            anchor.finish_round()
-            if anchor.anchor is None:
-                return None
-            parts.append(anchor.anchor.views)
-        return [
-            join_fragments(views, elements(x).shape)
-            for x, *views in zip(replica.tensors, *parts, strict=True)
-        ]
+        if self.make_outer is None:
+            self._rounds.wait()  # moves the anchor
+        return self._rounds.origin_of(replica.tensors)
 
     @contextmanager
     def _paused(self) -> Iterator[None]:
-        self._finish_rounds()
+        self._rounds.wait()
         yield
 
     def _finish_training(self) -> None:
         # A rank that ended earlier would close the connections of the others.
-        self._finish_rounds()
+        self._rounds.wait()
 
     def own_metrics(self) -> dict[str, float]:
         """Return the peak of the traffic, and how far this rank's model was from the anchor at the last boundary."""
-        moved = [anchor.moved for anchor in self._anchors if anchor.moved is not None]
-        moved += [each for rounds in self._delayed for each in rounds.moved.values()]
+        moved = [x for each in self._rounds for x in each.moved.values()]
         distance = {"overlap/anchor_distance": self._norm(moved)} if moved else {}
         return self._peak_bytes.take() | distance
 
     def own_state(self) -> dict[str, Any]:
         """Finish pending averages, and return anchors with their velocities."""
         if not self._has_failed:
-            self._finish_rounds()
-        (key,) = self.own_keys
-        if self.make_outer is not None:
-            return {key: [rounds.own_state() for rounds in self._delayed], **self._residuals()}
-        return {key: [anchor.state_dict() for anchor in self._anchors], **self._residuals()}
+            self._rounds.wait()
+        return self._rounds.own_state(self.own_keys[0])
 
     def load_own_state(self, state: dict[str, Any]) -> None:
         """Restore anchors and velocities, or this rank's weights at the start of the pending exchange."""
-        (key,) = self.own_keys
-        for rounds, begun in zip(self._delayed, state[key], strict=False):
-            rounds.load_own_state(begun)
-        for anchor, saved in zip(self._anchors, state[key], strict=False):
-            anchor.load_state_dict(saved)
-        self._load_residuals(state)
+        self._rounds.load_own_state(state, self.own_keys[0])
 
     def shared_state(self) -> dict[str, Any]:
         """Return the states of the outer optimizers."""
-        return (
-            {"delayed": [rounds.state_dict() for rounds in self._delayed]} if self._delayed else {}
-        )
+        return self._rounds.shared_state(None if self.make_outer is None else "delayed")
 
     def load_shared_state(self, state: dict[str, Any]) -> None:
         """Restore the states of the outer optimizers."""
-        load_outer_states(self._delayed, state.get("delayed", []))
-
-    def _finish_rounds(self) -> None:
-        for anchor in self._anchors:
-            anchor.finish_round()
-        for rounds in self._delayed:
-            rounds.finish_round()
+        self._rounds.load_shared_state(state, None if self.make_outer is None else "delayed")

@@ -57,9 +57,10 @@ def fit(folder, rank, strategy, callbacks, module=Whole, *, num_ranks=2, resume=
     except (FloatingPointError, RuntimeError) as failure:
         error = str(failure)
     tensors = [*module.state_dict().values(), *run.optimizers[0].state.values()]
-    tensors += [each.outer.state_dict() for each in getattr(run.strategy, "_delayed", [])]
-    tensors += [each.state_dict() for each in getattr(run.strategy, "_anchors", [])]
-    tensors += [each.state_dict() for each in getattr(run.strategy, "_rounds", [])]
+    tensors += [each.origin.state_dict() for each in run.strategy._rounds if each.origin]
+    tensors += [
+        each.velocity.buffers for x in run.strategy._rounds for each in getattr(x, "motions", [])
+    ]
     return error, is_finite(tensors), module
 
 

@@ -274,16 +274,18 @@ class Anchored(Regression):
         self.folder = folder
 
     def on_train_batch_end(self, *_):
-        (anchor,) = self.trainer.strategy._anchors
+        (anchored,) = self.trainer.strategy._rounds
+        (anchor,), (motion,) = anchored.origin.flats, anchored.motions
         mine = {param.untyped_storage().data_ptr() for param in self.parameters()}
-        for each in (anchor.in_flight, anchor.anchor, anchor.velocity):
+        for each in (motion.models, anchor, motion.velocity):
             assert not mine & {b.untyped_storage().data_ptr() for b in each.buffers}
 
     def on_fit_end(self):
-        (anchor,) = self.trainer.strategy._anchors
+        (anchored,) = self.trainer.strategy._rounds
+        (anchor,), (motion,) = anchored.origin.flats, anchored.motions
         views = [
             torch.cat([view.reshape(-1) for view in each.views])
-            for each in (anchor.anchor, anchor.velocity)
+            for each in (anchor, motion.velocity)
         ]
         torch.save(views, f"{self.folder}/anchor.{self.global_rank}")
 

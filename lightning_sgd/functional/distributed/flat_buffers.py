@@ -54,7 +54,7 @@ class FlatBuffers:
         ]
         self.views = self._carve()
 
-    def _clone(self) -> FlatBuffers:
+    def clone(self) -> FlatBuffers:
         """Return new buffers with the same contents, for the same tensors."""
         other = copy(self)
         other.buffers = [buffer.clone() for buffer in self.buffers]

@@ -26,12 +26,12 @@ from lightning_sgd._inputs.validation import Words, expect, expect_one_of, is_fi
 from lightning_sgd._tensors.devices import chunks
 from lightning_sgd._tensors.shards import LocalRows, first_row, is_sharded, rows_of
 from lightning_sgd.functional.distributed.flat_buffers import (
+    FlatBuffers,
     difference,
     elements,
-    real,
     same_tensors,
+    unique,
 )
-from lightning_sgd.functional.precision import accumulation_dtype
 
 OuterOptimizerName: TypeAlias = Literal["average", "nesterov", "adam"]
 MakeOptimizer: TypeAlias = Callable[[Iterable[Tensor]], Optimizer]
@@ -153,7 +153,7 @@ def saved_fragment(
     if isinstance(place, LocalRows):
         return rows_of(saved, place.begin, len(place.local)).clone()
     assert isinstance(saved, Tensor)
-    return saved
+    return saved.contiguous()  # as the weights, which fused optimizers require
 
 
 def join_fragments(parts: Sequence[Tensor], shape: torch.Size) -> Tensor:
@@ -174,6 +174,10 @@ class OuterOptimizer:
         make: Builds the optimizer from the weights.
         num_fragments: Number of fragments that are moved one by one.
 
+    Attributes:
+        weights: By parameter, one tensor per fragment.
+        flats: By fragment, the buffers of which the weights are views.
+
     Example:
         >>> weight = torch.tensor([4.0])
         >>> outer = OuterOptimizer(partial(torch.optim.SGD, lr=0.5))
@@ -185,14 +189,14 @@ class OuterOptimizer:
     def __init__(self, make: MakeOptimizer, num_fragments: int = 1) -> None:
         self.make, self.num_fragments = make, num_fragments
         self.optimizer: Optimizer | None = None
-        self.weights: dict[Tensor, list[Tensor]] = {}  # by parameter, one per fragment
+        self.weights: dict[Tensor, list[Tensor]] = {}
+        self.flats = [FlatBuffers([]) for _ in range(num_fragments)]
 
     def include(self, tensors: Sequence[Tensor]) -> list[Tensor]:
         """Begin at the present values of parameters that are not included yet, and return the new weights."""
-        missing = [tensor for tensor in tensors if tensor not in self.weights]
-        for tensor in missing:
-            parts = [fragment_of(tensor, k, self.num_fragments) for k in range(self.num_fragments)]
-            self.weights[tensor] = [_wide_copy(part) for part in parts]
+        missing = unique([tensor for tensor in tensors if tensor not in self.weights])
+        if missing:
+            self._lay_out([*self.weights, *missing])
         weights = [part for tensor in missing for part in self.weights[tensor]]
         if self.optimizer is None:
             self.optimizer = self.make(weights) if weights else None
@@ -204,13 +208,28 @@ class OuterOptimizer:
         """Keep the weights and optimizer state of these included parameters only, in this order."""
         if self.optimizer is None or same_tensors(list(self.weights), tensors):
             return
-        self.weights = {tensor: self.weights[tensor] for tensor in tensors}
+        self._lay_out(tensors)
         weights = [part for parts in self.weights.values() for part in parts]
         state = self.optimizer.state
         # Rebuilt, so that it numbers its parameters as the optimizer of a resumed run does.
         self.optimizer = self.make(weights) if weights else None
         if self.optimizer is not None:
             self.optimizer.state.update({part: state[part] for part in weights if part in state})
+
+    def _lay_out(self, tensors: Sequence[Tensor]) -> None:
+        """Move the weights of these parameters into new buffers; the optimizer keeps its tensor objects."""
+        old, self.weights = self.weights, {tensor: [] for tensor in tensors}
+        for k in range(self.num_fragments):
+            sources = [
+                old[x][k] if x in old else fragment_of(x, k, self.num_fragments) for x in tensors
+            ]
+            flat = self.flats[k] = FlatBuffers(sources)
+            flat.pack()
+            flat.tensors = flat.views  # or it would keep the memory of the sources alive
+            for tensor, view in zip(tensors, flat.views, strict=True):
+                weight = old[tensor][k] if tensor in old else view.detach().requires_grad_()
+                weight.data = view
+                self.weights[tensor].append(weight)
 
     def step(
         self, tensors: Sequence[Tensor], means: Sequence[Tensor], fragment: int = 0
@@ -285,7 +304,8 @@ class OuterOptimizer:
             state: Possibly of another optimizer or number of fragments; then only the weights are taken.
         """
         if not state:
-            self.optimizer, self.weights = None, {}
+            self.optimizer = None
+            self._lay_out([])
             return True
         known = tensors[: len(state["weights"])]
         self.include(known)
@@ -316,11 +336,6 @@ def _flat_to_save(values: Tensor, tensor: Tensor) -> Tensor | LocalRows:
     return (
         LocalRows(values, _first_element(tensor), tensor.numel()) if is_sharded(tensor) else values
     )
-
-
-def _wide_copy(part: Tensor) -> Tensor:
-    values = real(part)
-    return values.to(accumulation_dtype(values.dtype), copy=True).requires_grad_()
 
 
 @torch.no_grad()

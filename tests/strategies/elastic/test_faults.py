@@ -219,7 +219,9 @@ def test_a_replica_that_reaches_only_the_lighthouse_sits_out_until_it_is_reconne
             connect(link, *args) if healed.exists() else link._fail("cut", OSError())
         )
         before_call(
-            Link, "all_reduce_mean", lambda: trainer.strategy._rounds.link._fail("cut", OSError())
+            Link,
+            "all_reduce_mean",
+            lambda: trainer.strategy._committed.link._fail("cut", OSError()),
         )
 
         def report():

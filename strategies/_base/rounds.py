@@ -1,0 +1,329 @@
+"""The rounds in which replicas average their weights: origin, fragments, error feedback and outer step."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, cast
+
+import torch
+from lightning.pytorch.utilities import rank_zero_warn
+from torch import Tensor
+
+from lightning_sgd._inputs.validation import Words, expect, expect_whole, warn_no_effect
+from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, same_tensors
+from lightning_sgd.functional.distributed.outer_optimizer import (
+    MakeOptimizer,
+    OuterOptimizer,
+    OuterOptimizerName,
+    fragment_of,
+    read_outer_optimizer,
+)
+from lightning_sgd.functional.distributed.quantization import Compression
+from lightning_sgd.strategies._base.drift_correction import DriftCorrection
+from lightning_sgd.strategies._base.replica import Replica
+from lightning_sgd.strategies._base.requirements import is_elementwise
+from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
+from lightning_sgd.strategies._comm.replica_groups import Counterparts
+from lightning_sgd.strategies._comm.round_means import (
+    CompressedExchange,
+    ExactExchange,
+    Mean,
+    PackedPeers,
+    Peers,
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class RoundSettings:
+    """What all rounds of a rank have in common.
+
+    Attributes:
+        peers: Connects the replicas; ``None`` for a single one, whose model is the mean.
+        make_outer: Builds the outer optimizer; ``None`` for an average.
+        keeps_origin: Whether to keep the shared weights even if the round does not need them.
+        in_background: Whether training continues during an exchange.
+    """
+
+    peers: Peers | None = None
+    make_outer: MakeOptimizer | None = None
+    num_fragments: int = 1
+    compression: Compression | None = None
+    drift_correction: bool = False
+    keeps_origin: bool = False
+    in_background: bool = False
+
+
+class Round:
+    """Averages some parameters over the replicas, one fragment at a time.
+
+    Attributes:
+        origin: The shared weights at which the round began, and the outer optimizer; ``None`` if they are not needed.
+        exchanges: What averages each fragment, with its error feedback; empty for a single replica.
+        moved: By fragment, the distance from the origin at the last boundary, if a subclass measures it.
+    """
+
+    is_delayed = False
+    """Whether a mean is used at the boundary after the one at which its exchange starts."""
+
+    def __init__(self, replica: Replica, settings: RoundSettings) -> None:
+        self.replica, self.settings, self.num_fragments = replica, settings, settings.num_fragments
+        peers, compression, make = settings.peers, settings.compression, settings.make_outer
+        self.exchanges = [
+            ExactExchange(peers, self.is_delayed)
+            if compression is None
+            else CompressedExchange(cast(PackedPeers, peers), compression)
+            for _ in range(self.num_fragments)
+            if peers is not None
+        ]
+        is_compressed = compression is not None and peers is not None
+        self._uses_origin = make is not None or is_compressed or self.is_delayed
+        self.origin: OuterOptimizer | None = None
+        if self._uses_origin or settings.keeps_origin:
+            make = make or partial(torch.optim.SGD, lr=1.0)
+            self.origin = OuterOptimizer(make, self.num_fragments)
+        self.moved: dict[int, Tensor] = {}
+
+    @property
+    def tensors(self) -> list[Tensor]:
+        """The trainable parameters that this round averages."""
+        return self.replica.tensors
+
+    def begin_step(self, may_differ: bool = False) -> None:
+        """Let the origin follow the parameters; new ones begin at their values, or their mean if these may differ."""
+        if self.origin is None:
+            return
+        new = self.origin.include(self.tensors)
+        self.origin.retain(self.tensors)
+        if new and may_differ and self.settings.peers is not None:
+            flat = FlatBuffers(new)
+            flat.pack()
+            self.settings.peers.all_reduce_mean(flat, Purpose.ROUND, self.replica.num_steps)
+            flat.unpack()
+
+    def follow(self) -> None:
+        """Prepare for other parameters, before the origin follows them."""
+        self.wait()
+        self.reset_feedback()
+
+    def reset_feedback(self) -> None:
+        """Drop the rounding errors of the compression."""
+        for exchange in self.exchanges:
+            exchange.residuals = {}
+
+    def synchronize(self, fragment: int) -> None:
+        """At a boundary: continue on all ranks from the new shared weights of a fragment."""
+        self.stage(fragment)()
+
+    def stage(self, fragment: int) -> Callable[[], None]:
+        """Average a fragment, and return what commits the mean. Until then, only the error feedback has changed."""
+        flat = self._buffers(fragment)
+        flat.pack()
+        mean = self._start(flat, fragment)
+        mean.wait()
+
+        def commit() -> None:
+            if self.origin is None:
+                flat.unpack()
+                return
+            self._move_origin(self.tensors, mean, fragment)
+            self.origin.flats[fragment].unpack(flat.tensors)
+
+        return commit
+
+    def wait(self) -> None:
+        """Wait for the exchanges in the background; the parameters stay as they are."""
+
+    def _parts(self, tensors: Sequence[Tensor], fragment: int) -> list[Tensor]:
+        # Views are made anew each time: user code may have given a parameter another storage.
+        count = self.num_fragments
+        return [x if count == 1 else fragment_of(x, fragment, count) for x in tensors]
+
+    def _buffers(self, fragment: int) -> FlatBuffers:
+        """Return buffers for a fragment: those of the evaluation if they fit."""
+        parts = self._parts(self.tensors, fragment)
+        is_whole = same_tensors(parts, self.replica.tensors)
+        return self.replica.flat if is_whole else FlatBuffers(parts)
+
+    def _start(self, flat: FlatBuffers, fragment: int, keeps: bool = False) -> Mean:
+        if not self.exchanges:
+            return Mean(flat.clone() if keeps else flat)
+        origin = None if self.origin is None else self.origin.flats[fragment]
+        return self.exchanges[fragment].start(flat, origin, self.replica.num_steps, keeps)
+
+    def _move_origin(self, tensors: Sequence[Tensor], mean: Mean, fragment: int) -> None:
+        assert self.origin is not None
+        if not self._uses_origin:
+            mean.write(self.origin.flats[fragment])
+        else:
+            self.origin._step(tensors, mean.read().views, fragment, overwrites=True)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what is the same on all ranks: the origin, and the state of the outer optimizer."""
+        return {} if self.origin is None else self.origin.state_dict()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> bool:
+        """Restore :meth:`state_dict`, and tell whether all of it could be used."""
+        return self.origin is None or self.origin.load_state_dict(self.tensors, state)
+
+    def own_states(self) -> list[Any]:
+        """Return what this rank keeps between two boundaries; equally many entries in every round."""
+        return []
+
+    def load_own_states(self, states: Iterator[Any]) -> None:
+        """Take and restore the entries of :meth:`own_states`, after the rest; all ranks call this together."""
+
+
+class Rounds:
+    """The rounds and drift corrections of a rank, one of each per optimizer.
+
+    Args:
+        kind: The class of the rounds; ``None`` for a method that averages by itself.
+    """
+
+    def __init__(
+        self,
+        replicas: Sequence[Replica],
+        settings: RoundSettings,
+        kind: Callable[[Replica, RoundSettings], Round] | None = Round,
+    ) -> None:
+        self.settings = settings
+        self._rounds = [kind(replica, settings) for replica in replicas if kind is not None]
+        self.corrections = [
+            DriftCorrection(settings.peers, replica)
+            for replica in replicas
+            if settings.drift_correction and isinstance(settings.peers, Counterparts)
+        ]
+        for replica in replicas if self._rounds else ():
+            replica.on_change.append(self._follow)
+
+    def __iter__(self) -> Iterator[Round]:
+        return iter(self._rounds)
+
+    def __getitem__(self, index: int) -> Round:
+        return self._rounds[index]
+
+    def _follow(self, replica: Replica, before: list[Tensor]) -> None:
+        self._rounds[replica.index].follow()
+
+    def begin_step(self, replica: Replica) -> None:
+        """Let the origin follow the parameters, before each step after the warm-up."""
+        if self._rounds:
+            own = self._rounds[replica.index]
+            # A checkpoint of plain averages, written between two of them, has other weights for every rank.
+            own.begin_step(not (replica.is_shared or own.is_delayed))
+
+    def synchronize(self, replica: Replica, fragment: int) -> None:
+        """Act at a boundary of an optimizer; all ranks call this together."""
+        if self._rounds:
+            self._rounds[replica.index].synchronize(fragment)
+
+    def update_correction(self, replica: Replica) -> None:
+        """Exchange the control variates at the end of a period; all ranks call this together."""
+        if self.corrections:
+            self.corrections[replica.index].update()
+
+    def wait(self) -> None:
+        """Wait for the exchanges in the background."""
+        for each in self:
+            each.wait()
+
+    def origin_of(self, tensors: Sequence[Tensor]) -> list[Tensor] | None:
+        """Return the shared weights of parameters, or their values if they have none; ``None`` before any step."""
+        origins = [each.origin for each in self if each.origin is not None and each.origin.weights]
+        owners = {tensor: origin for origin in origins for tensor in origin.weights}
+        if owners.keys().isdisjoint(tensors):
+            return None
+        return [owners.get(tensor, origins[0]).whole([tensor])[0] for tensor in tensors]
+
+    def shared_state(self, key: str | None) -> dict[str, Any]:
+        """Return the origins and outer optimizers under a key; ``None`` leaves them out."""
+        return {} if key is None else {key: [each.state_dict() for each in self]}
+
+    def load_shared_state(self, state: Mapping[str, Any], key: str | None) -> None:
+        """Restore :meth:`shared_state`, and warn if the outer optimizers start from zero."""
+        for each, saved in zip(self, state.get(key or "", []), strict=False):
+            if not each.load_state_dict(saved):
+                rank_zero_warn(
+                    "The checkpoint was saved with another outer optimizer or number of fragments: momentum starts "
+                    "from zero."
+                )
+
+    def own_state(self, key: str | None = None) -> dict[str, Any]:
+        """Return this rank's error feedback and control variates, and under a key what its rounds keep."""
+        state: dict[str, Any] = {}
+        if key is not None:
+            state[key] = [entry for each in self for entry in each.own_states()]
+        if self.settings.compression is not None:
+            state["residuals"] = [dict(x.residuals) for each in self for x in each.exchanges]
+        if self.corrections:
+            state["drift_correction"] = [each.state_dict() for each in self.corrections]
+        return state
+
+    def load_own_state(self, state: Mapping[str, Any], key: str | None = None) -> None:
+        """Restore :meth:`own_state`; all ranks call this together."""
+        entries = iter(state.get(key or "", ()))
+        for each in self:
+            each.load_own_states(entries)
+        exchanges, saved = [x for each in self for x in each.exchanges], state.get("residuals", [])
+        if len(saved) == len(exchanges):  # else of other fragments
+            for exchange, residuals in zip(exchanges, saved, strict=True):
+                exchange.residuals = {name: x.clone() for name, x in residuals.items()}
+        saved = state.get("drift_correction", [{}] * len(self.corrections))
+        for correction, variates in zip(self.corrections, saved, strict=False):
+            correction.load_state_dict(variates)
+
+
+def read_outer_settings(
+    outer_optimizer: OuterOptimizerName | MakeOptimizer,
+    lr: float | None,
+    fragments: int,
+    period: int | Mapping[int, int] | None,
+) -> MakeOptimizer | None:
+    """Return what builds the outer optimizer; ``None`` for an average."""
+    make = read_outer_optimizer(outer_optimizer, lr)
+    if lr is not None and outer_optimizer not in ("nesterov", "adam"):
+        warn_no_effect("`outer_lr` applies only to 'nesterov' and 'adam'; remove it.")
+    expect_whole(fragments, 1, "fragments", "The default is 1.")
+    if period is None:
+        remedy = "Set a period, such as 8."
+        expected = "'average' without a period"
+        expect(make is None, "outer_optimizer", expected, outer_optimizer, remedy)
+    remedy = "Raise the period, or lower the number of fragments."
+    is_possible = fragments == 1 or (isinstance(period, int) and fragments <= period)
+    expect(
+        is_possible, "fragments", "1, or at most `period` if that is constant", fragments, remedy
+    )
+    return make
+
+
+def refuse_on_shards(make: MakeOptimizer | None) -> None:
+    """Raise unless the outer optimizer gives the same result on shards as on full tensors."""
+    if make is not None:
+        optimizer = make([torch.zeros(1, requires_grad=True)])
+        remedy = "It sees only this rank's shards. Use 'nesterov', 'adam' or another of torch's elementwise optimizers."
+        got = Words(type(optimizer).__name__)
+        expect(is_elementwise(optimizer), "outer_optimizer", "elementwise under FSDP2", got, remedy)
+
+
+class PeakBytes:
+    """The largest number of bytes that one optimizer step has sent."""
+
+    def __init__(self) -> None:
+        self._before, self._peak = 0.0, 0.0
+
+    def begin_step(self, exchange: Collectives | None) -> None:
+        """Note what has been sent before a step."""
+        if exchange is not None:
+            self._before = exchange.traffic.num_bytes
+
+    def end_step(self, exchange: Collectives | None) -> None:
+        """Compare what the step has sent."""
+        if exchange is not None:
+            self._peak = max(self._peak, exchange.traffic.num_bytes - self._before)
+
+    def take(self) -> dict[str, float]:
+        """Return the metric, and start anew."""
+        peak, self._peak = self._peak, 0.0
+        return {"comm/peak_bytes": peak}
