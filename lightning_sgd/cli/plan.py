@@ -15,6 +15,7 @@ from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.plan_inputs import read_training
 from lightning_sgd.cli.plan_model import LATENCY, Training, choose_plan
 from lightning_sgd.cli.plan_text import describe, explain, to_record, to_yaml
+from lightning_sgd.functional.distributed.quantization import FORMATS
 
 
 def print_plan(run_folder: str | None, as_json: bool, **given: Any) -> None:
@@ -39,6 +40,10 @@ def print_plan(run_folder: str | None, as_json: bool, **given: Any) -> None:
             )
         raise UsageError(f"missing options: {', '.join(missing)}; {remedy}")
     training = Training(**known)
+    if training.compression not in (formats := ["auto", "none", *FORMATS]):
+        raise UsageError(
+            f"expected --compression to be one of {', '.join(formats)}, got {training.compression!r}"
+        )
     if training.ranks % training.gpus_per_node:
         raise UsageError(
             f"expected --gpus-per-node to divide the {training.ranks} ranks, got {training.gpus_per_node}; "

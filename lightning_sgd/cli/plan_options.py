@@ -43,9 +43,11 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         parser.add_argument(f"--{name}", type=read, metavar=example, help=text)
     backend_help = "process group backend: gloo (default) or nccl"
     parser.add_argument("--backend", choices=["gloo", "nccl"], help=backend_help)
-    formats = ["auto", "none", "bf16", "int8", "int4"]
-    format_help = "format of Local SGD's rounds; auto (default) compresses only to shorten a period that is too long"
-    parser.add_argument("--compression", choices=formats, help=format_help)
+    format_help = (
+        "format of Local SGD's rounds, such as int4, or none; "
+        "auto (default) compresses only to shorten a period that is too long"
+    )
+    parser.add_argument("--compression", metavar="FORMAT", help=format_help)
 
 
 def read_quantity(text: str, units: Mapping[str, float], least: int) -> float:

@@ -77,8 +77,7 @@ class DriftCorrection:
             return
 
         def all_reduce(packed: Tensor, combine: Callable[[Tensor], Tensor]) -> Tensor:
-            sent = packed.clone()  # overwritten, whereas the correction reads it afterwards
-            return peers.wait_packed(peers.start_packed(sent, combine, Purpose.GRADIENTS, step))
+            return peers.wait_packed(peers.start_packed(packed, combine, Purpose.GRADIENTS, step))
 
         for total, correction in zip(self._totals.buffers, self._corrections.buffers, strict=True):
             count = self._num_summed.to(total.device)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, cast
 
 import torch
@@ -12,6 +11,7 @@ from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import Words, expect, expect_whole, warn_no_effect
+from lightning_sgd._tensors.devices import to_host
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, same_tensors
 from lightning_sgd.functional.distributed.outer_optimizer import (
     MakeOptimizer,
@@ -20,7 +20,7 @@ from lightning_sgd.functional.distributed.outer_optimizer import (
     fragment_of,
     read_outer_optimizer,
 )
-from lightning_sgd.functional.distributed.quantization import Compression
+from lightning_sgd.functional.distributed.quantization import FORMATS, Compression
 from lightning_sgd.strategies._base.drift_correction import DriftCorrection
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.requirements import is_elementwise
@@ -61,7 +61,6 @@ class Round:
     Attributes:
         origin: The shared weights at which the round began, and the outer optimizer; ``None`` if they are not needed.
         exchanges: What averages each fragment, with its error feedback; empty for a single replica.
-        moved: By fragment, the distance from the origin at the last boundary, if a subclass measures it.
     """
 
     is_delayed = False
@@ -73,7 +72,7 @@ class Round:
         self.exchanges = [
             ExactExchange(peers, self.is_delayed)
             if compression is None
-            else CompressedExchange(cast(PackedPeers, peers), compression)
+            else CompressedExchange(cast("PackedPeers", peers), FORMATS[compression])
             for _ in range(self.num_fragments)
             if peers is not None
         ]
@@ -81,14 +80,24 @@ class Round:
         self._uses_origin = make is not None or is_compressed or self.is_delayed
         self.origin: OuterOptimizer | None = None
         if self._uses_origin or settings.keeps_origin:
-            make = make or partial(torch.optim.SGD, lr=1.0)
             self.origin = OuterOptimizer(make, self.num_fragments)
-        self.moved: dict[int, Tensor] = {}
+        self._moved: dict[int, Tensor] = {}
+        self._began_finite: bool | None = None
 
     @property
     def tensors(self) -> list[Tensor]:
         """The trainable parameters that this round averages."""
         return self.replica.tensors
+
+    @property
+    def _is_finite(self) -> bool:
+        """Whether the weights are known to be finite; nothing checks the means of a single replica."""
+        peers = self.settings.peers
+        return bool(self._began_finite) and peers is not None and peers.means_are_finite
+
+    def distances(self) -> list[Tensor]:
+        """Return each fragment's distance from the origin at its last boundary, if a subclass measures it."""
+        return list(self._moved.values())
 
     def begin_step(self, may_differ: bool = False) -> None:
         """Let the origin follow the parameters; new ones begin at their values, or their mean if these may differ."""
@@ -101,6 +110,13 @@ class Round:
             flat.pack()
             self.settings.peers.all_reduce_mean(flat, Purpose.ROUND, self.replica.num_steps)
             flat.unpack()
+        if (new or self._began_finite is None) and self.exchanges:
+            sums = to_host([x.sum() for flat in self._held() for x in flat.buffers])
+            self._began_finite = all(x.isfinite() for x in sums)
+
+    def _held(self) -> list[FlatBuffers]:
+        """List the weights that are kept between two boundaries."""
+        return [] if self.origin is None else self.origin.flats
 
     def follow(self) -> None:
         """Prepare for other parameters, before the origin follows them."""
@@ -150,14 +166,18 @@ class Round:
         if not self.exchanges:
             return Mean(flat.clone() if keeps else flat)
         origin = None if self.origin is None else self.origin.flats[fragment]
-        return self.exchanges[fragment].start(flat, origin, self.replica.num_steps, keeps)
+        exchange, step = self.exchanges[fragment], self.replica.num_steps
+        return exchange.start(flat, origin, step, keeps=keeps, is_finite=self._is_finite)
 
     def _move_origin(self, tensors: Sequence[Tensor], mean: Mean, fragment: int) -> None:
-        assert self.origin is not None
-        if not self._uses_origin:
-            mean.write(self.origin.flats[fragment])
+        origin = self.origin
+        assert origin is not None
+        # An origin that the round uses keeps what parameters of 16 bits cannot hold.
+        is_rounded = self._uses_origin and any(x.dtype.to_real().itemsize < 4 for x in tensors)
+        if origin.make is None and not is_rounded and same_tensors(tensors, list(origin.weights)):
+            mean.write(origin.flats[fragment])
         else:
-            self.origin._step(tensors, mean.read().views, fragment, overwrites=True)
+            origin.move(tensors, mean.read().views, fragment, is_finite=self._is_finite)
 
     def state_dict(self) -> dict[str, Any]:
         """Return what is the same on all ranks: the origin, and the state of the outer optimizer."""
@@ -165,6 +185,7 @@ class Round:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> bool:
         """Restore :meth:`state_dict`, and tell whether all of it could be used."""
+        self._began_finite = None
         return self.origin is None or self.origin.load_state_dict(self.tensors, state)
 
     def own_states(self) -> list[Any]:
@@ -191,9 +212,9 @@ class Rounds:
         self.settings = settings
         self._rounds = [kind(replica, settings) for replica in replicas if kind is not None]
         self.corrections = [
-            DriftCorrection(settings.peers, replica)
+            DriftCorrection(peers, replica)
             for replica in replicas
-            if settings.drift_correction and isinstance(settings.peers, Counterparts)
+            if settings.drift_correction and isinstance(peers := settings.peers, Counterparts)
         ]
         for replica in replicas if self._rounds else ():
             replica.on_change.append(self._follow)

@@ -111,7 +111,10 @@ class Collectives:
         rank: This rank within the group, as all ranks that methods take and return.
         ranks: The global ranks of the group.
         inside: The ranks of this rank's replica; ``None`` if it has one.
+        means_are_finite: Whether all means of trainable weights so far were checked, and had no infinite entry.
     """
+
+    means_are_finite = False
 
     def __init__(
         self,

@@ -20,6 +20,7 @@ class NonFiniteError(FloatingPointError):
 class FiniteMeans(Collectives):
     """Checks each mean before it is unpacked. All ranks have the same mean, so they agree without a message."""
 
+    means_are_finite = True
     _arriving: Sequence[Tensor] = ()
     _sums: Sequence[Tensor] = ()
     _accepted: frozenset[int] = frozenset()  # hashes of counts that all ranks were found to share
@@ -48,6 +49,7 @@ class FiniteMeans(Collectives):
         self._arriving = self._sums = ()
         if self.peers.num_ranks == 1 or all(x.isfinite() for x in sums):
             return
+        self.means_are_finite &= flat.exact or purpose != Purpose.ROUND
         # Exact means are of buffers and frozen parameters, which may hold any infinity, and NaNs that all ranks share.
         kinds = [torch.isnan] if flat.exact else [torch.isnan, torch.isinf]
         mean = count(flat.views, kinds)

@@ -171,6 +171,8 @@ class Counterparts(Collectives):
         if in_background:
             self.background = self._group("background", timeout, "gloo")
         self._in_background = in_background
+        if in_background and device.type != "cpu":
+            self._stream = torch.get_device_module(device).Stream(device)
 
     def start_packed(
         self, packed: Tensor, combine: Callable[[Tensor], Tensor], purpose: Purpose, step: int
@@ -179,10 +181,12 @@ class Counterparts(Collectives):
 
         Args:
             packed: Tensor of shape (n, …), which may be overwritten.
-            combine: Maps such a tensor to one of its rows. In the background, it runs in a thread and on the CPU.
+            combine: Maps such a tensor to one of its rows. In the background, it runs in a thread, on the same device.
             purpose: The same on all ranks.
         """
         pending = PendingPacked(step=step, purpose=purpose)
+        if self._in_background and not packed.is_cpu:
+            combine = partial(self._on_side_stream, combine, packed.device)
         run = partial(self._all_reduce_messages, combine=combine, pending=pending)
         if self._in_background:
             with self.timed(purpose, step):
@@ -213,6 +217,21 @@ class Counterparts(Collectives):
         self._expect_same(pending.places)
         assert pending.result is not None
         return pending.result
+
+    def _on_side_stream(
+        self, combine: Callable[[Tensor], Tensor], device: torch.device, rows: Tensor
+    ) -> Tensor:
+        """Combine rows from host memory on the device, beside the kernels of training.
+
+        The streams need no events: the host has waited for the main one before the thread started, and waits for this
+        one in the download.
+        """
+        module = torch.get_device_module(device)
+        module.set_device(
+            device
+        )  # or leaving the block would initialize device 0, the default of a thread
+        with module.stream(self._stream):
+            return combine(rows.to(device)).cpu()
 
     def _all_reduce_messages(
         self,

@@ -9,15 +9,9 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from lightning_sgd._tensors.devices import chunks
-from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers, difference
-from lightning_sgd.functional.distributed.quantization import (
-    BLOCK,
-    Compression,
-    _unpack_into_,
-    add_unpacked_,
-    pack_with_feedback_,
-)
+from lightning_sgd._tensors.devices import chunks, to_host, upload
+from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers, subtract
+from lightning_sgd.functional.distributed.quantization import BLOCK, WireFormat
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.finite_means import FiniteMeans
 from lightning_sgd.strategies._comm.replica_groups import PendingPacked, Slices
@@ -27,6 +21,7 @@ class Peers(Protocol):
     """Connects one rank of each replica."""
 
     num_ranks: int
+    means_are_finite: bool
 
     def all_reduce_mean(self, flat: FlatBuffers, purpose: Purpose, step: int) -> None:
         """Replace packed buffers by their mean over the replicas."""
@@ -90,15 +85,19 @@ class PackedMean(Mean):
         keeps: bool,
     ) -> None:
         super().__init__(flat, partial(self._collect, exchange.peers, pending))
-        self._compression, self._origin, self._keeps = exchange.compression, origin, keeps
+        self._wire, self._origin, self._keeps = exchange.wire, origin, keeps
         self._packed: list[Tensor] = []
 
     def _collect(self, peers: PackedPeers, pending: Sequence[PendingPacked]) -> None:
         for buffer, each in zip(self._flat.buffers, pending, strict=True):
             packed = peers.wait_packed(each).flatten(0, 1)[: peers.slices.length(buffer) // BLOCK]
-            whole = peers.slices.join(packed.flatten().to(buffer.device), each.purpose, each.step)
+            whole = peers.slices.join(
+                upload(packed.flatten(), buffer.device), each.purpose, each.step
+            )
             self._packed.append(whole.view(-1, packed.shape[1]))
-        if pending and isinstance(peers, FiniteMeans):
+        if isinstance(peers, FiniteMeans) and not all(
+            x.isfinite() for x in to_host(list(map(self._wire.probe, self._packed)))
+        ):
             peers.check(self.read(), Purpose.ROUND, pending[0].step)
 
     def read(self) -> FlatBuffers:
@@ -112,8 +111,7 @@ class PackedMean(Mean):
         for into, begin, packed in zip(
             out.buffers, self._origin.buffers, self._packed, strict=True
         ):
-            _unpack_into_(into[HEADER:], packed, self._compression)
-            into[HEADER:] += begin[HEADER:]
+            self._wire.add(begin[HEADER:], packed, out=into[HEADER:])
 
 
 class ExactExchange:
@@ -127,12 +125,21 @@ class ExactExchange:
         self.peers, self.is_async = peers, is_async
         self.residuals: dict[str, Tensor] = {}
 
-    def start(self, flat: FlatBuffers, origin: FlatBuffers | None, step: int, keeps: bool) -> Mean:
+    def start(
+        self,
+        flat: FlatBuffers,
+        origin: FlatBuffers | None,
+        step: int,
+        *,
+        keeps: bool,
+        is_finite: bool,
+    ) -> Mean:
         """Start averaging packed weights; neither they nor the origin may change until the mean is read.
 
         Args:
             origin: The same weights at the start of the round, identical in all replicas.
             keeps: Whether the mean must not take the place of the weights.
+            is_finite: Whether the origin is known to have no infinite entry.
         """
         flat, peers = flat.clone() if keeps else flat, self.peers
         if not self.is_async:
@@ -152,11 +159,19 @@ class CompressedExchange:
         residuals: Rounding errors by direction and index of the buffer, such as ``sent 0``.
     """
 
-    def __init__(self, peers: PackedPeers, compression: Compression) -> None:
-        self.peers, self.compression = peers, compression
+    def __init__(self, peers: PackedPeers, wire: WireFormat) -> None:
+        self.peers, self.wire = peers, wire
         self.residuals: dict[str, Tensor] = {}
 
-    def start(self, flat: FlatBuffers, origin: FlatBuffers | None, step: int, keeps: bool) -> Mean:
+    def start(
+        self,
+        flat: FlatBuffers,
+        origin: FlatBuffers | None,
+        step: int,
+        *,
+        keeps: bool,
+        is_finite: bool,
+    ) -> Mean:
         """Quantize the displacement, and start averaging it, as :meth:`ExactExchange.start` describes."""
         assert origin is not None
         peers, take, pending = self.peers, self.peers.slices.take, []
@@ -167,19 +182,16 @@ class CompressedExchange:
             )
             mine = take(buffer)
             for now, then, error in chunks(mine, take(begin), residual.view(-1)[: len(mine)]):
-                error.add_(difference(now, then))
-            packed = pack_with_feedback_(residual, self.compression).unflatten(
-                0, (peers.num_ranks, per_rank)
-            )
+                error.add_(subtract(now, then, is_finite=is_finite))
+            packed = self.wire.pack_(residual).unflatten(0, (peers.num_ranks, per_rank))
             combine = partial(self._combine, f"returned {index}", buffer.dtype)
             pending.append(peers.start_packed(packed, combine, Purpose.ROUND, step))
         return PackedMean(self, flat, origin, pending, keeps)
 
     def _combine(self, key: str, dtype: torch.dtype, received: Tensor) -> Tensor:
-        residual = self._residual(key, received.shape[1], received, dtype)
-        for packed in received:
-            add_unpacked_(residual, packed, self.compression, 1 / len(received))
-        return pack_with_feedback_(residual, self.compression)
+        return self.wire.pack_mean_(
+            self._residual(key, received.shape[1], received, dtype), received
+        )
 
     def _residual(self, key: str, num_blocks: int, like: Tensor, dtype: torch.dtype) -> Tensor:
         residual = self.residuals.get(key)

@@ -51,6 +51,8 @@ class Link:
         active_until: When the last operation ended; infinite during one, which its timeout bounds.
     """
 
+    means_are_finite = True  # a replica that gains an infinite weight is left out of the round
+
     def __init__(self, inside: ReplicaGroup | None, is_sharded: bool, traffic: Traffic) -> None:
         self.inside, self.traffic = inside, traffic
         self.slices = Slices(None if is_sharded else inside)

@@ -11,7 +11,7 @@ from lightning_sgd._tensors.devices import chunks
 from lightning_sgd.functional.distributed.flat_buffers import (
     HEADER,
     FlatBuffers,
-    distance,
+    flat_distance,
     same_tensors,
 )
 from lightning_sgd.functional.distributed.outer_optimizer import OuterOptimizer
@@ -74,9 +74,9 @@ class AnchorRound(Round):
     def begin_step(self, may_differ: bool = False) -> None:
         """Let the anchor follow the parameters; new ones have no velocity."""
         before, tensors = list(self.origin.weights), self.tensors
+        super().begin_step(may_differ)
         if same_tensors(before, tensors):
             return
-        super().begin_step(may_differ)
         for fragment, motion in enumerate(self.motions):
             velocity = FlatBuffers(self.origin.flats[fragment].views)
             copy_matching_(tensors, velocity.views, before, motion.velocity.views)
@@ -89,8 +89,8 @@ class AnchorRound(Round):
         self._move_anchor(fragment)
         motion, anchor = self.motions[fragment], self.origin.flats[fragment]
         parts = self._parts(self.tensors, fragment)
-        self.moved[fragment] = distance(parts, anchor.views)
         motion.models.pack(parts)
+        self._moved[fragment] = flat_distance(motion.models, anchor, is_finite=self._is_finite)
         for model, target in zip(motion.models.buffers, anchor.buffers, strict=True):
             model[:HEADER].zero_()  # the tag of an evaluation must not reach the anchor
             for weights, toward in chunks(model, target):
@@ -142,3 +142,4 @@ class AnchorRound(Round):
                 if key in state:
                     copy_all_(flat.buffers, state[key])
                 self.holders.broadcast(flat, Purpose.STATE, self.replica.num_steps)
+            self._began_finite = None

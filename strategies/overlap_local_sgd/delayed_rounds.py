@@ -10,13 +10,13 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._tensors.shards import is_sharded
-from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, distance, elements
+from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, flat_distance
 from lightning_sgd.functional.distributed.outer_optimizer import (
     OuterOptimizer,
     fragment_to_save,
     saved_fragment,
 )
-from lightning_sgd.functional.distributed.overlap_local_sgd import continue_from_
+from lightning_sgd.functional.distributed.overlap_local_sgd import shift_
 from lightning_sgd.strategies._base.replica import copy_all_, copy_matching_, positions
 from lightning_sgd.strategies._base.rounds import Round
 from lightning_sgd.strategies._comm.round_means import Mean
@@ -29,12 +29,14 @@ class Travelling:
     Attributes:
         tensors: The parameters of which it is a part.
         begun: This rank's values when it began to travel.
+        is_measured: Whether their distance from the origin is known, or no longer needed.
     """
 
     fragment: int
     tensors: list[Tensor]
     begun: FlatBuffers
     mean: Mean
+    is_measured: bool = True
 
 
 class DelayedRound(Round):
@@ -44,11 +46,24 @@ class DelayedRound(Round):
     origin: OuterOptimizer
     travelling: Travelling | None = None
 
+    def distances(self) -> list[Tensor]:
+        """Measure the travelling fragment, which most rounds never need, and return the distances of all."""
+        if (last := self.travelling) is not None and not last.is_measured:
+            origin, last.is_measured = self.origin.flats[last.fragment], True
+            self._moved[last.fragment] = flat_distance(
+                last.begun, origin, is_finite=self._is_finite
+            )
+        return super().distances()
+
+    def _held(self) -> list[FlatBuffers]:
+        return super()._held() + ([] if self.travelling is None else [self.travelling.begun])
+
     def follow(self) -> None:
         """Restrict the pending exchange to the parameters that are still trainable."""
         super().follow()
         if (old := self.travelling) is None:
             return
+        self.distances()
         tensors = self.tensors
         kept = [tensors[index] for index in positions(old.tensors, tensors)]
         begun, mean = (FlatBuffers(self._parts(kept, old.fragment)) for _ in range(2))
@@ -60,13 +75,18 @@ class DelayedRound(Round):
 
     def synchronize(self, fragment: int) -> None:
         """Take the outer step for the fragment that has travelled, and start averaging the next one."""
-        self._commit()
-        tensors = self.tensors
-        begun = FlatBuffers(self._parts(tensors, fragment))
+        if self.num_fragments > 1:
+            self.distances()  # the next boundary of the travelling fragment is yet to come
+        tensors, begun = self.tensors, self._commit()
+        parts = self._parts(tensors, fragment)
+        if begun is None or not begun.holds(parts):
+            del begun  # before the next is allocated
+            begun = FlatBuffers(parts)
         begun.pack()
-        self.moved[fragment] = distance(begun.views, self.origin.flats[fragment].views)
         mean = self._start(begun, fragment, keeps=True)
-        self.travelling = Travelling(fragment=fragment, tensors=tensors, begun=begun, mean=mean)
+        self.travelling = Travelling(
+            fragment=fragment, tensors=tensors, begun=begun, mean=mean, is_measured=False
+        )
         if not self.settings.in_background:
             self.wait()
 
@@ -75,16 +95,17 @@ class DelayedRound(Round):
         if self.travelling is not None:
             self.travelling.mean.wait()
 
-    def _commit(self) -> None:
+    def _commit(self) -> FlatBuffers | None:
+        """Continue from the mean that has travelled, and return the buffers that are free now."""
         self.wait()
         arrived, self.travelling = self.travelling, None
         if arrived is None:
-            return
+            return None
         self._move_origin(arrived.tensors, arrived.mean, arrived.fragment)
         weights = self.origin.fragment(arrived.tensors, arrived.fragment)
         parts = self._parts(arrived.tensors, arrived.fragment)
-        for part, begun, new in zip(parts, arrived.begun.views, weights, strict=True):
-            continue_from_(elements(part), begun, new)
+        shift_(parts, arrived.begun.views, weights, is_finite=self._is_finite)
+        return arrived.begun
 
     def state_dict(self) -> dict[str, Any]:
         """Return what is the same on all ranks: the state of the outer optimizer, and a mean that has arrived."""

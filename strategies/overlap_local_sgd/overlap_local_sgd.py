@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import Any, ClassVar, Literal, TypeAlias
@@ -269,6 +270,8 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
     def _make_rounds(self) -> Rounds:
         settings = self._round_settings()
         if self.make_outer is not None:
+            if self.outer_optimizer == "delayed_average":
+                settings = replace(settings, make_outer=None)
             return Rounds(self.replicas, settings, DelayedRound)
         if self.exchange is None or self._peers is None:
             return super()._make_rounds()
@@ -330,7 +333,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
 
     def own_metrics(self) -> dict[str, float]:
         """Return the peak of the traffic, and how far this rank's model was from the anchor at the last boundary."""
-        moved = [x for each in self._rounds for x in each.moved.values()]
+        moved = [x for each in self._rounds for x in each.distances()]
         distance = {"overlap/anchor_distance": self._norm(moved)} if moved else {}
         return self._peak_bytes.take() | distance
 

@@ -215,7 +215,7 @@ def test_an_outer_optimizer_may_keep_its_gradient():
 
     weight, mean, outer = torch.tensor([4.0]), torch.tensor([1.0]), OuterOptimizer(Late)
     outer.include([weight])
-    outer._step([weight], [mean], 0, overwrites=True)
+    outer.move([weight], [mean], 0, is_finite=True)
     mean.zero_()  # the next round
     assert outer.optimizer.kept.item() == 3
 

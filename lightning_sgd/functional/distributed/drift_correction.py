@@ -22,11 +22,7 @@ from torch import Tensor
 
 from lightning_sgd._tensors.shards import full_tensor
 from lightning_sgd.functional.distributed.flat_buffers import elements
-from lightning_sgd.functional.distributed.quantization import (
-    BLOCK,
-    add_unpacked_,
-    pack_with_feedback_,
-)
+from lightning_sgd.functional.distributed.quantization import BLOCK, FORMATS
 
 
 @torch.no_grad()
@@ -90,15 +86,13 @@ def new_correction(
     num_blocks = -(-len(mean_gradient) // (num_workers * BLOCK))
     blocks = mean_gradient.new_zeros(num_workers * num_blocks, BLOCK)
     blocks.view(-1)[: len(mean_gradient)] = mean_gradient
-    packed = pack_with_feedback_(blocks, "int4")
-
-    def average(parts: Tensor) -> Tensor:
-        mean = parts.new_zeros(num_blocks, BLOCK, dtype=blocks.dtype)
-        for part in parts:
-            add_unpacked_(mean, part, "int4", 1 / num_workers)
-        return pack_with_feedback_(mean, "int4")
-
-    averaged = all_reduce(packed.unflatten(0, (num_workers, num_blocks)), average)
-    add_unpacked_(blocks.zero_(), averaged.flatten(0, 1).to(blocks.device), "int4")
-    add_unpacked_(blocks, packed, "int4", -1)
-    return blocks.view(-1)
+    wire, vector = FORMATS["int4"], blocks.view(-1)
+    averaged = all_reduce(
+        wire.pack_(blocks).unflatten(0, (num_workers, num_blocks)),
+        lambda rows: wire.pack_mean_(rows.new_zeros(num_blocks, BLOCK, dtype=blocks.dtype), rows),
+    )
+    vector[: len(mean_gradient)] -= (
+        mean_gradient  # the rounding error minus it: what was sent, negated
+    )
+    wire.add(vector, averaged.flatten(0, 1).to(blocks.device), out=vector)
+    return vector

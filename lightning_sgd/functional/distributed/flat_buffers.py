@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from copy import copy
-from itertools import accumulate
+from itertools import accumulate, groupby
 
 import torch
 from torch import Tensor
 
+from lightning_sgd._tensors.devices import chunks
 from lightning_sgd._tensors.shards import is_sharded, local_part
 from lightning_sgd.functional.precision import accumulation_dtype
 
@@ -106,8 +107,7 @@ def distance(tensors: Sequence[Tensor], others: Sequence[Tensor]) -> Tensor:
     pairs = zip(tensors, others, strict=False)
     # A norm of norms: the difference of two whole models is never in memory at once.
     norms = [torch.linalg.vector_norm(difference(elements(x), elements(y))) for x, y in pairs]
-    total: Tensor = torch.linalg.vector_norm(torch.stack(norms) if norms else torch.zeros(1))
-    return total
+    return _norm_of(norms)
 
 
 def difference(tensor: Tensor, other: Tensor) -> Tensor:
@@ -118,6 +118,62 @@ def difference(tensor: Tensor, other: Tensor) -> Tensor:
         tensor([2., 0.])
     """
     return (tensor - other).masked_fill_(tensor == other, 0)
+
+
+def subtract(
+    tensor: Tensor, other: Tensor, out: Tensor | None = None, *, is_finite: bool
+) -> Tensor:
+    """Return the :func:`difference`, in one pass if the weights are known to be finite."""
+    if is_finite:
+        return torch.sub(tensor, other, out=out)
+    return difference(tensor, other) if out is None else out.copy_(difference(tensor, other))
+
+
+def runs(
+    tensors: Sequence[Tensor], *places: Sequence[Tensor]
+) -> Iterator[tuple[torch.dtype, list[Tensor]]]:
+    """Join the places of consecutive tensors, so that an operation takes one kernel for all of them.
+
+    Args:
+        tensors: A run ends where their dtype changes.
+        places: Lists of views of :class:`FlatBuffers`, one view per tensor. A run ends at a gap in any list.
+
+    Yields:
+        The real dtype of the tensors of a run, and one vector per list.
+
+    Example:
+        >>> flat = FlatBuffers([torch.ones(2, 2), torch.ones(3), torch.ones(1).half()])
+        >>> [(dtype, len(run)) for dtype, (run,) in runs(flat.tensors, flat.views)]
+        [(torch.float32, 7), (torch.float16, 1)]
+    """
+    starts = list(accumulate((view.numel() for view in places[0]), initial=0))
+
+    def key(i: int) -> tuple[torch.dtype, list[tuple[int, int]]]:
+        views = (each[i] for each in places)
+        shifts = [
+            (x.untyped_storage().data_ptr(), int(x.storage_offset()) - starts[i]) for x in views
+        ]
+        return tensors[i].dtype.to_real(), shifts
+
+    for (dtype, _), group in groupby(range(len(tensors)), key):
+        first, *others = group
+        length = starts[first + len(others) + 1] - starts[first]
+        yield dtype, [each[first].as_strided([length], [1]) for each in places]
+
+
+def flat_distance(flat: FlatBuffers, other: FlatBuffers, *, is_finite: bool) -> Tensor:
+    """Return the :func:`distance` between the contents of buffers of one layout."""
+    norms = [
+        torch.linalg.vector_norm(subtract(x, y, is_finite=is_finite))
+        for first, second in zip(flat.buffers, other.buffers, strict=True)
+        for x, y in chunks(first[HEADER:], second[HEADER:])
+    ]
+    return _norm_of(norms)
+
+
+def _norm_of(norms: list[Tensor]) -> Tensor:
+    total: Tensor = torch.linalg.vector_norm(torch.stack(norms) if norms else torch.zeros(1))
+    return total
 
 
 def unique(tensors: Sequence[Tensor]) -> list[Tensor]:

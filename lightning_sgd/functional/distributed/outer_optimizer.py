@@ -27,9 +27,10 @@ from lightning_sgd._tensors.devices import chunks
 from lightning_sgd._tensors.shards import LocalRows, first_row, is_sharded, rows_of
 from lightning_sgd.functional.distributed.flat_buffers import (
     FlatBuffers,
-    difference,
     elements,
+    runs,
     same_tensors,
+    subtract,
     unique,
 )
 
@@ -171,7 +172,7 @@ class OuterOptimizer:
     """The weights at which all ranks began the round, in float32 or better, and the optimizer that moves them.
 
     Args:
-        make: Builds the optimizer from the weights.
+        make: Builds the optimizer from the weights; ``None`` for an average, which needs none.
         num_fragments: Number of fragments that are moved one by one.
 
     Attributes:
@@ -186,7 +187,7 @@ class OuterOptimizer:
         [tensor([3.])]
     """
 
-    def __init__(self, make: MakeOptimizer, num_fragments: int = 1) -> None:
+    def __init__(self, make: MakeOptimizer | None, num_fragments: int = 1) -> None:
         self.make, self.num_fragments = make, num_fragments
         self.optimizer: Optimizer | None = None
         self.weights: dict[Tensor, list[Tensor]] = {}
@@ -199,20 +200,20 @@ class OuterOptimizer:
             self._lay_out([*self.weights, *missing])
         weights = [part for tensor in missing for part in self.weights[tensor]]
         if self.optimizer is None:
-            self.optimizer = self.make(weights) if weights else None
+            self.optimizer = self.make(weights) if self.make and weights else None
         elif weights:
             self.optimizer.add_param_group({"params": weights})
         return weights
 
     def retain(self, tensors: Sequence[Tensor]) -> None:
         """Keep the weights and optimizer state of these included parameters only, in this order."""
-        if self.optimizer is None or same_tensors(list(self.weights), tensors):
+        if not self.weights or same_tensors(list(self.weights), tensors):
             return
         self._lay_out(tensors)
         weights = [part for parts in self.weights.values() for part in parts]
-        state = self.optimizer.state
+        state = {} if self.optimizer is None else self.optimizer.state
         # Rebuilt, so that it numbers its parameters as the optimizer of a resumed run does.
-        self.optimizer = self.make(weights) if weights else None
+        self.optimizer = self.make(weights) if self.make and weights else None
         if self.optimizer is not None:
             self.optimizer.state.update({part: state[part] for part in weights if part in state})
 
@@ -235,31 +236,39 @@ class OuterOptimizer:
         self, tensors: Sequence[Tensor], means: Sequence[Tensor], fragment: int = 0
     ) -> list[Tensor]:
         """Move a fragment, and return its new weights, one per parameter."""
-        return self._step(tensors, means, fragment, overwrites=False)
+        self.move(tensors, _flat_copies(means), fragment, is_finite=False)
+        return self.fragment(tensors, fragment)
 
     @torch.no_grad()
-    def _step(
-        self, tensors: Sequence[Tensor], means: Sequence[Tensor], fragment: int, *, overwrites: bool
-    ) -> list[Tensor]:
-        """Take the step; if it ``overwrites``, the gradients may take the memory of the means."""
-        if not tensors:
-            return []
-        assert self.optimizer is not None
-        # Other optimizers may keep a gradient without cloning it.
-        overwrites &= type(self.optimizer).__module__.startswith("torch.optim.")
-        weights = [self.weights[tensor][fragment] for tensor in tensors]
-        for tensor, weight, mean in zip(tensors, weights, means, strict=True):
-            is_reused = overwrites and mean.stride() == weight.stride()
-            weight.grad = mean if is_reused else torch.empty_like(weight)
-            dtype = elements(tensor).dtype
-            for begin, end, gradient in chunks(weight, mean, weight.grad):
+    def move(
+        self, tensors: Sequence[Tensor], means: Sequence[Tensor], fragment: int, *, is_finite: bool
+    ) -> None:
+        """Take the :meth:`step`, with the gradients in the memory of the means.
+
+        Args:
+            tensors: Included parameters.
+            means: Views of flat buffers, one per parameter.
+            fragment: The fragment of which they are the means.
+            is_finite: Whether the weights are known to have no infinite entry.
+        """
+        optimizer, weights = self.optimizer, [self.weights[tensor][fragment] for tensor in tensors]
+        if optimizer is not None and not type(optimizer).__module__.startswith("torch.optim."):
+            means = _flat_copies(means)  # it may keep a gradient without cloning it
+        for dtype, run in runs(tensors, weights, means):
+            for begin, end in chunks(*run):
                 # Parameters of 16 bits began at rounded weights; what rounding did to them is no displacement.
-                rounded = begin if dtype == weight.dtype else begin.to(dtype).to(weight.dtype)
-                gradient.copy_(difference(rounded, end))
-        # Optimizers skip weights without a gradient, which are those of the other fragments.
-        self.optimizer.step()
-        self.optimizer.zero_grad()
-        return [weight.detach() for weight in weights]
+                if optimizer is not None:
+                    subtract(begin.to(dtype), end, end, is_finite=is_finite)
+                elif dtype != begin.dtype:
+                    begin.sub_(subtract(begin.to(dtype), end, end, is_finite=is_finite))
+                else:
+                    begin.copy_(end)
+        if optimizer is not None and weights:
+            for weight, gradient in zip(weights, means, strict=True):
+                weight.grad = gradient
+            # Optimizers skip weights without a gradient, which are those of the other fragments.
+            optimizer.step()
+            optimizer.zero_grad()
 
     def fragment(self, tensors: Sequence[Tensor], fragment: int) -> list[Tensor]:
         """Return views of the weights of a fragment, one per included parameter."""
@@ -274,14 +283,18 @@ class OuterOptimizer:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the weights and the state of the optimizer."""
-        if self.optimizer is None:
+        if not self.weights:
             return {}
         flat = [
             _flat_to_save(torch.cat([part.detach().flatten() for part in parts]), tensor)
             for tensor, parts in self.weights.items()
         ]
-        state = self._map_state(fragment_to_save, self.optimizer.state_dict()["state"])
-        return {"weights": flat, "kind": self._kind, "state": state}
+        state = {} if self.optimizer is None else self.optimizer.state_dict()["state"]
+        return {
+            "weights": flat,
+            "kind": self._kind,
+            "state": self._map_state(fragment_to_save, state),
+        }
 
     def _map_state(
         self, convert: Callable[..., Any], state: Mapping[int, Any]
@@ -309,14 +322,13 @@ class OuterOptimizer:
             return True
         known = tensors[: len(state["weights"])]
         self.include(known)
-        assert self.optimizer is not None
         for tensor, saved in zip(known, state["weights"], strict=True):
             _fill(
                 self.weights[tensor],
                 rows_of(saved, _first_element(tensor), elements(tensor).numel()),
             )
-        if state["kind"] != self._kind:
-            return False
+        if state["kind"] != self._kind or self.optimizer is None:
+            return bool(state["kind"] == self._kind)
         groups = self.optimizer.state_dict()["param_groups"]
         self.optimizer.load_state_dict(
             {"state": self._map_state(saved_fragment, state["state"]), "param_groups": groups}
@@ -325,7 +337,15 @@ class OuterOptimizer:
 
     @property
     def _kind(self) -> str:
-        return f"{type(self.optimizer).__name__} of {self.num_fragments}"
+        # An average is a step of SGD.
+        name = "SGD" if self.optimizer is None else type(self.optimizer).__name__
+        return f"{name} of {self.num_fragments}"
+
+
+def _flat_copies(tensors: Sequence[Tensor]) -> list[Tensor]:
+    flat = FlatBuffers([tensor.detach() for tensor in tensors])
+    flat.pack()
+    return flat.views
 
 
 def _first_element(tensor: Tensor) -> int:

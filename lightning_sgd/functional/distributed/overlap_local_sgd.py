@@ -31,10 +31,13 @@ so that the steps made meanwhile count in the next displacement, and every step 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import torch
 from torch import Tensor
 
-from lightning_sgd.functional.distributed.flat_buffers import difference
+from lightning_sgd._tensors.devices import chunks
+from lightning_sgd.functional.distributed.flat_buffers import difference, elements, runs, subtract
 
 
 @torch.no_grad()
@@ -98,6 +101,25 @@ def continue_from_(model: Tensor, begun: Tensor, weights: Tensor) -> None:
     """
     # The difference first: without steps meanwhile, the model is bitwise identical to the shared weights.
     model.copy_(difference(model.to(begun.dtype), begun).add_(weights))
+
+
+@torch.no_grad()
+def shift_(
+    models: Sequence[Tensor], begun: Sequence[Tensor], weights: Sequence[Tensor], *, is_finite: bool
+) -> None:
+    """Apply :func:`continue_from_` to many tensors, in two passes. It overwrites ``begun`` with z − x.
+
+    Args:
+        models: Parameters, or parts of them [x'].
+        begun: Views of flat buffers [x].
+        weights: Likewise [z].
+        is_finite: Whether the weights are known to have no infinite entry.
+    """
+    for _, run in runs(models, begun, weights):
+        for old, new in chunks(*run):
+            subtract(new, old, old, is_finite=is_finite)
+    if models:
+        torch._foreach_add_(list(map(elements, models)), list(begun))
 
 
 def effective_step(pullback: float, momentum: float) -> float:

@@ -24,6 +24,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
+from lightning_sgd.functional.distributed.quantization import BLOCK, FORMATS
 from lightning_sgd.functional.distributed.topologies import num_hops
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic, send_traffic
 
@@ -43,11 +44,9 @@ ROUNDING = 1e-9
 """Relative error of a quotient that must not lengthen a period by one."""
 BYTES_PER_ELEMENT: Mapping[str | None, float] = {
     None: 4.0,
-    "bf16": 2.0,
-    "int8": 1 + 4 / 256,
-    "int4": 1 / 2 + 4 / 256,
+    **{name: wire.block_bytes / BLOCK for name, wire in FORMATS.items()},
 }
-"""Size on the wire by ``compression``, most exact first. Integers carry a float32 scale per block of 256."""
+"""Size on the wire by ``compression``, most exact first."""
 
 
 @dataclass(frozen=True, slots=True)

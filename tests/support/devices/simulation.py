@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import sys
-from contextlib import nullcontext
 from importlib.machinery import SourceFileLoader
 from types import SimpleNamespace
 from unittest import mock
@@ -14,7 +13,7 @@ from torch.utils.backend_registration import _setup_privateuseone_for_python_bac
 
 from support.devices import kernels, nccl
 from support.devices.kernels import NAME, default_generator, device_storage
-from support.devices.stream import PACKAGE, Event, Stream, stream
+from support.devices.stream import PACKAGE, Event, Stream, on_stream, stream
 
 _Generator = torch.Generator
 
@@ -46,6 +45,7 @@ def _device_module() -> SimpleNamespace:
         "device_count": 1,
         "get_device_name": NAME,
         "empty_cache": None,
+        "set_device": None,
         "memory_reserved": 0,
         "memory_allocated": 0,
         "mem_get_info": (2**34, 2**34),
@@ -56,7 +56,7 @@ def _device_module() -> SimpleNamespace:
         Event=Event,
         Stream=Stream,
         current_stream=Stream,
-        stream=nullcontext,
+        stream=on_stream,
         synchronize=lambda *_: stream.synchronize(),
         manual_seed=default_generator.manual_seed,
         manual_seed_all=default_generator.manual_seed,

@@ -6,8 +6,10 @@ Kernels run at once. Only collectives are asynchronous, and what is queued behin
 from __future__ import annotations
 
 import sys
+import threading
 import time
 from collections import deque
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 PACKAGE = "lightning_sgd"
@@ -18,6 +20,24 @@ synchronizations: list[str] = []
 
 violations: list[str] = []
 """Every broken rule, also if the caller caught the exception."""
+
+
+_side = threading.local()
+
+
+@contextmanager
+def on_stream(_):
+    """Let a background thread run beside the queue: it neither waits for the main thread's work, nor finishes it."""
+    before = is_on_side_stream()
+    _side.is_active = threading.current_thread() is not threading.main_thread()
+    try:
+        yield
+    finally:
+        _side.is_active = before
+
+
+def is_on_side_stream() -> bool:
+    return getattr(_side, "is_active", False)
 
 
 def caller() -> str:
@@ -59,7 +79,7 @@ class Stream:
 
     def advance(self, block: bool = False) -> Exception | None:
         """Finish operations, up to one that has failed; without ``block``, only those that are ready."""
-        while self.pending:
+        while self.pending and not is_on_side_stream():
             operation = self.pending.popleft()
             if (outcome := operation()) is True:
                 continue
@@ -80,6 +100,8 @@ class Stream:
             target.copy_(values)
 
     def synchronize(self) -> None:
+        if is_on_side_stream():
+            return
         count_synchronization()
         self.drain()
         self.deliver()
