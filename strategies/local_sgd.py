@@ -29,7 +29,7 @@ from lightning_sgd.strategies._base.parameter_averaging import (
 )
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.replica_layout import RanksPerReplica
-from lightning_sgd.strategies._base.rounds import PeakBytes, Rounds
+from lightning_sgd.strategies._base.rounds import Rounds
 
 WhatToAverage: TypeAlias = Literal["last", "tail"]
 
@@ -166,7 +166,6 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         self._tails: list[RunningMean] = []
         self._set_rounds(period, outer_optimizer, outer_lr, fragments, compression)
         self.outer_optimizer = outer_optimizer
-        self._peak_bytes = PeakBytes()
 
     def describe(self) -> str:
         """Describe when models are averaged."""
@@ -199,7 +198,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
 
     def setup(self, trainer: Trainer) -> None:
         """Prepare the training, without a tail."""
-        self._tails, self._peak_bytes = [], PeakBytes()
+        self._tails = []
         super().setup(trainer)
 
     def _make_rounds(self) -> Rounds:
@@ -256,7 +255,9 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
     def _synchronize(self, replica: Replica, fragment: int) -> None:
         assert self.common_model is not None
         is_last = fragment == self.fragments - 1
-        if self.fragments == 1 and self._rounds[replica.index].origin is None:
+        is_plain = self.fragments == 1 and self._rounds[replica.index].origin is None
+        # With a period of one, the next optimizer must find equal weights, as under DDP.
+        if is_plain and (replica.num_since == 1 or not self._rounds.has_joint(replica)):
             self.average(replica)  # which subclasses may override
         else:
             self._rounds.synchronize(replica, fragment)

@@ -31,6 +31,7 @@ from lightning_sgd.strategies._base.master_weights import MasterWeightCheck
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.replica_layout import refuse_other_shards
 from lightning_sgd.strategies._base.rounds import (
+    PeakBytes,
     Rounds,
     RoundSettings,
     read_outer_settings,
@@ -80,6 +81,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         expect_one_of(optimizer_state, OptimizerStatePolicy, "optimizer_state", remedy)
         self.buffer_policy, self.state_policy = buffers, optimizer_state
         self._rounds, self._clipping = Rounds([], RoundSettings()), _UserClipping()
+        self._peak_bytes = PeakBytes()
 
     def _set_rounds(
         self,
@@ -184,6 +186,14 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             return True
         return self.num_replicas > 1 and any(r.num_steps < self.warmup_steps for r in self.replicas)
 
+    def training_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Return the loss; parameters that several optimizers hold are averaged after all steps of the batch."""
+        self._rounds.is_in_batch = True
+        output = super().training_step(*args, **kwargs)
+        if self._rounds.end_batch():
+            self._peak_bytes.end_step(self.exchange)
+        return output
+
     def before_step(self, replica: Replica) -> None:
         """Average the gradients inside the replica, unless FSDP2 has; during the warm-up, also between replicas.
 
@@ -246,7 +256,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         super().begin()
         if self._layout.is_sharded:
             refuse_on_shards(self.make_outer)
-        self._rounds = self._make_rounds()
+        self._rounds, self._peak_bytes = self._make_rounds(), PeakBytes()
         if self._rounds.corrections:
             self._clipping.attach(self._trainer, self.replicas, self.warmup_steps)
         for replica in self.replicas if self._overwrites_weights and self.is_global_zero else ():

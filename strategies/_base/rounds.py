@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any, cast
 
 import torch
@@ -59,6 +61,7 @@ class Round:
     """Averages some parameters over the replicas, one fragment at a time.
 
     Attributes:
+        tensors: The trainable parameters that this round averages.
         origin: The shared weights at which the round began, and the outer optimizer; ``None`` if they are not needed.
         exchanges: What averages each fragment, with its error feedback; empty for a single replica.
     """
@@ -81,13 +84,9 @@ class Round:
         self.origin: OuterOptimizer | None = None
         if self._uses_origin or settings.keeps_origin:
             self.origin = OuterOptimizer(make, self.num_fragments)
+        self.tensors = replica.tensors
         self._moved: dict[int, Tensor] = {}
         self._began_finite: bool | None = None
-
-    @property
-    def tensors(self) -> list[Tensor]:
-        """The trainable parameters that this round averages."""
-        return self.replica.tensors
 
     @property
     def _is_finite(self) -> bool:
@@ -118,10 +117,11 @@ class Round:
         """List the weights that are kept between two boundaries."""
         return [] if self.origin is None else self.origin.flats
 
-    def follow(self) -> None:
-        """Prepare for other parameters, before the origin follows them."""
+    def follow(self, tensors: list[Tensor]) -> None:
+        """Average other parameters from now on; the origin follows them in :meth:`begin_step`."""
         self.wait()
         self.reset_feedback()
+        self.tensors = tensors
 
     def reset_feedback(self) -> None:
         """Drop the rounding errors of the compression."""
@@ -199,8 +199,14 @@ class Round:
 class Rounds:
     """The rounds and drift corrections of a rank, one of each per optimizer.
 
+    A parameter belongs to one round. Those that several optimizers hold have a joint one, which is due whenever one of
+    theirs is. It waits for the end of the batch, so that it follows the steps of all of them.
+
     Args:
         kind: The class of the rounds; ``None`` for a method that averages by itself.
+
+    Attributes:
+        is_in_batch: Whether :meth:`end_batch` will follow.
     """
 
     def __init__(
@@ -209,36 +215,82 @@ class Rounds:
         settings: RoundSettings,
         kind: Callable[[Replica, RoundSettings], Round] | None = Round,
     ) -> None:
-        self.settings = settings
-        self._rounds = [kind(replica, settings) for replica in replicas if kind is not None]
+        self.replicas, self.settings, self.is_in_batch = replicas, settings, False
+        self._own: list[Round] = []
+        self._joint: Round | None = None
+        self._is_split = False  # until the first step, as in checkpoints without a joint round
+        self._due: dict[Replica, int] = {}  # fragments of the joint round
+        if kind is not None:
+            self._own = [kind(replica, settings) for replica in replicas]
+            if len(replicas) > 1:
+                self._joint = kind(replicas[0], settings)
+                self._joint.tensors = []
+            for replica in replicas:
+                replica.on_change.append(self._assign)
         self.corrections = [
             DriftCorrection(peers, replica)
             for replica in replicas
             if settings.drift_correction and isinstance(peers := settings.peers, Counterparts)
         ]
-        for replica in replicas if self._rounds else ():
-            replica.on_change.append(self._follow)
 
     def __iter__(self) -> Iterator[Round]:
-        return iter(self._rounds)
+        yield from self._own
+        if self._joint is not None and self._joint.tensors:
+            yield self._joint
 
     def __getitem__(self, index: int) -> Round:
-        return self._rounds[index]
+        return self._own[index]
 
-    def _follow(self, replica: Replica, before: list[Tensor]) -> None:
-        self._rounds[replica.index].follow()
+    def _assign(self, *_: object) -> None:
+        """Give each trainable parameter to its round."""
+        wanted = {each: each.replica.tensors for each in self._own}
+        if self._joint is not None:
+            counts = Counter(chain(*wanted.values()) if self._is_split else ())
+            wanted = {each: [x for x in held if counts[x] < 2] for each, held in wanted.items()}
+            wanted[self._joint] = [x for x, count in counts.items() if count > 1]
+        for each, tensors in wanted.items():
+            if not same_tensors(tensors, each.tensors):
+                each.follow(tensors)
+
+    def has_joint(self, replica: Replica) -> bool:
+        """Tell whether the joint round has some of an optimizer's parameters."""
+        return len(self._own[replica.index].tensors) < len(replica.tensors)
 
     def begin_step(self, replica: Replica) -> None:
-        """Let the origin follow the parameters, before each step after the warm-up."""
-        if self._rounds:
-            own = self._rounds[replica.index]
-            # A checkpoint of plain averages, written between two of them, has other weights for every rank.
-            own.begin_step(not (replica.is_shared or own.is_delayed))
+        """Let the origins follow the parameters, before each step after the warm-up."""
+        if not self._is_split:
+            self._is_split = True
+            self._assign()
+        for each in self._own:
+            if each.replica is replica or (each.origin is not None and each.origin.weights):
+                # A checkpoint of plain averages, written between two of them, has other weights for every rank.
+                each.begin_step(not (each.replica.is_shared or each.is_delayed))
+        if self._joint is not None:
+            self._joint.begin_step(not all(each.is_shared for each in self.replicas))
 
     def synchronize(self, replica: Replica, fragment: int) -> None:
         """Act at a boundary of an optimizer; all ranks call this together."""
-        if self._rounds:
-            self._rounds[replica.index].synchronize(fragment)
+        if not self._own:
+            return
+        self._own[replica.index].synchronize(fragment)
+        if self.has_joint(replica):
+            if replica in self._due:  # a batch may have any number of steps
+                self._synchronize_joint()
+            self._due[replica] = fragment
+            if not self.is_in_batch:
+                self._synchronize_joint()
+
+    def end_batch(self) -> bool:
+        """Run the joint round if it is due, and tell whether it was."""
+        self.is_in_batch, is_due = False, bool(self._due)
+        self._synchronize_joint()
+        return is_due
+
+    def _synchronize_joint(self) -> None:
+        due, self._due = self._due, {}
+        for fragment in sorted(set(due.values())):
+            assert self._joint is not None
+            self._joint.synchronize(fragment)
 
     def update_correction(self, replica: Replica) -> None:
         """Exchange the control variates at the end of a period; all ranks call this together."""
@@ -260,10 +312,13 @@ class Rounds:
 
     def shared_state(self, key: str | None) -> dict[str, Any]:
         """Return the origins and outer optimizers under a key; ``None`` leaves them out."""
-        return {} if key is None else {key: [each.state_dict() for each in self]}
+        state = {} if key is None else {key: [each.state_dict() for each in self]}
+        return state | ({"has_joint_round": True} if self._joint in list(self) else {})
 
     def load_shared_state(self, state: Mapping[str, Any], key: str | None) -> None:
         """Restore :meth:`shared_state`, and warn if the outer optimizers start from zero."""
+        self._is_split = state.get("has_joint_round", False)
+        self._assign()
         for each, saved in zip(self, state.get(key or "", []), strict=False):
             if not each.load_state_dict(saved):
                 rank_zero_warn(

@@ -58,13 +58,12 @@ class DelayedRound(Round):
     def _held(self) -> list[FlatBuffers]:
         return super()._held() + ([] if self.travelling is None else [self.travelling.begun])
 
-    def follow(self) -> None:
+    def follow(self, tensors: list[Tensor]) -> None:
         """Restrict the pending exchange to the parameters that are still trainable."""
-        super().follow()
+        super().follow(tensors)
         if (old := self.travelling) is None:
             return
         self.distances()
-        tensors = self.tensors
         kept = [tensors[index] for index in positions(old.tensors, tensors)]
         begun, mean = (FlatBuffers(self._parts(kept, old.fragment)) for _ in range(2))
         copy_matching_(kept, begun.views, old.tensors, old.begun.views)

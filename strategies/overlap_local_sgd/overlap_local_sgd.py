@@ -37,7 +37,7 @@ from lightning_sgd.strategies._base.parameter_averaging import (
 )
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.replica_layout import RanksPerReplica
-from lightning_sgd.strategies._base.rounds import PeakBytes, Rounds
+from lightning_sgd.strategies._base.rounds import Rounds
 from lightning_sgd.strategies.overlap_local_sgd.anchor import AnchorRound
 from lightning_sgd.strategies.overlap_local_sgd.delayed_rounds import DelayedRound
 
@@ -207,7 +207,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         # Anchors of other fragments are those of another strategy, from whose mean all ranks start.
         anchors = "anchors" if fragments == 1 else f"anchors of {fragments} fragments"
         self.own_keys = (anchors if self.make_outer is None else "delayed",)
-        self._reset()
+        self._scheduled_lrs: dict[int, list[Any]] = {}
 
     def _expect_no_anchor(self) -> None:
         # Models that are pulled towards an anchor hold it back: it cannot go further than they went.
@@ -230,10 +230,6 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
     @property
     def _needs_equal_start(self) -> bool:
         return True  # all ranks must start with the same anchor
-
-    def _reset(self) -> None:
-        self._peak_bytes = PeakBytes()
-        self._scheduled_lrs: dict[int, list[Any]] = {}
 
     @returns_str
     def describe(self) -> str:
@@ -262,10 +258,10 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         is_idle = self._peers is None and self.make_outer is None
         return 0 if is_idle else self.warmup_steps + self.period // self.fragments, "period"
 
-    def setup(self, trainer: Trainer) -> None:
-        """Prepare the training."""
-        super().setup(trainer)
-        self._reset()
+    def begin(self) -> None:
+        """Reset everything for a new run."""
+        super().begin()
+        self._scheduled_lrs = {}
 
     def _make_rounds(self) -> Rounds:
         settings = self._round_settings()
