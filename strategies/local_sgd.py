@@ -11,13 +11,7 @@ from torch import Tensor
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, expect_one_of, expect_whole
 from lightning_sgd._run.tail_start import expect_tail_start, num_steps_before_tail
-from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
-from lightning_sgd.functional.distributed.outer_optimizer import (
-    MakeOptimizer,
-    OuterOptimizerName,
-    describe_outer_step,
-    due_fragments,
-)
+from lightning_sgd.functional.distributed.outer_optimizer import MakeOptimizer, OuterOptimizerName
 from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.functional.optim.averaging import RunningMean
 from lightning_sgd.strategies._base.common_model import BufferPolicy, OptimizerStatePolicy
@@ -153,8 +147,8 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         self._set_checkpoint_format(save_distributed_checkpoint)
         self._set_drift_correction(drift_correction, period)
         expect_one_of(average, WhatToAverage, "average", "The default is 'last'.")
-        self.schedule = PeriodSchedule(period)
-        self.period, self.average_of = period, average
+        self._set_rounds(period, outer_optimizer, outer_lr, fragments, compression)
+        self.period, self.outer_optimizer, self.average_of = period, outer_optimizer, average
         expect_whole(warmup_steps, 0, "warmup_steps", "The default is 0.")
         remedy = "Set period to null, or average to 'last'."
         expect(
@@ -164,8 +158,6 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         self.warmup_steps, self.tail_start = warmup_steps, tail_start
         self._first_step_of_tail = 0
         self._tails: list[RunningMean] = []
-        self._set_rounds(period, outer_optimizer, outer_lr, fragments, compression)
-        self.outer_optimizer = outer_optimizer
 
     def describe(self) -> str:
         """Describe when models are averaged."""
@@ -177,12 +169,8 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
                 else f"tails from step {self._first_step_of_tail}"
             )
             return f"{begin}averaged once, as {what}, at the end"
-        every = "step" if self.period == 1 else f"{self.period} steps"
-        if isinstance(self.period, dict):
-            every = ", ".join(f"{h} steps from step {k}" for k, h in self.schedule.table.items())
-        outer = "" if self.make_outer is None else f", then {describe_outer_step(self.make_outer)}"
         drift = ", with drift correction" if self.drift_correction and self._peers else ""
-        return f"{begin}averaged every {every}{self._describe_exchange()}{outer}{drift}"
+        return f"{begin}{self._describe_rounds()}{drift}"
 
     def describe_alone(self) -> str:
         """Describe what also applies on a single rank: the outer optimizer or the tail average."""
@@ -230,25 +218,13 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
             )
         super().on_train_start()
 
-    def before_step(self, replica: Replica) -> None:
-        """Average gradients where they are shared; after the warm-up, let the rounds follow the parameters."""
-        self._peak_bytes.begin_step(self.exchange)
-        super().before_step(replica)
-        if replica.num_steps >= self.warmup_steps:
-            self._rounds.begin_step(replica)
-
     def after_step(self, replica: Replica) -> None:
         """Average models if a period has ended, and update the tail."""
         if replica.num_steps <= self.warmup_steps:
             replica.share()
-        elif self.fragments > 1:
-            step = replica.num_steps - self.warmup_steps
-            assert isinstance(self.period, int)  # checked by `read_outer_settings`
-            for fragment in due_fragments(step, self.period, self.fragments):
-                self._synchronize(replica, fragment)
-        elif self.schedule.is_due(replica.num_steps, replica.num_since):
-            self._synchronize(replica, 0)
-        self._peak_bytes.end_step(self.exchange)
+        elif (fragment := self._due_fragment(replica)) is not None:
+            self._synchronize(replica, fragment)
+        self._peak_bytes.end_step(self.traffic)
         if self.average_of == "tail" and replica.num_steps > self._first_step_of_tail:
             self._tail(replica).update(replica.tensors)
 

@@ -12,12 +12,27 @@ import torch
 from lightning.pytorch.utilities import rank_zero_info
 from torch import Tensor
 
-from lightning_sgd._inputs.validation import Words, expect, expect_one_of, expect_switch
+from lightning_sgd._inputs.validation import (
+    Words,
+    expect,
+    expect_one_of,
+    expect_switch,
+    expect_whole,
+    warn_no_effect,
+)
 from lightning_sgd._lightning.loops import _skips_backward
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
-from lightning_sgd.functional.distributed.outer_optimizer import MakeOptimizer, OuterOptimizerName
+from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
+from lightning_sgd.functional.distributed.outer_optimizer import (
+    MakeOptimizer,
+    OuterOptimizerName,
+    describe_outer_step,
+    due_fragments,
+    read_outer_optimizer,
+)
 from lightning_sgd.functional.distributed.quantization import Compression
+from lightning_sgd.functional.distributed.traffic import PeakBytes
 from lightning_sgd.strategies._base._user_clipping import _UserClipping
 from lightning_sgd.strategies._base.agreement import verify_trainable
 from lightning_sgd.strategies._base.checkpoints import contents
@@ -30,13 +45,7 @@ from lightning_sgd.strategies._base.hook_edits import FollowedBuffers
 from lightning_sgd.strategies._base.master_weights import MasterWeightCheck
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.replica_layout import refuse_other_shards
-from lightning_sgd.strategies._base.rounds import (
-    PeakBytes,
-    Rounds,
-    RoundSettings,
-    read_outer_settings,
-    refuse_on_shards,
-)
+from lightning_sgd.strategies._base.rounds import Rounds, RoundSettings, refuse_on_shards
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod, UnwrappedStrategy
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.finite_means import FiniteCounterparts, NonFiniteError, count
@@ -86,22 +95,48 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     def _set_rounds(
         self,
         period: int | Mapping[int, int] | None,
-        outer_optimizer: OuterOptimizerName | MakeOptimizer,
+        outer: OuterOptimizerName | MakeOptimizer,
         outer_lr: float | None,
         fragments: int,
         compression: Compression | None,
     ) -> None:
-        self.make_outer = read_outer_settings(outer_optimizer, outer_lr, fragments, period)
+        self.schedule, self.make_outer = (
+            PeriodSchedule(period),
+            read_outer_optimizer(outer, outer_lr),
+        )
+        if outer_lr is not None and outer not in ("nesterov", "adam"):
+            warn_no_effect("`outer_lr` applies only to 'nesterov' and 'adam'; remove it.")
+        expect_whole(fragments, 1, "fragments", "The default is 1.")
         if compression is not None:
             remedy = "Omit it to send 32 bits per weight."
             expect_one_of(compression, Compression, "compression", remedy)
+        if period is None:
+            expected, remedy = "'average' without a period", "Set a period, such as 8."
+            expect(self.make_outer is None, "outer_optimizer", expected, outer, remedy)
             remedy = "Only rounds are compressed, not the final average. Set a period, such as 32."
-            expect(period is not None, "compression", "null without a period", compression, remedy)
+            expect(compression is None, "compression", "null without a period", compression, remedy)
+        remedy = "Raise the period, or lower the number of fragments."
+        fits = fragments == 1 or (isinstance(period, int) and fragments <= period)
+        expect(fits, "fragments", "1, or at most `period` if that is constant", fragments, remedy)
         self.outer_lr, self.fragments, self.compression = outer_lr, fragments, compression
+
+    def _due_fragment(self, replica: Replica) -> int | None:
+        """Return the fragment whose period has ended with this step, if any."""
+        if self.fragments == 1:
+            return 0 if self.schedule.is_due(replica.num_steps, replica.num_since) else None
+        step, period = replica.num_steps - self.warmup_steps, self.schedule.table[0]
+        return next(iter(due_fragments(step, period or 1, self.fragments)), None)
 
     def _describe_exchange(self) -> str:
         parts = f" in {self.fragments} fragments" if self.fragments > 1 else ""
         return parts if self.compression is None else f"{parts} as {self.compression}"
+
+    def _describe_rounds(self) -> str:
+        (_, first), *later = table = self.schedule.table.items()
+        every = "step" if first == 1 else f"{first} steps"
+        every = ", ".join(f"{h} steps from step {k}" for k, h in table) if later else every
+        outer = "" if self.make_outer is None else f", then {describe_outer_step(self.make_outer)}"
+        return f"averaged every {every}{self._describe_exchange()}{outer}"
 
     def _set_drift_correction(self, is_on: bool, period: object) -> None:
         expect_switch(is_on, "drift_correction")
@@ -191,14 +226,15 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         self._rounds.is_in_batch = True
         output = super().training_step(*args, **kwargs)
         if self._rounds.end_batch():
-            self._peak_bytes.end_step(self.exchange)
+            self._peak_bytes.end_step(self.traffic)
         return output
 
     def before_step(self, replica: Replica) -> None:
         """Average the gradients inside the replica, unless FSDP2 has; during the warm-up, also between replicas.
 
-        After the warm-up, correct them for drift.
+        After the warm-up, correct them for drift, and let the origins follow the parameters.
         """
+        self._peak_bytes.begin_step(self.traffic)
         limit = self._clipping.take(replica)
         if self._layout.inside is not None and not self._layout.is_sharded:
             average_inside(self._layout.inside, replica)
@@ -208,6 +244,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             self._rounds.corrections[replica.index].apply(self._trainer, limit)
         if limit is not None:
             self.precision_plugin.clip_gradients(replica.optimizer, *limit)
+        if replica.num_steps >= self.warmup_steps:
+            self._rounds.begin_step(replica)
 
     @property
     def _needs_equal_start(self) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from typing import Any, cast
 
@@ -12,29 +13,21 @@ import torch
 from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor
 
-from lightning_sgd._inputs.validation import Words, expect, expect_whole, warn_no_effect
+from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd._tensors.devices import to_host
-from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, same_tensors
+from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, elements, same_tensors
 from lightning_sgd.functional.distributed.outer_optimizer import (
     MakeOptimizer,
     OuterOptimizer,
-    OuterOptimizerName,
     fragment_of,
-    read_outer_optimizer,
 )
-from lightning_sgd.functional.distributed.quantization import FORMATS, Compression
+from lightning_sgd.functional.distributed.quantization import FORMATS, Compression, ErrorFeedback
 from lightning_sgd.strategies._base.drift_correction import DriftCorrection
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.requirements import is_elementwise
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.replica_groups import Counterparts
-from lightning_sgd.strategies._comm.round_means import (
-    CompressedExchange,
-    ExactExchange,
-    Mean,
-    PackedPeers,
-    Peers,
-)
+from lightning_sgd.strategies._comm.round_means import Mean, PackedMean, PackedPeers, Peers
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,7 +37,7 @@ class RoundSettings:
     Attributes:
         peers: Connects the replicas; ``None`` for a single one, whose model is the mean.
         make_outer: Builds the outer optimizer; ``None`` for an average.
-        keeps_origin: Whether to keep the shared weights even if the round does not need them.
+        is_elastic: Whether peers are connected only in a round, and need the origin to recover.
         in_background: Whether training continues during an exchange.
     """
 
@@ -53,7 +46,7 @@ class RoundSettings:
     num_fragments: int = 1
     compression: Compression | None = None
     drift_correction: bool = False
-    keeps_origin: bool = False
+    is_elastic: bool = False
     in_background: bool = False
 
 
@@ -63,7 +56,7 @@ class Round:
     Attributes:
         tensors: The trainable parameters that this round averages.
         origin: The shared weights at which the round began, and the outer optimizer; ``None`` if they are not needed.
-        exchanges: What averages each fragment, with its error feedback; empty for a single replica.
+        feedback: The rounding errors of each fragment; empty unless its exchange is compressed.
     """
 
     is_delayed = False
@@ -72,17 +65,12 @@ class Round:
     def __init__(self, replica: Replica, settings: RoundSettings) -> None:
         self.replica, self.settings, self.num_fragments = replica, settings, settings.num_fragments
         peers, compression, make = settings.peers, settings.compression, settings.make_outer
-        self.exchanges = [
-            ExactExchange(peers, self.is_delayed)
-            if compression is None
-            else CompressedExchange(cast("PackedPeers", peers), FORMATS[compression])
-            for _ in range(self.num_fragments)
-            if peers is not None
-        ]
-        is_compressed = compression is not None and peers is not None
-        self._uses_origin = make is not None or is_compressed or self.is_delayed
+        self.feedback: list[ErrorFeedback] = []
+        if compression is not None and peers is not None:
+            self.feedback = [ErrorFeedback(FORMATS[compression]) for _ in range(self.num_fragments)]
+        self._uses_origin = make is not None or bool(self.feedback) or self.is_delayed
         self.origin: OuterOptimizer | None = None
-        if self._uses_origin or settings.keeps_origin:
+        if self._uses_origin or settings.is_elastic:
             self.origin = OuterOptimizer(make, self.num_fragments)
         self.tensors = replica.tensors
         self._moved: dict[int, Tensor] = {}
@@ -109,13 +97,11 @@ class Round:
             flat.pack()
             self.settings.peers.all_reduce_mean(flat, Purpose.ROUND, self.replica.num_steps)
             flat.unpack()
-        if (new or self._began_finite is None) and self.exchanges:
-            sums = to_host([x.sum() for flat in self._held() for x in flat.buffers])
+        if new or self._began_finite is None:
+            # Also the parameters, which may have gained an infinity since the round of a checkpoint began.
+            held = chain(map(elements, self.tensors), *(flat.buffers for flat in self.origin.flats))
+            sums = to_host([x.detach().sum(dtype=torch.float32) for x in held])
             self._began_finite = all(x.isfinite() for x in sums)
-
-    def _held(self) -> list[FlatBuffers]:
-        """List the weights that are kept between two boundaries."""
-        return [] if self.origin is None else self.origin.flats
 
     def follow(self, tensors: list[Tensor]) -> None:
         """Average other parameters from now on; the origin follows them in :meth:`begin_step`."""
@@ -125,8 +111,8 @@ class Round:
 
     def reset_feedback(self) -> None:
         """Drop the rounding errors of the compression."""
-        for exchange in self.exchanges:
-            exchange.residuals = {}
+        for each in self.feedback:
+            each.residuals = {}
 
     def synchronize(self, fragment: int) -> None:
         """At a boundary: continue on all ranks from the new shared weights of a fragment."""
@@ -163,11 +149,18 @@ class Round:
         return self.replica.flat if is_whole else FlatBuffers(parts)
 
     def _start(self, flat: FlatBuffers, fragment: int, keeps: bool = False) -> Mean:
-        if not self.exchanges:
-            return Mean(flat.clone() if keeps else flat)
-        origin = None if self.origin is None else self.origin.flats[fragment]
-        exchange, step = self.exchanges[fragment], self.replica.num_steps
-        return exchange.start(flat, origin, step, keeps=keeps, is_finite=self._is_finite)
+        """Start averaging packed weights, whose place the mean takes unless it ``keeps`` them."""
+        peers, step = self.settings.peers, self.replica.num_steps
+        if self.feedback and self.origin is not None:
+            how = cast("PackedPeers", peers), self.feedback[fragment]
+            origin = self.origin.flats[fragment]
+            return PackedMean(*how, flat, origin, step, keeps=keeps, is_finite=self._is_finite)
+        flat = flat.clone() if keeps else flat
+        if self.is_delayed and isinstance(peers, Collectives):
+            return Mean(flat, partial(peers.wait_mean, peers.all_reduce_mean_async(flat, step)))
+        if peers is not None:
+            peers.all_reduce_mean(flat, Purpose.ROUND, step)
+        return Mean(flat)
 
     def _move_origin(self, tensors: Sequence[Tensor], mean: Mean, fragment: int) -> None:
         origin = self.origin
@@ -264,7 +257,8 @@ class Rounds:
         for each in self._own:
             if each.replica is replica or (each.origin is not None and each.origin.weights):
                 # A checkpoint of plain averages, written between two of them, has other weights for every rank.
-                each.begin_step(not (each.replica.is_shared or each.is_delayed))
+                blocks = not (each.is_delayed or self.settings.is_elastic)
+                each.begin_step(blocks and not each.replica.is_shared)
         if self._joint is not None:
             self._joint.begin_step(not all(each.is_shared for each in self.replicas))
 
@@ -332,7 +326,7 @@ class Rounds:
         if key is not None:
             state[key] = [entry for each in self for entry in each.own_states()]
         if self.settings.compression is not None:
-            state["residuals"] = [dict(x.residuals) for each in self for x in each.exchanges]
+            state["residuals"] = [dict(x.residuals) for each in self for x in each.feedback]
         if self.corrections:
             state["drift_correction"] = [each.state_dict() for each in self.corrections]
         return state
@@ -342,36 +336,13 @@ class Rounds:
         entries = iter(state.get(key or "", ()))
         for each in self:
             each.load_own_states(entries)
-        exchanges, saved = [x for each in self for x in each.exchanges], state.get("residuals", [])
-        if len(saved) == len(exchanges):  # else of other fragments
-            for exchange, residuals in zip(exchanges, saved, strict=True):
-                exchange.residuals = {name: x.clone() for name, x in residuals.items()}
+        feedback, saved = [x for each in self for x in each.feedback], state.get("residuals", [])
+        if len(saved) == len(feedback):  # else of other fragments
+            for errors, residuals in zip(feedback, saved, strict=True):
+                errors.residuals = {name: x.clone() for name, x in residuals.items()}
         saved = state.get("drift_correction", [{}] * len(self.corrections))
         for correction, variates in zip(self.corrections, saved, strict=False):
             correction.load_state_dict(variates)
-
-
-def read_outer_settings(
-    outer_optimizer: OuterOptimizerName | MakeOptimizer,
-    lr: float | None,
-    fragments: int,
-    period: int | Mapping[int, int] | None,
-) -> MakeOptimizer | None:
-    """Return what builds the outer optimizer; ``None`` for an average."""
-    make = read_outer_optimizer(outer_optimizer, lr)
-    if lr is not None and outer_optimizer not in ("nesterov", "adam"):
-        warn_no_effect("`outer_lr` applies only to 'nesterov' and 'adam'; remove it.")
-    expect_whole(fragments, 1, "fragments", "The default is 1.")
-    if period is None:
-        remedy = "Set a period, such as 8."
-        expected = "'average' without a period"
-        expect(make is None, "outer_optimizer", expected, outer_optimizer, remedy)
-    remedy = "Raise the period, or lower the number of fragments."
-    is_possible = fragments == 1 or (isinstance(period, int) and fragments <= period)
-    expect(
-        is_possible, "fragments", "1, or at most `period` if that is constant", fragments, remedy
-    )
-    return make
 
 
 def refuse_on_shards(make: MakeOptimizer | None) -> None:
@@ -381,25 +352,3 @@ def refuse_on_shards(make: MakeOptimizer | None) -> None:
         remedy = "It sees only this rank's shards. Use 'nesterov', 'adam' or another of torch's elementwise optimizers."
         got = Words(type(optimizer).__name__)
         expect(is_elementwise(optimizer), "outer_optimizer", "elementwise under FSDP2", got, remedy)
-
-
-class PeakBytes:
-    """The largest number of bytes that one optimizer step has sent."""
-
-    def __init__(self) -> None:
-        self._before, self._peak = 0.0, 0.0
-
-    def begin_step(self, exchange: Collectives | None) -> None:
-        """Note what has been sent before a step."""
-        if exchange is not None:
-            self._before = exchange.traffic.num_bytes
-
-    def end_step(self, exchange: Collectives | None) -> None:
-        """Compare what the step has sent."""
-        if exchange is not None:
-            self._peak = max(self._peak, exchange.traffic.num_bytes - self._before)
-
-    def take(self) -> dict[str, float]:
-        """Return the metric, and start anew."""
-        peak, self._peak = self._peak, 0.0
-        return {"comm/peak_bytes": peak}

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
-import torch
 from torch import Tensor
 
-from lightning_sgd._tensors.devices import chunks, to_host, upload
-from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers, subtract
-from lightning_sgd.functional.distributed.quantization import BLOCK, WireFormat
-from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
+from lightning_sgd._tensors.devices import to_host, upload
+from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers
+from lightning_sgd.functional.distributed.quantization import BLOCK, ErrorFeedback
+from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.finite_means import FiniteMeans
 from lightning_sgd.strategies._comm.replica_groups import PendingPacked, Slices
 
@@ -70,133 +69,50 @@ class Mean:
 
 
 class PackedMean(Mean):
-    """A mean that stays a packed displacement from the origin until it is read.
+    """Starts to average a displacement, whose mean stays packed until it is read; the origin must not change before.
 
     Args:
+        origin: The weights of ``flat`` at the start of the round, identical in all replicas.
         keeps: Whether reading must leave ``flat`` as it is.
     """
 
     def __init__(
         self,
-        exchange: CompressedExchange,
+        peers: PackedPeers,
+        feedback: ErrorFeedback,
         flat: FlatBuffers,
         origin: FlatBuffers,
-        pending: Sequence[PendingPacked],
+        step: int,
+        *,
         keeps: bool,
+        is_finite: bool,
     ) -> None:
-        super().__init__(flat, partial(self._collect, exchange.peers, pending))
-        self._wire, self._origin, self._keeps = exchange.wire, origin, keeps
+        pending, slices = [], peers.slices
+        for i, (now, begin) in enumerate(zip(flat.buffers, origin.buffers, strict=True)):
+            mine = slices.take(now), slices.take(begin), slices.length(now)
+            packed = feedback.pack(i, *mine, peers.num_ranks, is_finite=is_finite)
+            combine = partial(feedback.combine, i, now.dtype)
+            pending.append(peers.start_packed(packed, combine, Purpose.ROUND, step))
+        super().__init__(flat, partial(self._collect, peers, pending, step))
+        self._wire, self._origin, self._keeps = feedback.wire, origin, keeps
         self._packed: list[Tensor] = []
 
-    def _collect(self, peers: PackedPeers, pending: Sequence[PendingPacked]) -> None:
+    def _collect(self, peers: PackedPeers, pending: list[PendingPacked], step: int) -> None:
         for buffer, each in zip(self._flat.buffers, pending, strict=True):
-            packed = peers.wait_packed(each).flatten(0, 1)[: peers.slices.length(buffer) // BLOCK]
-            whole = peers.slices.join(
-                upload(packed.flatten(), buffer.device), each.purpose, each.step
-            )
-            self._packed.append(whole.view(-1, packed.shape[1]))
-        if isinstance(peers, FiniteMeans) and not all(
-            x.isfinite() for x in to_host(list(map(self._wire.probe, self._packed)))
-        ):
-            peers.check(self.read(), Purpose.ROUND, pending[0].step)
+            mine = peers.wait_packed(each).flatten(0, 1)[: peers.slices.length(buffer) // BLOCK]
+            whole = peers.slices.join(upload(mine.flatten(), buffer.device), Purpose.ROUND, step)
+            self._packed.append(whole.view(-1, self._wire.block_bytes))
+        if isinstance(peers, FiniteMeans):
+            probes = to_host([self._wire.probe(packed) for packed in self._packed])
+            if not all(x.isfinite() for x in probes):
+                peers.check(self.read(), Purpose.ROUND, step)
 
     def read(self) -> FlatBuffers:
         """Decode the mean."""
-        out = self._flat.clone() if self._keeps else self._flat
-        self.write(out)
+        self.write(out := self._flat.clone() if self._keeps else self._flat)
         return out
 
     def write(self, out: FlatBuffers) -> None:
         """Add the decoded displacement to the origin."""
-        for into, begin, packed in zip(
-            out.buffers, self._origin.buffers, self._packed, strict=True
-        ):
-            self._wire.add(begin[HEADER:], packed, out=into[HEADER:])
-
-
-class ExactExchange:
-    """Averages one fragment of the weights, round after round.
-
-    Args:
-        is_async: Whether :meth:`start` may return before the mean has arrived.
-    """
-
-    def __init__(self, peers: Peers, is_async: bool) -> None:
-        self.peers, self.is_async = peers, is_async
-        self.residuals: dict[str, Tensor] = {}
-
-    def start(
-        self,
-        flat: FlatBuffers,
-        origin: FlatBuffers | None,
-        step: int,
-        *,
-        keeps: bool,
-        is_finite: bool,
-    ) -> Mean:
-        """Start averaging packed weights; neither they nor the origin may change until the mean is read.
-
-        Args:
-            origin: The same weights at the start of the round, identical in all replicas.
-            keeps: Whether the mean must not take the place of the weights.
-            is_finite: Whether the origin is known to have no infinite entry.
-        """
-        flat, peers = flat.clone() if keeps else flat, self.peers
-        if not self.is_async:
-            peers.all_reduce_mean(flat, Purpose.ROUND, step)
-            return Mean(flat)
-        assert isinstance(peers, Collectives)
-        return Mean(flat, partial(peers.wait_mean, peers.all_reduce_mean_async(flat, step)))
-
-
-class CompressedExchange:
-    """Sends the displacement from the origin in quantized blocks, with error feedback in both directions.
-
-    Each rank quantizes its displacement. Rank i averages the i-th parts of all ranks in float32 or better, and
-    quantizes the result. Every rank decodes the same bytes, so replicas agree bitwise.
-
-    Attributes:
-        residuals: Rounding errors by direction and index of the buffer, such as ``sent 0``.
-    """
-
-    def __init__(self, peers: PackedPeers, wire: WireFormat) -> None:
-        self.peers, self.wire = peers, wire
-        self.residuals: dict[str, Tensor] = {}
-
-    def start(
-        self,
-        flat: FlatBuffers,
-        origin: FlatBuffers | None,
-        step: int,
-        *,
-        keeps: bool,
-        is_finite: bool,
-    ) -> Mean:
-        """Quantize the displacement, and start averaging it, as :meth:`ExactExchange.start` describes."""
-        assert origin is not None
-        peers, take, pending = self.peers, self.peers.slices.take, []
-        for index, (buffer, begin) in enumerate(zip(flat.buffers, origin.buffers, strict=True)):
-            per_rank = -(-peers.slices.length(buffer) // (peers.num_ranks * BLOCK))
-            residual = self._residual(
-                f"sent {index}", peers.num_ranks * per_rank, buffer, buffer.dtype
-            )
-            mine = take(buffer)
-            for now, then, error in chunks(mine, take(begin), residual.view(-1)[: len(mine)]):
-                error.add_(subtract(now, then, is_finite=is_finite))
-            packed = self.wire.pack_(residual).unflatten(0, (peers.num_ranks, per_rank))
-            combine = partial(self._combine, f"returned {index}", buffer.dtype)
-            pending.append(peers.start_packed(packed, combine, Purpose.ROUND, step))
-        return PackedMean(self, flat, origin, pending, keeps)
-
-    def _combine(self, key: str, dtype: torch.dtype, received: Tensor) -> Tensor:
-        return self.wire.pack_mean_(
-            self._residual(key, received.shape[1], received, dtype), received
-        )
-
-    def _residual(self, key: str, num_blocks: int, like: Tensor, dtype: torch.dtype) -> Tensor:
-        residual = self.residuals.get(key)
-        if residual is None or len(residual) != num_blocks:
-            residual = like.new_zeros(num_blocks, BLOCK, dtype=dtype)
-        # Checkpoints are loaded onto the CPU.
-        residual = self.residuals[key] = residual.to(like.device, dtype)
-        return residual
+        for i, packed in enumerate(self._packed):
+            self._wire.add(self._origin.buffers[i][HEADER:], packed, out=out.buffers[i][HEADER:])

@@ -6,6 +6,7 @@ import atexit
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias
 
 import torch
@@ -29,13 +30,7 @@ from lightning_sgd._lightning.signals import EXIT_CODE, sigterm_exception
 from lightning_sgd._run._message import detail
 from lightning_sgd._run.log import logger_names
 from lightning_sgd._tensors.batches import tensors_in
-from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
-from lightning_sgd.functional.distributed.outer_optimizer import (
-    MakeOptimizer,
-    OuterOptimizerName,
-    describe_outer_step,
-    due_fragments,
-)
+from lightning_sgd.functional.distributed.outer_optimizer import MakeOptimizer, OuterOptimizerName
 from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.strategies._base.checkpoints.contents import KEY
@@ -177,9 +172,8 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         self._set_checkpoint_format(save_distributed_checkpoint)
         remedy = "Replicas join and recover in rounds."
         expect(period is not None, "period", "a number of steps", period, remedy)
-        self.period, self.schedule = period, PeriodSchedule(period)
         self._set_rounds(period, outer_optimizer, outer_lr, fragments, compression)
-        self.outer_optimizer = outer_optimizer
+        self.period, self.outer_optimizer = period, outer_optimizer
         self._given: dict[str, Any] = {
             "lighthouse": lighthouse,
             "replica_id": replica_id,
@@ -230,10 +224,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
 
     def describe(self) -> str:
         """Describe when models are averaged."""
-        every = ", ".join(f"{h} steps from step {k}" for k, h in self.schedule.table.items())
-        every = every if isinstance(self.period, dict) else f"{self.period} steps"
-        outer = "" if self.make_outer is None else f", then {describe_outer_step(self.make_outer)}"
-        return f"averaged every {every}{self._describe_exchange()}{outer}"
+        return self._describe_rounds()
 
     def first_effect(self, trainer: Trainer) -> tuple[float, str]:
         """Return the step at which the first round ends, and the argument that controls it."""
@@ -281,8 +272,9 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         assert self._membership is not None
         self._timed_out, self._has_final_weights, self._averaged = None, False, None
         self._validated_rounds = 0
+        due = partial(self._due_fragment, self.replicas[0])
         self._coordinator = Coordinator(
-            self._trainer, self._membership, self._committed, self._due_fragment, self._is_signalled
+            self._trainer, self._membership, self._committed, due, self._is_signalled
         )
         shared = {
             "num_replicas": self.num_replicas,
@@ -348,7 +340,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
 
     def after_step(self, replica: Replica) -> None:
         """Meet the other replicas after the first step, after each period, and after the last step."""
-        if self._due_fragment() is not None:
+        if self._due_fragment(replica) is not None:
             self._meet("round")
         elif not self._running.has_joined:
             self._meet("join")
@@ -365,13 +357,6 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
     def _end_after_last_step(self) -> None:
         if self._is_last_step and not self._has_ended:
             self._meet("end")  # before the checkpoint of this step
-
-    def _due_fragment(self) -> int | None:
-        replica = self.replicas[0]
-        if self.fragments == 1:
-            return 0 if self.schedule.is_due(replica.num_steps, replica.num_since) else None
-        assert isinstance(self.period, int)  # checked by `read_outer_settings`
-        return next(iter(due_fragments(replica.num_steps, self.period, self.fragments)), None)
 
     @property
     def _is_last_step(self) -> bool:

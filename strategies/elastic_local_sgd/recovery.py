@@ -104,7 +104,7 @@ class Recovery:
         sender.changed.add(fragment)
         if sender.needs_snapshot:
             entries = self._large_entries() if sender.places is None else {}
-            fragments = {k: self.model.fragment_state(k) for k in sender.changed}
+            fragments = {k: self.model.origin.fragment_state(k) for k in sender.changed}
             sender.send(entries, fragments, self._weights)
 
     def _large_entries(self) -> dict[Place, Any]:
@@ -247,7 +247,7 @@ class Recovery:
             "trainable": [name for name, x in weights.items() if x.requires_grad],
             "groups": self._groups,
             "replica": replica.state_dict(),
-            "fragments": {k: self.model.fragment_state(k) for k in fragments},
+            "fragments": {k: self.model.origin.fragment_state(k) for k in fragments},
             "buffers": self.model.committed_buffers,
             "position": self._positions.get(replica.num_steps),
             "loader": self.data.state_dict(),

@@ -51,10 +51,10 @@ class CommittedModel(MeanModel):
         tensors = list(module.parameters()), lambda: dict(module.named_buffers())
         super().__init__(exchange, [optimizer], *tensors, lambda _: None, buffer_policy, "keep")
         self.link, self.module, self.replica = link, module, self.replicas[0]
-        self.rounds = Rounds(self.replicas, replace(settings, peers=link, keeps_origin=True))
+        self.rounds = Rounds(self.replicas, replace(settings, peers=link, is_elastic=True))
         self.round, self.num_fragments = self.rounds[0], settings.num_fragments
         assert self.round.origin is not None
-        self._outer = self.round.origin
+        self.origin = self.round.origin
         self.committed_buffers: dict[str, Tensor] = {}
         buffers = self._averaged_buffers()
         self._initial_buffers = dict(zip(buffers, checksums(list(buffers.values())), strict=True))
@@ -63,19 +63,18 @@ class CommittedModel(MeanModel):
         self.replica.on_change.append(self._roll_back_frozen)
 
     def begin_step(self) -> None:
-        """Let the shared weights follow the trainable parameters."""
+        """Forget a final average, since training continues."""
         self._final, self.is_closed = {}, False
-        self.round.begin_step()
 
     def _roll_back_frozen(self, replica: Replica, before: list[Tensor]) -> None:
         """Reset newly frozen parameters to their shared weights, because no later round includes them."""
-        self.put_shared(list(set(before).intersection(self._outer.weights) - set(replica.tensors)))
+        self.put_shared(list(set(before).intersection(self.origin.weights) - set(replica.tensors)))
 
     def put_shared(self, tensors: Sequence[Tensor]) -> None:
         """Reset parameters to their shared weights."""
         for k in range(self.num_fragments):
             parts = [real(fragment_of(tensor, k, self.num_fragments)) for tensor in tensors]
-            copy_all_(parts, self._outer.fragment(tensors, k))
+            copy_all_(parts, self.origin.fragment(tensors, k))
 
     @torch.no_grad()
     def is_finite(self) -> bool:
@@ -87,7 +86,7 @@ class CommittedModel(MeanModel):
         sums = to_host([elements(x).sum().view(1) for x in (*params.values(), *buffers.values())])
         is_suspect = [not each.isfinite() for each in sums]
         for param, own in compress(params.items(), is_suspect):
-            if (self._outer.whole([param])[0].isfinite() & ~own.isfinite()).any():
+            if (self.origin.whole([param])[0].isfinite() & ~own.isfinite()).any():
                 return False
         suspects = compress(buffers.items(), is_suspect[len(params) :])
         return all(_count_invalid(x) <= self._num_invalid.get(name, 0) for name, x in suspects)
@@ -174,15 +173,15 @@ class CommittedModel(MeanModel):
     @property
     def is_diverged(self) -> bool:
         """Whether this replica has trained, and the final weights are not in place yet."""
-        return bool(self._outer.weights) and not self.is_closed
+        return bool(self.origin.weights) and not self.is_closed
 
     def _load(self) -> None:
         buffers = dict(self.module.named_buffers())
         values = {buffers[k]: x for k, x in self.committed_buffers.items() if k in buffers}
         if self._final:
             values = self._final
-        shared = [x for x in self._outer.weights if x not in values]
-        self._back_up([*shared, *values], [*self._outer.whole(shared), *values.values()])
+        shared = [x for x in self.origin.weights if x not in values]
+        self._back_up([*shared, *values], [*self.origin.whole(shared), *values.values()])
         self.put_shared(shared)
         copy_all_(list(map(elements, values)), list(map(real, values.values())))
         replaced = {*shared, *values}
@@ -225,25 +224,10 @@ class CommittedModel(MeanModel):
         self.rounds.load_shared_state(state, "outer")
         self.committed_buffers = {name: x.clone() for name, x in state.get("buffers", {}).items()}
 
-    def fragment_state(self, fragment: int) -> dict[str, Any]:
-        """Return views of all that a round of one fragment changes, for the same rank of another replica."""
-        outer = self._outer
-        state = {} if outer.optimizer is None else outer.optimizer.state_dict()["state"]
-        return {
-            "weights": outer.fragment(list(outer.weights), fragment),
-            "state": {i: each for i, each in state.items() if i % self.num_fragments == fragment},
-        }
-
     def load_fragments(self, fragments: Mapping[int, Any], buffers: Mapping[str, Tensor]) -> None:
-        """Restore the :meth:`fragment_state` of every fragment, and the committed buffers."""
+        """Restore every fragment of the origin, and the committed buffers."""
         self.load_state_dict({"buffers": buffers})
-        outer, tensors = self._outer, self.replica.tensors[: len(fragments[0]["weights"])]
-        outer.include(tensors)
-        for fragment, each in fragments.items():
-            copy_all_(outer.fragment(tensors, fragment), each["weights"])
-        if outer.optimizer is not None:
-            state = {i: x for each in fragments.values() for i, x in each["state"].items()}
-            outer.optimizer.load_state_dict(outer.optimizer.state_dict() | {"state": state})
+        self.origin.load_fragments(self.replica.tensors, fragments)
 
 
 def _count_invalid(buffer: Tensor) -> int:

@@ -55,9 +55,6 @@ class DelayedRound(Round):
             )
         return super().distances()
 
-    def _held(self) -> list[FlatBuffers]:
-        return super()._held() + ([] if self.travelling is None else [self.travelling.begun])
-
     def follow(self, tensors: list[Tensor]) -> None:
         """Restrict the pending exchange to the parameters that are still trainable."""
         super().follow(tensors)

@@ -281,15 +281,10 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         return Rounds(self.replicas, settings, anchored)
 
     def before_step(self, replica: Replica) -> None:
-        """Average gradients during the warm-up; after it initialize anchors of new parameters, and enlarge the step."""
-        self._peak_bytes.begin_step(self.exchange)
+        """Average gradients during the warm-up; after it, enlarge the step."""
         super().before_step(replica)
-        if replica.num_steps < self.warmup_steps:
-            return
-        self._rounds.begin_step(replica)
-        if self._peers is None:
-            return
-        if self.lr_compensation and replica.index not in self._scheduled_lrs:
+        is_pulled = replica.num_steps >= self.warmup_steps and self._peers is not None
+        if is_pulled and self.lr_compensation and replica.index not in self._scheduled_lrs:
             groups = replica.optimizer.param_groups
             self._scheduled_lrs[replica.index] = [group["lr"] for group in groups]
             factor = 1 / effective_step(self.pullback, self.anchor_momentum)
@@ -308,7 +303,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         else:
             for fragment in due_fragments(num_steps, self.period, self.fragments):
                 self._rounds.synchronize(replica, fragment)
-        self._peak_bytes.end_step(self.exchange)
+        self._peak_bytes.end_step(self.traffic)
 
     def model_to_average(self, replica: Replica) -> list[Tensor] | None:
         """Return the anchor, or the weights of the outer optimizer, if that is to be evaluated."""

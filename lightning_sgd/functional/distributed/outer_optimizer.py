@@ -335,6 +335,23 @@ class OuterOptimizer:
         )
         return True
 
+    def fragment_state(self, fragment: int) -> dict[str, Any]:
+        """Return views of all that a step of one fragment changes."""
+        state = {} if self.optimizer is None else self.optimizer.state_dict()["state"]
+        return {
+            "weights": self.fragment(list(self.weights), fragment),
+            "state": {i: each for i, each in state.items() if i % self.num_fragments == fragment},
+        }
+
+    def load_fragments(self, tensors: Sequence[Tensor], fragments: Mapping[int, Any]) -> None:
+        """Restore the :meth:`fragment_state` of every fragment, for these parameters or the first of them."""
+        self.include(tensors[: len(fragments[0]["weights"])])
+        for fragment, each in fragments.items():
+            self.flats[fragment].pack(each["weights"])
+        if self.optimizer is not None:
+            state = {i: x for each in fragments.values() for i, x in each["state"].items()}
+            self.optimizer.load_state_dict(self.optimizer.state_dict() | {"state": state})
+
     @property
     def _kind(self) -> str:
         # An average is a step of SGD.

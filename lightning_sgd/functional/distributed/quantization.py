@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._tensors.devices import chunks
+from lightning_sgd.functional.distributed.flat_buffers import subtract
 from lightning_sgd.functional.precision import accumulation_dtype
 
 BLOCK = 256
@@ -159,6 +160,43 @@ FORMATS: Mapping[str, WireFormat] = {"bf16": _BFloat16(), "int8": _Int8(), "int4
 
 BLOCK_BYTES = {name: wire.block_bytes for name, wire in FORMATS.items()}
 """Size of a packed block."""
+
+
+class ErrorFeedback:
+    """One rank's side of an all-reduce of quantized displacements, with error feedback in both directions.
+
+    Each rank packs its displacement in n rows. Rank i averages the i-th rows of all ranks in float32 or better, and
+    packs the result. Every rank decodes the same bytes, so all agree bitwise.
+
+    Attributes:
+        residuals: Rounding errors by direction and index of the vector, such as ``sent 0``.
+    """
+
+    def __init__(self, wire: WireFormat) -> None:
+        self.wire = wire
+        self.residuals: dict[str, Tensor] = {}
+
+    def pack(
+        self, index: int, now: Tensor, origin: Tensor, length: int, n: int, *, is_finite: bool
+    ) -> Tensor:
+        """Return the displacement of a vector, padded to at least ``length``, as bytes of shape (n, m, …)."""
+        per_rank = -(-length // (n * BLOCK))
+        residual = self._residual(f"sent {index}", n * per_rank, now, now.dtype)
+        for end, begin, error in chunks(now, origin, residual.view(-1)[: len(now)]):
+            error.add_(subtract(end, begin, is_finite=is_finite))
+        return self.wire.pack_(residual).view(n, per_rank, self.wire.block_bytes)
+
+    def combine(self, index: int, dtype: torch.dtype, rows: Tensor) -> Tensor:
+        """Return the packed mean of the rows that this rank has received."""
+        residual = self._residual(f"returned {index}", rows.shape[1], rows, dtype)
+        return self.wire.pack_mean_(residual, rows)
+
+    def _residual(self, key: str, num_blocks: int, like: Tensor, dtype: torch.dtype) -> Tensor:
+        residual = self.residuals.get(key)
+        if residual is None or len(residual) != num_blocks:
+            residual = like.new_zeros(num_blocks, BLOCK, dtype=dtype)
+        self.residuals[key] = residual.to(like.device, dtype)  # checkpoints are loaded onto the CPU
+        return self.residuals[key]
 
 
 def pack_blocks(blocks: Tensor, compression: Compression) -> Tensor:

@@ -52,6 +52,26 @@ class Traffic:
         }
 
 
+class PeakBytes:
+    """The largest number of bytes that one optimizer step has sent."""
+
+    def __init__(self) -> None:
+        self._before, self._peak = 0.0, 0.0
+
+    def begin_step(self, traffic: Traffic | None) -> None:
+        """Note what has been sent before a step."""
+        self._before = 0.0 if traffic is None else traffic.num_bytes
+
+    def end_step(self, traffic: Traffic | None) -> None:
+        """Compare what the step has sent."""
+        self._peak = max(self._peak, 0.0 if traffic is None else traffic.num_bytes - self._before)
+
+    def take(self) -> dict[str, float]:
+        """Return the metric, and start anew."""
+        peak, self._peak = self._peak, 0.0
+        return {"comm/peak_bytes": peak}
+
+
 def all_reduce_traffic(num_bytes: int, num_ranks: int) -> tuple[float, int]:
     """Return bytes and messages that each rank sends in a ring all-reduce, as gloo and NCCL implement it.
 
