@@ -206,6 +206,12 @@ def test_a_replica_must_have_the_memory_to_save(planned):
     assert strategies == ["local_sgd", "ddp"]
 
 
+def test_an_unknown_format_is_rejected(command, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        command("plan", *CLUSTER, "--compression", "int3")
+    assert "auto, none, bf16, int8, int4, got 'int3'" in " ".join(capsys.readouterr().err.split())
+
+
 def test_a_model_that_fits_nowhere_warns(command, planned, capsys):
     found = planned(*CLUSTER, "--gpu-memory", "600MB")
     assert found["traffic_bytes_per_node_and_step"] == 3 * 31 / 32 * 4e9

@@ -25,7 +25,7 @@ from lightning_sgd.functional.precision import accumulation_dtype
 BLOCK = 256
 """Numbers that share a scale."""
 
-_SMALLEST_DIVISOR = 1e-30  # for blocks of zeros; the feedback of unused weights stops above the slow subnormal numbers
+_SMALLEST_SCALE = 1e-30  # so that the feedback of unused weights stops shrinking before it is subnormal, and slow
 
 
 class WireFormat(ABC):
@@ -103,7 +103,7 @@ class _Int8(WireFormat):
         else:
             largest = torch.linalg.vector_norm(blocks, torch.inf, dim=1, keepdim=True)
         scales = largest.to(accumulation_dtype(blocks.dtype)).div_(self.most).float()
-        levels = (blocks / scales.clamp(min=_SMALLEST_DIVISOR)).round_().to(torch.int8)
+        levels = (blocks / scales.clamp_(min=_SMALLEST_SCALE)).round_().to(torch.int8)
         _add_product_(blocks, levels, scales, -1)
         self._store(levels.view(torch.uint8), out[:, :-4])
         out[:, -4:].copy_(scales.view(torch.uint8))

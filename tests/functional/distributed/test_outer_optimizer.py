@@ -61,10 +61,11 @@ def test_every_fragment_is_due_once_in_a_period_and_never_two_at_once(period, nu
         assert {b - a for a, b in pairwise(steps)} == {period}
 
 
-def test_weights_of_16_bits_do_not_drift():
+@pytest.mark.parametrize("make", [PLAIN, None])
+def test_weights_of_16_bits_do_not_drift(make):
     # The shared weights keep what bfloat16 cannot hold, and rounding is no displacement.
     weight = torch.ones(1, dtype=torch.bfloat16)
-    outer = OuterOptimizer(PLAIN)
+    outer = OuterOptimizer(make)
     outer.include([weight])
     for _ in range(8):
         (moved,) = outer.step([weight], [weight.float() + 2**-10])
@@ -103,3 +104,22 @@ def test_a_function_that_builds_no_optimizer_is_refused():
         ValueError, match=r"`outer_optimizer` to be an optimizer, got a function .* list"
     ):
         read_outer_optimizer(list, None)
+
+
+def test_some_parameters_of_mixed_dtypes_move_and_the_others_stay():
+    kinds = [
+        torch.float32,
+        torch.bfloat16,
+        torch.float64,
+        torch.float32,
+        torch.float32,
+        torch.cfloat,
+    ]
+    tensors = [torch.full((2, 3), i + 1.0, dtype=dtype) for i, dtype in enumerate(kinds)]
+    outer = OuterOptimizer(partial(torch.optim.SGD, lr=0.5))
+    outer.include(tensors)
+    chosen = [*tensors[:3], *tensors[4:]]
+    outer.step(chosen, [weights + 1 for weights in outer.fragment(chosen, 0)])
+    firsts = [weights.flatten()[0].item() for weights in outer.whole(tensors)]
+    assert firsts == [1.5, 2.5, 3.5, 4.0, 5.5, 6.5]
+    assert [len(x.unique()) for x in outer.whole(tensors)] == [1, 1, 1, 1, 1, 2]

@@ -1,11 +1,17 @@
 """Packed blocks against hand-computed bytes and the bounds of rounding."""
 
 import struct
+from typing import get_args
 
+import numpy as np
 import pytest
 import torch
 
+from lightning_sgd._tensors import devices
 from lightning_sgd.functional.distributed.quantization import (
+    FORMATS,
+    Compression,
+    ErrorFeedback,
     add_unpacked_,
     pack_blocks,
     pack_with_feedback_,
@@ -59,3 +65,66 @@ def test_feedback_delivers_what_one_round_would_round_to_zero(kind, num_blocks):
         add_unpacked_(total, pack_with_feedback_(residual.add_(values), kind), kind)
     torch.testing.assert_close(total + residual, 20 * values, rtol=0, atol=1e-12)
     assert (residual.abs() <= {"bf16": 2**-8, "int8": 1 / 254, "int4": 1 / 14}[kind] * 1.001).all()
+
+
+def rounded(values, kind):
+    if kind == "bf16":
+        return values.bfloat16().float()
+    rows = values.numpy()
+    scales = np.abs(rows).max(axis=1, keepdims=True) / np.float32({"int8": 127, "int4": 7}[kind])
+    return torch.from_numpy(np.rint(rows / scales) * scales)
+
+
+def test_the_argument_offers_every_format():
+    assert list(get_args(Compression)) == list(FORMATS) == KINDS
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("length", [0, 5, 256, 1300])
+def test_a_vector_of_any_length_is_rounded_as_numpy_does(kind, length, monkeypatch):
+    monkeypatch.setattr(devices, "CPU_CHUNK", 512)
+    values, wire = blocks(7), FORMATS[kind]
+    packed = wire.pack_(residual := values.clone())
+    vector = torch.linspace(-1, 1, length)
+    expected = vector + rounded(values, kind).flatten()[:length]
+    wire.add(vector, packed, out=vector)
+    assert torch.equal(vector, expected)
+    lost = (values - rounded(values, kind) - residual).abs().amax(1)
+    assert (lost <= 2**-23 * values.abs().amax(1)).all()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("value", [1.0, torch.nan, torch.inf, -torch.inf])
+def test_the_probe_finds_what_is_not_finite(kind, value):
+    values = blocks(3)
+    values[1, 200] = value
+    assert FORMATS[kind].probe(pack_blocks(values, kind)).isfinite() == (value == 1)
+
+
+@pytest.mark.parametrize("kind", ["int8", "int4"])
+def test_the_feedback_of_unused_weights_never_becomes_subnormal(kind):
+    residual = blocks(4)
+    for _ in range(100):
+        packed = pack_with_feedback_(residual, kind)
+    assert not unpack_blocks(packed, kind).any()
+    assert residual.abs().max() < 1e-29
+    assert residual[residual != 0].abs().median() > torch.finfo().tiny
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_three_ranks_lose_nothing_in_either_direction(kind):
+    ranks, generator = (
+        [ErrorFeedback(FORMATS[kind]) for _ in range(3)],
+        torch.Generator().manual_seed(0),
+    )
+    origin, exact = torch.zeros(2, 1000, dtype=torch.float64)
+    for _ in range(10):
+        moves = torch.randn(3, 1000, generator=generator, dtype=torch.float64)
+        pairs = zip(ranks, origin + moves, strict=True)
+        sent = torch.stack([x.pack(0, now, origin, 1000, 3, is_finite=True) for x, now in pairs])
+        means = [x.combine(0, torch.float64, sent[:, i]) for i, x in enumerate(ranks)]
+        FORMATS[kind].add(origin, torch.cat(means), out=origin)
+        exact += moves.mean(dim=0)
+    owed = sum(x.residuals["sent 0"] for x in ranks) / 3
+    owed += torch.cat([x.residuals["returned 0"] for x in ranks])
+    torch.testing.assert_close(origin + owed.flatten()[:1000], exact, rtol=0, atol=1e-12)

@@ -104,6 +104,7 @@ variants:
     - {period: 3, outer_optimizer: adam, fragments: 2, eval_model: anchor}
     - {period: 3, fragments: 2, eval_model: anchor, trainer: *half}
     - {period: 3, outer_optimizer: nesterov, compression: int8}
+    - {period: 3, outer_optimizer: delayed_average, compression: int4, ranks_per_replica: 2, trainer: *replicas}
     - {period: 3, ranks_per_replica: 2, trainer: *replicas}
     - {period: 3, outer_optimizer: nesterov, ranks_per_replica: 2, trainer: *replicas, config: {model: {class_path: support.devices.training.ShardedClassifier, init_args: {hidden_sizes: [8]}}}}
   GossipPGAStrategy:

@@ -1,0 +1,351 @@
+"""Count the kernel launches and the memory traffic that each strategy adds to a step, on a simulated CUDA device.
+
+python benchmarks/strategy_kernels.py --output docs/results/strategy_kernels.md
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import statistics
+import sys
+import tempfile
+import time
+import warnings
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from textwrap import fill
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+from unittest import mock
+
+if __name__ == "__main__":  # the simulation must precede Lightning; the tests have installed it
+    os.environ.update(TEST_DEVICE="cuda", CUDA_VISIBLE_DEVICES="", OMP_NUM_THREADS="1")
+    sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
+    import_module("support.devices")
+
+import torch
+import torch._dynamo  # optimizers import it; once for all ranks
+from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch.strategies import SingleDeviceStrategy
+from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+
+import lightning_sgd as sgd
+from lightning_sgd._system.terminal import speak_to_any_terminal
+from lightning_sgd._tensors import devices
+from lightning_sgd.strategies._base.replica import Replica
+from lightning_sgd.strategies._base.rounds import Round, RoundSettings
+from lightning_sgd.strategies._comm.in_flight import ThreadedWork
+from lightning_sgd.strategies._comm.replica_groups import Slices
+
+simulation: Any = import_module("support.devices.training")
+memory: Any = import_module("support.devices.kernels").memory
+
+FULL_WIDTH, WIDTH, CPU_WIDTH, NUM_LAYERS, VOCABULARY = 1792, 56, 304, 24, 32768
+NO_KERNEL = (
+    "empty",
+    "new_empty",
+    "detach",
+    "set_",
+    "lift_fresh",
+    "_unsafe_view",
+    "resize_",
+    "record_stream",
+    "is_",
+    "_has_",
+)
+ONLY_WRITE = (
+    "copy_",
+    "_foreach_copy_",
+    "fill_",
+    "zero_",
+    "_foreach_zero_",
+    "uniform_",
+    "normal_",
+    "random_",
+)
+NOT_COUNTED = (
+    "support.devices.nccl",
+    "support.devices.kernels",
+    "support.devices.stream",
+    __name__,
+)
+
+THREADS: list[tuple[ThreadedWork, Counter[str]]] = []
+"""The background exchanges whose counts have not been read."""
+
+
+class Setting(NamedTuple):
+    """A strategy, and a number of steps after which its work repeats."""
+
+    make: Callable[[], Any] | None
+    cycle: int = 1
+
+
+SETTINGS = {
+    "DDP": Setting(simulation.DDP),
+    "Local SGD, period 8": Setting(sgd.LocalSGDStrategy, 8),
+    "Local SGD, period 4, int4": Setting(
+        partial(sgd.LocalSGDStrategy, period=4, compression="int4"), 4
+    ),
+    "DiLoCo, period 32, 4 fragments": Setting(
+        partial(sgd.LocalSGDStrategy, period=32, outer_optimizer="nesterov", fragments=4), 32
+    ),
+    "Overlap, delayed average, period 4, int4": Setting(
+        partial(
+            sgd.OverlapLocalSGDStrategy,
+            period=4,
+            compression="int4",
+            outer_optimizer="delayed_average",
+        ),
+        4,
+    ),
+    "Overlap, anchor, period 2": Setting(sgd.OverlapLocalSGDStrategy, 2),
+    "Gossip-PGA": Setting(sgd.GossipPGAStrategy, 6),
+    "Byzantine": Setting(sgd.ByzantineStrategy),
+    "Stochastic-Sign": Setting(sgd.StochasticSignStrategy),
+    "Stochastic-Sign, error feedback": Setting(
+        partial(sgd.StochasticSignStrategy, error_feedback=True)
+    ),
+    "Sharded step": Setting(sgd.ShardedStepStrategy),
+}
+
+
+class Counts(NamedTuple):
+    """Launches per step; then bytes per step and the peak of device memory, in model sizes."""
+
+    launches: float
+    on_device: float
+    on_host: float
+    peak: float
+
+
+class Counting(TorchDispatchMode):
+    """Takes each operator that is no view for one launch, which reads each input and writes each output once."""
+
+    def __init__(self, totals: Counter[str]) -> None:
+        super().__init__()
+        self.totals = totals
+
+    def __torch_dispatch__(self, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result, name = op(*args, **(kwargs or {})), op._schema.name.partition("::")[2]
+        if op.namespace != "aten" or op.is_view or name.startswith(NO_KERNEL) or is_scaffolding():
+            return result
+        arguments = op._schema.arguments
+        given = dict(zip((x.name for x in arguments), args, strict=False)) | (kwargs or {})
+        written = [given[x.name] for x in arguments if x.is_write and x.name in given]
+        is_blind = name in ONLY_WRITE or name.endswith("_like") or name.startswith("new_")
+        unread = ("out", "self") if is_blind else ("out",)
+        read = {id(x): x for x in tensors_in([x for key, x in given.items() if key not in unread])}
+        moved = [*read.values(), *tensors_in(written or result)]
+        self.totals["launches"] += not all(x.is_cpu for x in moved)
+        for x in moved:  # an expanded tensor is read once
+            self.totals["on_host" if x.is_cpu else "on_device"] += min(
+                x.nbytes, x.untyped_storage().nbytes()
+            )
+        return result
+
+
+def tensors_in(tree: object) -> list[Tensor]:
+    """List the tensors among arguments or results."""
+    return [x for x in tree_leaves(tree) if isinstance(x, Tensor)]
+
+
+def is_scaffolding() -> bool:
+    """Tell whether the caller of an operator is the simulation or the model, rather than a strategy."""
+    frame: Any = sys._getframe(2)
+    while (module := frame.f_globals.get("__name__", "")).startswith("torch"):
+        frame = frame.f_back
+    return module in NOT_COUNTED
+
+
+def gpt_weights(width: int) -> list[Tensor]:
+    """Return random tensors with the 293 shapes of a GPT."""
+    d, words = width, VOCABULARY * width // FULL_WIDTH
+    attention = [(d,), (d,), (3 * d, d), (3 * d,), (d, d), (d,)]
+    mlp = [(d,), (d,), (4 * d, d), (4 * d,), (d, 4 * d), (d,)]
+    shapes = [(words, d), (d, d), *(attention + mlp) * NUM_LAYERS, (d,), (d,), (words, d)]
+    return [torch.nn.Parameter(torch.randn(shape)) for shape in shapes]
+
+
+class RandomGradients(torch.autograd.Function):
+    """A loss of zero with random gradients."""
+
+    @staticmethod
+    def forward(ctx: Any, *params: Tensor) -> Tensor:
+        """Return zero."""
+        ctx.params = params
+        return params[0].new_zeros(())
+
+    @staticmethod
+    def backward(ctx: Any, *_: Tensor) -> tuple[Tensor, ...]:
+        """Draw the gradients."""
+        return tuple(map(torch.randn_like, ctx.params))
+
+
+class Model(LightningModule):
+    """Counts one cycle of steps, after two that prepare it."""
+
+    def __init__(self, cycle: int) -> None:
+        super().__init__()
+        self.weights, self.cycle = torch.nn.ParameterList(gpt_weights(WIDTH)), cycle
+        self.totals: Counter[str] = Counter()
+        self.marks: list[Counter[str]] = []
+
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        """Read the counts at both ends of the cycle, once the rounds in the background have ended."""
+        if batch_idx in (2 * self.cycle, 3 * self.cycle):
+            while THREADS:
+                thread, totals = THREADS.pop()
+                thread.wait()
+                self.totals.update(totals)
+            self.marks.append(Counter(self.totals, peak=memory.peak))
+
+    def training_step(self, batch: Any) -> Any:
+        """Return a loss."""
+        return RandomGradients.apply(*self.weights)
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        """Use AdamW, as on a GPU."""
+        return torch.optim.AdamW(self.parameters(), foreach=True)
+
+
+@contextmanager
+def counting(totals: Counter[str]) -> Iterator[None]:
+    """Count in this thread and in those of the exchanges, with as many chunks as the full width has."""
+
+    class CountedWork(ThreadedWork):
+        def __init__(self, run: Callable[[], None], after: Any) -> None:
+            THREADS.append((self, own := Counter[str]()))
+
+            def counted() -> None:
+                with Counting(own):
+                    run()
+
+            super().__init__(counted, after)
+
+    with (
+        mock.patch("lightning_sgd.strategies._comm.replica_groups.ThreadedWork", CountedWork),
+        mock.patch.object(devices, "CHUNK", devices.CHUNK * WIDTH**2 // FULL_WIDTH**2),
+        Counting(totals),
+    ):
+        yield
+
+
+def run_rank(setting: Setting, num_ranks: int) -> list[float]:
+    """Train on this rank, and return its counts."""
+    torch.manual_seed(0)
+    model, before = Model(setting.cycle), memory.allocated
+    torch.manual_seed(int(os.environ["RANK"]))
+    trainer = Trainer(
+        accelerator=simulation.Accelerator(),
+        strategy=setting.make() if setting.make else SingleDeviceStrategy(simulation.DEVICE),
+        devices=num_ranks,
+        max_steps=3 * setting.cycle + 1,
+        use_distributed_sampler=False,
+        log_every_n_steps=1000,
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+    )
+    memory.peak = before
+    with counting(model.totals):
+        trainer.fit(model, range(1000))
+    (first, last), size = model.marks, sum(x.nbytes for x in model.parameters())
+    launches, *moved = ((last[key] - first[key]) / setting.cycle for key in Counts._fields[:3])
+    return [launches, *(num_bytes / size for num_bytes in (*moved, last["peak"] - before))]
+
+
+def count(setting: Setting, folder: Path, num_ranks: int = 2) -> Counts:
+    """Return what a strategy adds to the step of a single device, on rank 0."""
+    found = []
+    for each, size in ((setting, num_ranks), (Setting(None), 1)):
+        outcomes = simulation.on_ranks(partial(run_rank, each, size), size, folder)
+        if errors := [outcome.error for outcome in outcomes if outcome.error]:
+            raise RuntimeError(errors[0])
+        found.append(outcomes[0].result)
+    return Counts(*(ours - plain for ours, plain in zip(*found, strict=True)))
+
+
+def time_round() -> tuple[int, float, float]:
+    """Return the weights of a model on the CPU, and the seconds of its int4 round and of ``x.add_(y)``."""
+    params = gpt_weights(CPU_WIDTH)
+    # Two ranks that hold the same bytes, without a network.
+    peers: Any = SimpleNamespace(
+        num_ranks=2,
+        slices=Slices(None),
+        means_are_finite=True,
+        start_packed=lambda packed, combine, *_: combine(packed).repeat(2, 1, 1),
+        wait_packed=lambda result: result,
+    )
+    settings = RoundSettings(peers=peers, compression="int4")
+    ours = Round(Replica(0, torch.optim.SGD(params)), settings)
+    ours.begin_step()
+    x, y = torch.randn(2, sum(param.numel() for param in params))
+    rounds, additions = [], []
+    for _ in range(8):
+        for param in params:
+            param.detach().add_(torch.randn_like(param), alpha=1e-3)
+        rounds.append(seconds_of(partial(ours.synchronize, 0)))
+        additions.append(seconds_of(partial(x.add_, y)))
+    return len(x), statistics.median(rounds[1:]), statistics.median(additions[1:])
+
+
+def seconds_of(function: Callable[[], object]) -> float:
+    """Return the CPU time of a call."""
+    begin = time.process_time()
+    function()
+    return time.process_time() - begin
+
+
+def main() -> None:
+    """Count, and print the page."""
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
+    parser.add_argument("--num-ranks", type=int, default=2)
+    parser.add_argument("--output", type=Path, help="Markdown file for the results")
+    args = parser.parse_args()
+    logging.disable(logging.WARNING)
+    warnings.simplefilter("ignore")
+    rows = [
+        "| strategy | launches | model sizes moved | model sizes moved on the host | peak memory, model sizes |",
+        "| --- |" + " ---: |" * 4,
+    ]
+    for name, setting in SETTINGS.items():
+        with tempfile.TemporaryDirectory() as folder:
+            launches, on_device, on_host, peak = count(setting, Path(folder), args.num_ranks)
+        rows.append(
+            f"| {name} | {launches:,.0f} | {on_device:.1f} | {abs(on_host):.2f} | {peak:+.1f} |"
+        )
+    num_weights, ours, addition = time_round()
+    conditions = (
+        f"Counted, not timed: what rank 0 of {args.num_ranks} adds to an AdamW step of a single simulated CUDA device, "
+        "averaged over a period without logging. The model has the 293 tensors of a GPT with 24 layers, in float32. It "
+        "has a million weights, and is cut into as many chunks as one with a billion. Each operator that is no view is "
+        "one launch, which reads its inputs and writes its outputs once, although CUDA splits a `_foreach` operator "
+        "into several. Background threads are included, and the collectives' own kernels and copies are not."
+    )
+    timed = (
+        f"Timed on one CPU thread, without a network: an int4 round of {num_weights / 1e6:.0f}M weights on 2 ranks "
+        f"takes {1e3 * ours:.0f} ms, {ours / addition:.0f} times as long as `x.add_(y)` of that size (median of 7, "
+        f"torch {torch.__version__})."
+    )
+    command = " ".join(["python benchmarks/strategy_kernels.py", *sys.argv[1:]])
+    page = "\n".join(
+        [f"`{command}`", "", *rows, "", fill(conditions, 120), "", fill(timed, 120), ""]
+    )
+    print(page)
+    if args.output:
+        args.output.write_text(page, encoding="utf-8")
+
+
+if __name__ == "__main__":
+    speak_to_any_terminal()
+    main()

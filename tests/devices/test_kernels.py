@@ -1,0 +1,34 @@
+"""Compressed rounds keep to the counts of ``docs/hardware.md``."""
+
+from importlib import import_module
+
+import pytest
+
+pytestmark = [
+    pytest.mark.ranks,
+    pytest.mark.needs("simulated", "cuda"),
+    pytest.mark.filterwarnings("ignore::UserWarning"),
+]
+
+PACKED = 132 / 1024
+"""An int4 message in model sizes."""
+
+
+@pytest.mark.parametrize(
+    ("name", "num_host_passes", "peak"),
+    [
+        ("Local SGD, period 4, int4", 0, 3.5),
+        # Three and a half messages cross the bus, and half of one is copied twice on the host.
+        ("Overlap, delayed average, period 4, int4", 5.5, 4.0),
+    ],
+)
+def test_an_int4_round_costs_less_than_the_limits(
+    name, num_host_passes, peak, root, tmp_path, monkeypatch
+):
+    monkeypatch.syspath_prepend(str(root))
+    benchmark = import_module("benchmarks.strategy_kernels")
+    found = benchmark.count(benchmark.SETTINGS[name], tmp_path)
+    assert 100 < found.launches <= 600
+    assert 2 < found.on_device <= 10
+    assert found.on_host == pytest.approx(num_host_passes * PACKED / 4, abs=0.005)
+    assert found.peak < peak + 0.01  # blocks are padded
