@@ -153,8 +153,8 @@ class Round:
         peers, step = self.settings.peers, self.replica.num_steps
         if self.feedback and self.origin is not None:
             how = cast("PackedPeers", peers), self.feedback[fragment]
-            origin = self.origin.flats[fragment]
-            return PackedMean(*how, flat, origin, step, keeps=keeps, is_finite=self._is_finite)
+            flags = {"is_delayed": self.is_delayed, "is_finite": self._is_finite}
+            return PackedMean(*how, flat, self.origin.flats[fragment], step, **flags)
         flat = flat.clone() if keeps else flat
         if self.is_delayed and isinstance(peers, Collectives):
             return Mean(flat, partial(peers.wait_mean, peers.all_reduce_mean_async(flat, step)))

@@ -73,7 +73,7 @@ class PackedMean(Mean):
 
     Args:
         origin: The weights of ``flat`` at the start of the round, identical in all replicas.
-        keeps: Whether reading must leave ``flat`` as it is.
+        is_delayed: Whether to let go of ``flat``, and read the mean into new buffers.
     """
 
     def __init__(
@@ -84,7 +84,7 @@ class PackedMean(Mean):
         origin: FlatBuffers,
         step: int,
         *,
-        keeps: bool,
+        is_delayed: bool,
         is_finite: bool,
     ) -> None:
         pending, slices = [], peers.slices
@@ -93,12 +93,13 @@ class PackedMean(Mean):
             packed = feedback.pack(i, *mine, peers.num_ranks, is_finite=is_finite)
             combine = partial(feedback.combine, i, now.dtype)
             pending.append(peers.start_packed(packed, combine, Purpose.ROUND, step))
-        super().__init__(flat, partial(self._collect, peers, pending, step))
-        self._wire, self._origin, self._keeps = feedback.wire, origin, keeps
+        super().__init__(origin, partial(self._collect, peers, pending, step))
+        self._wire, self._origin, self._tensors = feedback.wire, origin, flat.tensors
+        self._scratch = None if is_delayed else flat
         self._packed: list[Tensor] = []
 
     def _collect(self, peers: PackedPeers, pending: list[PendingPacked], step: int) -> None:
-        for buffer, each in zip(self._flat.buffers, pending, strict=True):
+        for buffer, each in zip(self._origin.buffers, pending, strict=True):
             mine = peers.wait_packed(each).flatten(0, 1)[: peers.slices.length(buffer) // BLOCK]
             whole = peers.slices.join(upload(mine.flatten(), buffer.device), Purpose.ROUND, step)
             self._packed.append(whole.view(-1, self._wire.block_bytes))
@@ -109,7 +110,8 @@ class PackedMean(Mean):
 
     def read(self) -> FlatBuffers:
         """Decode the mean."""
-        self.write(out := self._flat.clone() if self._keeps else self._flat)
+        self.write(out := self._scratch or self._origin.clone())
+        out.tensors = self._tensors  # in which the check looks for the source of a NaN
         return out
 
     def write(self, out: FlatBuffers) -> None:

@@ -32,7 +32,7 @@ class Motion:
 
     Attributes:
         velocity: Its velocity [v].
-        models: The pulled-back models, whose ``mean`` is being computed.
+        models: The pulled-back models, whose ``mean`` is being computed; empty if they travel compressed.
         lr: The learning rate at the last boundary, and in ``scale`` its ratio to the one before.
     """
 
@@ -80,7 +80,8 @@ class AnchorRound(Round):
         for fragment, motion in enumerate(self.motions):
             velocity = FlatBuffers(self.origin.flats[fragment].views)
             copy_matching_(tensors, velocity.views, before, motion.velocity.views)
-            motion.velocity, motion.models = velocity, self._buffers(fragment)
+            motion.velocity = velocity
+            motion.models = motion.models if self.feedback else self._buffers(fragment)
         if same_tensors(self.motions[0].models.tensors, self.replica.tensors):
             self.replica.finish_exchange = self.wait  # the evaluation uses the same buffers
 
@@ -89,17 +90,18 @@ class AnchorRound(Round):
         self._move_anchor(fragment)
         motion, anchor = self.motions[fragment], self.origin.flats[fragment]
         parts = self._parts(self.tensors, fragment)
-        motion.models.pack(parts)
-        self._moved[fragment] = flat_distance(motion.models, anchor, is_finite=self._is_finite)
-        for model, target in zip(motion.models.buffers, anchor.buffers, strict=True):
+        models = FlatBuffers(parts) if self.feedback else motion.models
+        models.pack(parts)
+        self._moved[fragment] = flat_distance(models, anchor, is_finite=self._is_finite)
+        for model, target in zip(models.buffers, anchor.buffers, strict=True):
             model[:HEADER].zero_()  # the tag of an evaluation must not reach the anchor
             for weights, toward in chunks(model, target):
                 pull_back_(weights, toward, self.pullback)
-        motion.models.unpack(parts)
+        models.unpack(parts)
         # The learning rate at the start of a round: when it is finished depends on validation and checkpoints.
         lr = float(self.replica.optimizer.param_groups[0]["lr"])
         motion.scale = velocity_scale(lr, motion.lr) if self.scales_with_lr else 1.0
-        motion.lr, motion.mean = lr, self._start(motion.models, fragment)
+        motion.lr, motion.mean = lr, self._start(models, fragment)
         if not self.settings.in_background:
             self.wait()
 
