@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from itertools import islice
 from typing import Any
 
 from lightning_sgd._tensors.devices import chunks
@@ -133,8 +132,9 @@ class AnchorRound(Round):
 
     def load_own_states(self, states: Iterator[Any]) -> None:
         """Restore :meth:`own_states`; rank 0 sends anchor and velocity."""
-        for fragment, state in enumerate(islice(states, self.num_fragments)):
-            motion = self.motions[fragment]
+        self.origin.load_state_dict([], {})  # of the trial of a finder
+        self.motions = [Motion() for _ in self.motions]
+        for fragment, (motion, state) in enumerate(zip(self.motions, states, strict=False)):
             motion.lr = state["lr"]
             if not state["has_anchor"]:
                 continue
