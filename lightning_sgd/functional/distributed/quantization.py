@@ -25,7 +25,8 @@ from lightning_sgd.functional.precision import accumulation_dtype
 BLOCK = 256
 """Numbers that share a scale."""
 
-_SMALLEST_SCALE = 1e-30  # so that the feedback of unused weights stops shrinking before it is subnormal, and slow
+_SMALLEST_SCALE = 1e-30
+"""Keeps the feedback of unused weights from shrinking to subnormal numbers, which are slow."""
 
 
 class WireFormat(ABC):
