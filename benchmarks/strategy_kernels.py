@@ -131,7 +131,7 @@ class Counting(TorchDispatchMode):
     """Takes each operator that is no view for one launch, which reads each input and writes each output once."""
 
     def __init__(self, totals: Counter[str]) -> None:
-        super().__init__()
+        super().__init__()  # type: ignore[no-untyped-call]  # not annotated in torch
         self.totals = totals
 
     def __torch_dispatch__(self, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -206,11 +206,11 @@ class Model(LightningModule):
                 thread, totals = THREADS.pop()
                 thread.wait()
                 self.totals.update(totals)
-            self.marks.append(Counter(self.totals, peak=memory.peak))
+            self.marks.append(Counter({**self.totals, "peak": memory.peak}))
 
     def training_step(self, batch: Any) -> Any:
         """Return a loss."""
-        return RandomGradients.apply(*self.weights)
+        return RandomGradients.apply(*self.weights)  # type: ignore[no-untyped-call]  # not annotated in torch
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
         """Use AdamW, as on a GPU."""

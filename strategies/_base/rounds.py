@@ -152,9 +152,10 @@ class Round:
         """Start averaging packed weights, whose place the mean takes unless it ``keeps`` them."""
         peers, step = self.settings.peers, self.replica.num_steps
         if self.feedback and self.origin is not None:
-            how = cast("PackedPeers", peers), self.feedback[fragment]
+            peers, feedback = cast("PackedPeers", peers), self.feedback[fragment]
+            origin = self.origin.flats[fragment]
             flags = {"is_delayed": self.is_delayed, "is_finite": self._is_finite}
-            return PackedMean(*how, flat, self.origin.flats[fragment], step, **flags)
+            return PackedMean(peers, feedback, flat, origin, step, **flags)
         flat = flat.clone() if keeps else flat
         if self.is_delayed and isinstance(peers, Collectives):
             return Mean(flat, partial(peers.wait_mean, peers.all_reduce_mean_async(flat, step)))

@@ -91,8 +91,7 @@ def new_correction(
         wire.pack_(blocks).unflatten(0, (num_workers, num_blocks)),
         lambda rows: wire.pack_mean_(rows.new_zeros(num_blocks, BLOCK, dtype=blocks.dtype), rows),
     )
-    vector[: len(mean_gradient)] -= (
-        mean_gradient  # the rounding error minus it: what was sent, negated
-    )
+    # Packing has left the rounding error, so this is the negative of what was sent.
+    vector[: len(mean_gradient)] -= mean_gradient
     wire.add(vector, averaged.flatten(0, 1).to(blocks.device), out=vector)
     return vector

@@ -236,8 +236,9 @@ class OuterOptimizer:
         self, tensors: Sequence[Tensor], means: Sequence[Tensor], fragment: int = 0
     ) -> list[Tensor]:
         """Move a fragment, and return its new weights, one per parameter."""
-        self.move(tensors, _flat_copies(means), fragment, is_finite=False)
-        return self.fragment(tensors, fragment)
+        weights = self.fragment(tensors, fragment)
+        self.move(tensors, _flat_copies(means, weights), fragment, is_finite=False)
+        return weights
 
     @torch.no_grad()
     def move(
@@ -253,7 +254,7 @@ class OuterOptimizer:
         """
         optimizer, weights = self.optimizer, [self.weights[tensor][fragment] for tensor in tensors]
         if optimizer is not None and not type(optimizer).__module__.startswith("torch.optim."):
-            means = _flat_copies(means)  # it may keep a gradient without cloning it
+            means = _flat_copies(means, weights)  # it may keep a gradient without cloning it
         for dtype, run in runs(tensors, weights, means):
             for begin, end in chunks(*run):
                 # Parameters of 16 bits began at rounded weights; what rounding did to them is no displacement.
@@ -359,9 +360,9 @@ class OuterOptimizer:
         return f"{name} of {self.num_fragments}"
 
 
-def _flat_copies(tensors: Sequence[Tensor]) -> list[Tensor]:
-    flat = FlatBuffers([tensor.detach() for tensor in tensors])
-    flat.pack()
+def _flat_copies(values: Sequence[Tensor], like: Sequence[Tensor]) -> list[Tensor]:
+    flat = FlatBuffers(like)
+    flat.pack(values)
     return flat.views
 
 

@@ -123,3 +123,11 @@ def test_some_parameters_of_mixed_dtypes_move_and_the_others_stay():
     firsts = [weights.flatten()[0].item() for weights in outer.whole(tensors)]
     assert firsts == [1.5, 2.5, 3.5, 4.0, 5.5, 6.5]
     assert [len(x.unique()) for x in outer.whole(tensors)] == [1, 1, 1, 1, 1, 2]
+
+
+def test_a_mean_may_have_another_dtype_and_is_not_overwritten():
+    weight, mean = torch.zeros(2, 3, dtype=torch.float64), torch.ones(3, 2).T
+    outer = OuterOptimizer(partial(torch.optim.SGD, lr=0.5))
+    outer.include([weight])
+    assert outer.step([weight], [mean])[0].tolist() == [[0.5] * 3] * 2
+    assert (mean == 1).all()
