@@ -145,11 +145,10 @@ def assert_exact(tmp_path_factory):
         parts = job.strategy, job.workers, *arguments.values(), *settings, *settings.values()
         through = once(tmp_path_factory, "-".join(map(str, ("through", *parts))), run)
         for rank, expected in enumerate(through):
-            ours, start = torch.load(job.path(f"result.{rank}")), job.path(f"start.{rank}")
+            ours = torch.load(job.path(f"result.{rank}"))
             for key in ("weights", "ema", "error"):
                 assert torch.equal(ours[key], expected[key]), key
-            first = int(start.read_text()) + (job.moment != "validation")
-            assert ours["validated"] == [step for step in expected["validated"] if step >= first]
+            assert ours["validated"] == expected["validated"]
 
     return compare
 
@@ -208,8 +207,10 @@ def test_a_preempted_job_resumes_bitwise(
         ("epoch", "persistent", {}),
         ("validation", "two", {"val_check_interval": 5}),
         ("step", "persistent", {"accumulate_grad_batches": 3, "max_epochs": 6}),
+        # This round ends an epoch, so the stop falls into a validation that had not begun at the signal.
+        ("round", "persistent", {"accumulate_grad_batches": 3, "max_epochs": 6}),
     ],
-    ids=["epoch", "epoch-persistent", "validation in mid-epoch", "accumulation"],
+    ids=["epoch", "epoch-persistent", "validation in mid-epoch", "accumulation", "last round"],
 )
 def test_sigterm_at_other_moments(moment, workers, settings, tmp_path, assert_exact):
     job = job_in(tmp_path, moment=moment, workers=workers, trainer=settings)

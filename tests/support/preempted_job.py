@@ -89,6 +89,13 @@ class Model(LightningModule):
             assert self.count == self.trainer.num_val_batches[0]
             self.num_validated.append(self.global_step)
 
+    def on_save_checkpoint(self, checkpoint):
+        """Keep the finished validations: wherever the ranks stop, a resumed run must add exactly the others."""
+        checkpoint["validated"] = list(self.num_validated)
+
+    def on_load_checkpoint(self, checkpoint):
+        self.num_validated = checkpoint["validated"]
+
     def configure_optimizers(self):
         optimizer = torch.optim.AdamW(self.parameters(), lr=0.01)
         steps = self.trainer.estimated_stepping_batches
