@@ -213,6 +213,10 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         """Create the mixing matrices, or raise if the graph does not exist for this number of replicas."""
         self.mixing = self.topology.on(self.num_replicas)
         super().setup(trainer)
+
+    def begin(self) -> None:
+        """Create a mixer for each optimizer."""
+        super().begin()
         self._reset()
         if (peers := self._peers) is None:
             return
@@ -225,6 +229,10 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
                 self._periods.append(self._adaptive_period())
                 like = replica.flat.buffers or [torch.empty(0, device=self.root_device)]
                 replica.extra_tensors = [like[0].new_zeros(1)]
+
+    def uses_earlier_weights(self, replica: Replica) -> bool:
+        """Tell whether messages of the last step or drift corrections are pending."""
+        return bool(self._mixers) and (self.in_background or self.drift_correction)
 
     def after_step(self, replica: Replica) -> None:
         """Average over all ranks if a period has ended, else mix with the neighbours."""

@@ -184,17 +184,13 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
             return 0, "period"
         return self.warmup_steps + self.period // self.fragments, "period"
 
-    def setup(self, trainer: Trainer) -> None:
-        """Prepare the training, without a tail."""
-        self._tails = []
-        super().setup(trainer)
-
     def _make_rounds(self) -> Rounds:
         return Rounds(self.replicas, self._round_settings())
 
     def begin(self) -> None:
         """Create the replicas, and let the tail averages follow their trainable parameters."""
         super().begin()
+        self._tails = []
         for replica in self.replicas:
             replica.on_change.append(self._carry_over)
 
@@ -205,6 +201,10 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
     @property
     def _combines_state(self) -> bool:
         return self.state_policy != "keep" and self.make_outer is None and self.fragments == 1
+
+    @property
+    def _has_state(self) -> bool:
+        return super()._has_state or self.average_of == "tail"
 
     def _carry_over(self, replica: Replica, before: list[Tensor]) -> None:
         if self._tails:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import lightning
 from lightning.pytorch import Callback, Trainer
-from lightning.pytorch.cli import LightningArgumentParser, LightningCLI
+from lightning.pytorch.cli import LightningArgumentParser, LightningCLI, _global_add_class_path
 from packaging.version import Version
 
 from lightning_sgd._lightning.patches import Patches, require
@@ -26,6 +26,20 @@ def subcommand_parser(cli: LightningCLI, subcommand: str) -> LightningArgumentPa
     """Return the parser of a subcommand."""
     parser: LightningArgumentParser = require(cli, "_parser")(subcommand)
     return parser
+
+
+def automatic_settings(cli: LightningCLI, subcommand: str | None) -> list[list[Any]]:
+    """Return the class paths and arguments of the optimizers, and of the schedulers, that LightningCLI would build."""
+    parser = require(cli, "_parser")(subcommand)
+
+    def settings(key: str, kind: Any) -> Any:
+        given = require(cli, "_get")(cli.config_init, key)
+        return given if isinstance(kind, tuple) else _global_add_class_path(kind, given)
+
+    return [
+        [settings(key, kind) for key, (kind, link) in each.items() if link == "AUTOMATIC"]
+        for each in (require(parser, "_optimizers"), require(parser, "_lr_schedulers"))
+    ]
 
 
 class OptimizerHookMixin(Base):

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
 from functools import partial, update_wrapper
 from types import MethodType
 from typing import TYPE_CHECKING, Any
 
 from lightning.pytorch import LightningModule
+from lightning.pytorch.cli import instantiate_class
+from lightning.pytorch.utilities import rank_zero_warn
 from torch import nn
 from torch.optim import Optimizer
 
 from lightning_sgd._inputs.validation import Words, expect, warn_no_effect
-from lightning_sgd._lightning.cli import OptimizerHookMixin, config_value
+from lightning_sgd._lightning.cli import OptimizerHookMixin, automatic_settings, config_value
+from lightning_sgd._lightning.namespaces import is_overridden
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._run._message import detail
 from lightning_sgd._run.log import announce
@@ -50,57 +54,85 @@ class ParamGroupsMixin(OptimizerHookMixin):
         )
 
     def _attach_optimizer(self, subcommand: str | None) -> None:
-        """Build the optimizer from groups; LightningCLI passes it what ``parameters()`` of the model returns."""
+        """Give the model an optimizer that is built from groups, and after ``configure_model``."""
         groups = config_value(self, "param_groups", instantiated=True) or []
         decays = config_value(self, "decay_norms_and_biases", instantiated=True)
-        model = self.model
-        # Only `blocks` of MLBFGS needs names; elsewhere they would change what checkpoints hold.
-        blocks = config_value(self, "optimizer.init_args.blocks", instantiated=True)
-        needs_names = any(map(_lists_names, [blocks, *(group.get("blocks") for group in groups)]))
-        names = {param: name for name, param in model.named_parameters()}
-
-        def named(params: Iterable[nn.Parameter]) -> list[Any]:
-            return [(names[param], param) if needs_names else param for param in params]
-
-        if not groups and decays:
-            with Patches() as patches:
-                if needs_names:  # the model may override `parameters` to withhold some
-                    patches.replace(model, "parameters", partial(iter, named(model.parameters())))
-                super()._attach_optimizer(subcommand)
-            return
-        made = param_groups(model, groups, decay_norms_and_biases=decays)
-        asked = []
-
-        def parameters() -> list[dict[str, Any]]:
-            asked.append(True)
-            # Copies, because torch writes into what it gets.
-            return [group | {"params": named(group["params"])} for group in made]
-
-        with Patches() as patches:
-            patches.replace(model, "parameters", parameters)
-            super()._attach_optimizer(subcommand)
+        optimizers, schedulers = automatic_settings(self, subcommand)
+        if len(optimizers) > 1 or len(schedulers) > 1:
+            super()._attach_optimizer(subcommand)  # which explains the limit
+        is_given = self.auto_configure_optimizers and any(optimizers)
         expect(
-            bool(asked),
+            is_given or (decays and not groups),
             "param_groups" if groups else "decay_norms_and_biases",
             "used together with `optimizer`",
             Words("no `optimizer`"),
             "If the model creates its own optimizer, call `lightning_sgd.param_groups` in `configure_optimizers`.",
         )
-        configure = model.configure_optimizers.__func__
-        optimizer, scheduler = configure.keywords["optimizer"], configure.keywords["lr_scheduler"]
+        if not is_given:
+            return
+        model, name = self.model, "configure_optimizers"
+        if is_overridden(name, model):
+            rank_zero_warn(
+                f"`{type(model).__name__}.{name}` will be overridden by `{type(self).__name__}.{name}`."
+            )
+        scheduler = next(iter(schedulers), None)
+        recipe = _Recipe(optimizers[0], scheduler, groups, decays, self.configure_optimizers)
+        if not is_overridden("configure_model", model) and list(model.parameters()):
+            recipe.build(model)  # reports wrong settings before ranks are started
+        # Lightning asks for the code behind the attribute, and pickling for its name.
+        configure = update_wrapper(partial(recipe.configure), self.configure_optimizers)
+        Patches().replace(model, "configure_optimizers", MethodType(configure, model))  # for good
+
+
+@dataclass
+class _Recipe:
+    """Builds optimizer and scheduler from the config, again whenever the model has other parameters."""
+
+    optimizer: dict[str, Any]
+    scheduler: dict[str, Any] | None
+    groups: list[dict[str, Any]]
+    decays: bool
+    hand_over: Callable[..., Any]
+    _params: list[nn.Parameter] = field(default_factory=list)
+    _built: dict[str, Any] = field(default_factory=dict)
+    _sentence: str = ""
+
+    def configure(self, model: LightningModule) -> Any:
+        if not self._built or list(map(id, model.parameters())) != list(map(id, self._params)):
+            self.build(model)
+        if self._sentence:
+            announce(model.trainer, "param_groups", "start", self._sentence)
+        return self.hand_over(model, **self._built)
+
+    def build(self, model: LightningModule) -> None:
+        # Only `blocks` of MLBFGS needs names; elsewhere they would change what checkpoints hold.
+        settings = [self.optimizer.get("init_args", {}), *self.groups]
+        needs_names = any(_lists_names(each.get("blocks")) for each in settings)
+        names = {param: name for name, param in model.named_parameters()}
+
+        def named(params: Iterable[nn.Parameter]) -> list[Any]:
+            return [(names[param], param) if needs_names else param for param in params]
+
+        made, self._params = [], list(model.parameters())  # which may withhold some
+        if self.groups or not self.decays:
+            made = param_groups(model, self.groups, decay_norms_and_biases=self.decays)
+        # Copies, because torch writes into what it gets.
+        params = [group | {"params": named(group["params"])} for group in made]
+        optimizer = instantiate_class(params or named(self._params), self.optimizer)
+        scheduler = instantiate_class(optimizer, self.scheduler) if self.scheduler else None
+        self._built = {"optimizer": optimizer, "lr_scheduler": scheduler}
+        if not made:
+            return
         _check_settings(optimizer, made)
         _check_schedule(optimizer, scheduler, made)
-        if not decays and not any(group.get("weight_decay") for group in optimizer.param_groups):
+        if not (self.decays or any(group.get("weight_decay") for group in optimizer.param_groups)):
             warn_no_effect(
                 f"`decay_norms_and_biases` has no effect: {type(optimizer).__name__} has no weight decay here. Set "
                 "`weight_decay` in `optimizer`."
             )
         sizes = f", with {', '.join(str(len(group['params'])) for group in made)} tensors."
-        sentence = f"{type(optimizer).__name__} has {len(made)} groups"
-        sentence += detail(f": {describe_groups(model, made)}", sizes)
-        # Lightning asks for the code behind the attribute, and pickling for its name.
-        told = update_wrapper(partial(_tell_and_configure, sentence, configure), configure)
-        Patches().replace(model, "configure_optimizers", MethodType(told, model))  # for good
+        self._sentence = f"{type(optimizer).__name__} has {len(made)} groups"
+        self._sentence += detail(f": {describe_groups(model, made)}", sizes)
 
 
 def _lists_names(blocks: object) -> bool:
@@ -127,7 +159,8 @@ def _check_settings(optimizer: Optimizer, groups: list[dict[str, Any]]) -> None:
 def _check_schedule(optimizer: Optimizer, scheduler: object, groups: list[dict[str, Any]]) -> None:
     """Reject a scheduler that would overwrite per-group learning rates with a single value."""
     wanted = [float(group.get("lr", optimizer.defaults.get("lr", 0))) for group in groups]
-    planned = {float(group.get("initial_lr", 0)) for group in optimizer.param_groups}
+    # ReduceLROnPlateau records no initial rate.
+    planned = {float(g.get("initial_lr", g.get("lr", 0))) for g in optimizer.param_groups}
     expect(
         scheduler is None or len(set(wanted)) == 1 or len(planned) > 1,
         "lr_scheduler",
@@ -135,11 +168,6 @@ def _check_schedule(optimizer: Optimizer, scheduler: object, groups: list[dict[s
         Words(f"{type(scheduler).__name__} with a single learning rate"),
         f"Pass a list with one value per group, such as `max_lr: {wanted}`.",
     )
-
-
-def _tell_and_configure(sentence: str, configure: Any, module: LightningModule) -> Any:
-    announce(module.trainer, "param_groups", "start", sentence)
-    return configure(module)
 
 
 def describe_groups(module: nn.Module, groups: list[dict[str, Any]]) -> str:

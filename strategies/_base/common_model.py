@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from itertools import compress
 from typing import Any, Literal, TypeAlias
@@ -24,6 +24,7 @@ from lightning_sgd.strategies._base.hook_edits import (
     add_edit_,
     is_unedited,
 )
+from lightning_sgd.strategies._base.reloads import ReloadWatch
 from lightning_sgd.strategies._base.replica import Replica, clone_all, copy_all_, state_tensors
 from lightning_sgd.strategies._base.views import copier, with_copies
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
@@ -52,6 +53,7 @@ class CommonModel(ABC):
     Attributes:
         identical: Frozen parameters and buffers that have been found equal on all ranks since the last batch.
         roll_call: Finds out whether all ranks have edited their weights, or have a new buffer.
+        reloads: Finds out whether they have loaded other weights.
         combined_shapes: Of the tensors in which hooks have swapped in values that differed between ranks.
     """
 
@@ -68,6 +70,7 @@ class CommonModel(ABC):
         self._unedited: list[int] | None = None
         self._edited: dict[Tensor, Tensor] | None = None
         self.roll_call: RollCall | None = None
+        self.reloads: ReloadWatch | None = None
         self.combined_shapes: set[torch.Size] = set()
         self.identical: list[Tensor] = []
         self.is_closed = False
@@ -123,16 +126,31 @@ class CommonModel(ABC):
             self._own, self._placed = {}, {}
             self._load()
             self._placed |= {x: x.detach().clone() for x in self._own if x not in self._placed}
+            if self.reloads is not None:
+                self.reloads.note_common()
 
     def swap_in_finally(self) -> None:
         """Put the values in place that :meth:`finalize` will keep; a checkpoint can still save this rank's own."""
         self.swap_in()
         self._own = self._own or {}
 
-    def swap_out(self, *, keeps_edits: bool = False) -> None:
-        """Restore this rank's own tensors, unless they are there already; possibly with the edits of hooks."""
+    def find_reloaded(self) -> set[Tensor]:
+        """Return the tensors that hooks on all ranks have loaded over the common model; a collective."""
+        if self.reloads is None or not self._own or not (found := self.reloads.over_common()):
+            return set()
+        others = [x for x in self._own if not x.requires_grad]  # such as batch statistics
+        return {*found, *(x for x in others if not is_unedited(x, self._placed[x]).all())}
+
+    def _reloaded_since_step(self) -> set[Tensor]:
+        """Return the parameters whose origin or average is outdated until the next step; a collective."""
+        return set(() if self.reloads is None else self.reloads.peek())
+
+    def swap_out(self, *, keeps_edits: bool = False, reloaded: Set[Tensor] = frozenset()) -> None:
+        """Restore this rank's own tensors, possibly with the edits of hooks; ``reloaded`` ones stay as they are."""
         self.restore_edits()
         for tensor, own in (self._own or {}).items():
+            if tensor in reloaded:
+                continue
             if keeps_edits:
                 add_edit_(own, tensor, self._placed[tensor])
             copy_all_([tensor], [own])
@@ -207,13 +225,16 @@ class CommonModel(ABC):
             self.swap_out()
 
     @contextmanager
-    def own(self, *, keeps_edits: bool = False) -> Iterator[None]:
+    def own(
+        self, *, keeps_edits: bool = False, reloaded: Set[Tensor] = frozenset()
+    ) -> Iterator[None]:
         """Put this rank's own tensors in place for a block, whichever were there before."""
         kept = self._own
         if kept and keeps_edits:
             placed = self._placed
             edited = [x for x in kept if not is_unedited(x, placed[x]).all()]
-            self._own = kept | {x: add_edit_(kept[x].clone(), x, placed[x]) for x in edited}
+            edits = {x: add_edit_(kept[x].clone(), x, placed[x]) for x in edited}
+            self._own = {x: own for x, own in (kept | edits).items() if x not in reloaded}
         self._trade_places()
         try:
             yield
@@ -384,6 +405,9 @@ class MeanModel(CommonModel):
         for replica in self.replicas:
             if (source := self.model_to_average(replica)) is None and replica.is_shared:
                 continue
+            if source is not None and (reloaded := self._reloaded_since_step()):
+                pairs = zip(replica.tensors, source, strict=True)
+                source = [x.detach() if x in reloaded else other for x, other in pairs]
             flat = replica.scratch()
             self._back_up(flat.tensors, flat.views)
             flat.pack(None if source is None else [*source, *replica.extra_tensors])

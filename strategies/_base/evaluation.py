@@ -7,6 +7,7 @@ from typing import Any
 from lightning.pytorch import Trainer
 from lightning.pytorch.utilities import rank_zero_warn
 from torch.nn import Module
+from torch.optim import Optimizer
 
 from lightning_sgd._lightning.checkpoints import wrap_dump_checkpoint
 from lightning_sgd._lightning.patches import Patches
@@ -88,7 +89,9 @@ class Evaluation:
         common, own = self._common, {}
         if common.is_diverged or self.is_active:
             # The optimizer's state may belong to the edited weights. A hook that replaces them has undone its edits.
-            with common.own(keeps_edits=written.is_intact and not self.method._has_failed):
+            reloaded = set() if self.method._has_failed else common.find_reloaded()
+            keeps_edits = written.is_intact and not self.method._has_failed
+            with common.own(keeps_edits=keeps_edits, reloaded=reloaded):
                 own = common.snapshot(module.state_dict())
         if self.layout.is_sharded and not self.method._has_failed:
             written.gather_copied(checkpoint, own, self.layout.inside)
@@ -141,8 +144,11 @@ class Evaluation:
             self.layout.reshard(self._module)
             self.method._finish_without_steps()
 
-    def _begin_update(self, run_hooks: Callable[..., None], *args: Any) -> None:
-        run_hooks(*args)
+    def _begin_update(
+        self, run_hooks: Callable[..., None], model: Module, optimizer: Optimizer
+    ) -> None:
+        run_hooks(model, optimizer)
+        self.method.before_update(optimizer)
         self.is_updating = True
 
     def _validate(self, original: Callable[[], Any]) -> Any:
@@ -156,7 +162,7 @@ class Evaluation:
                 self._common.watch_edits()
             results = original()
             self.layout.reshard(self._module)
-            self._common.swap_out(keeps_edits=True)
+            self._common.swap_out(keeps_edits=True, reloaded=self._common.find_reloaded())
         return results
 
     def _run_start_hooks(self, original: Callable[[], None]) -> None:

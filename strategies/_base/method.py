@@ -6,9 +6,11 @@
 Hook                                     When                                                         Ranks
 =======================================  ===========================================================  =====
 ``begin``                                the optimizers exist                                         all
+``take_over``                            after ``begin``, and when an optimizer has been replaced     all
 ``describe``                             the start message is written                                 each
 ``before_step``                          gradients are complete, scaled and unclipped                 all
 ``after_step``                           the optimizer has stepped                                    all
+``restart``                              user code has reloaded weights                               all
 ``own_metrics``                          metrics are logged                                           all
 ``own_state``, ``load_own_state``        a checkpoint is written, or read on the same ranks           all
 ``shared_state``, ``load_shared_state``  a checkpoint is written, or read on any number of ranks      all
@@ -29,10 +31,13 @@ from functools import cached_property
 from typing import Any, ClassVar
 
 import torch.distributed as dist
+from torch import Tensor
+from torch.optim import Optimizer
 
 from lightning_sgd._inputs.validation import expect_switch
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.strategies._base.common_model import CommonModel
+from lightning_sgd.strategies._base.reloads import ReloadWatch
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.replica_groups import ReplicaGroup
@@ -43,6 +48,7 @@ class Method(ABC):
 
     exchange: Collectives | None = None
     common_model: CommonModel | None = None
+    reloads: ReloadWatch | None = None
 
     in_background = False
     """Whether a subclass communicates while it computes, which takes one more process group."""
@@ -112,6 +118,9 @@ class Method(ABC):
     def begin(self) -> None:
         """Reset everything for a new run."""
 
+    def take_over(self, replica: Replica) -> None:
+        """Check the replica's optimizer, which is about to take its first step of this run."""
+
     @abstractmethod
     def describe(self) -> str:
         """Describe what is exchanged and when, to continue "2 ranks, 5.2 kB of parameters each, …"."""
@@ -127,9 +136,25 @@ class Method(ABC):
     def before_step(self, replica: Replica) -> None:
         """Process complete gradients before they are unscaled, clipped and used; counts do not include this step."""
 
+    def before_update(self, optimizer: Optimizer) -> None:
+        """Act after all hooks of a step, right before the optimizer updates the weights."""
+
     @abstractmethod
     def after_step(self, replica: Replica) -> None:
         """Communicate, or not, after an optimizer step of this rank; counts include this step."""
+
+    def make_reload_watch(self) -> ReloadWatch | None:
+        """Create what notices reloaded weights, if the method has state that belongs to the earlier ones."""
+        return None
+
+    def restart(self, reloaded: list[Tensor]) -> None:
+        """Drop the state that belongs to the earlier values of some parameters."""
+        for replica in self.replicas:
+            replica.restart(set(reloaded))
+
+    def uses_earlier_weights(self, replica: Replica) -> bool:
+        """Tell whether :meth:`after_step` will apply such state, so that a reload must be known by then."""
+        return False
 
     @property
     def _validates_common_model(self) -> bool:
@@ -196,6 +221,9 @@ class Method(ABC):
 
     def start_from_common(self) -> None:
         """Start all ranks from the shared model, because the checkpoint has no per-rank state for them."""
+
+    def start_without_state(self) -> None:
+        """Start from each rank's own weights alone, because the checkpoint has another number of optimizers."""
 
     def own_state(self) -> dict[str, Any]:
         """Return state of this rank: tensors, numbers, strings, lists and dictionaries."""

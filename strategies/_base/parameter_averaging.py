@@ -43,9 +43,11 @@ from lightning_sgd.strategies._base.common_model import (
 )
 from lightning_sgd.strategies._base.hook_edits import FollowedBuffers
 from lightning_sgd.strategies._base.master_weights import MasterWeightCheck
+from lightning_sgd.strategies._base.reloads import ReloadWatch
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.replica_layout import refuse_other_shards
 from lightning_sgd.strategies._base.rounds import Rounds, RoundSettings, refuse_on_shards
+from lightning_sgd.strategies._base.shared_updates import SharedUpdateCheck
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod, UnwrappedStrategy
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.finite_means import FiniteCounterparts, NonFiniteError, count
@@ -263,7 +265,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         if self.common_model is None or (roll_call := self.common_model.roll_call) is None:
             return is_empty and self.exchange is None
         if not is_empty:
-            roll_call._pass_quietly()
+            roll_call.pass_step(is_quiet=True)
         return is_empty and not roll_call.find_absent()
 
     def _after_empty_step(self, replica: Replica) -> None:
@@ -297,9 +299,43 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         self._rounds, self._peak_bytes = self._make_rounds(), PeakBytes()
         if self._rounds.corrections:
             self._clipping.attach(self._trainer, self.replicas, self.warmup_steps)
-        for replica in self.replicas if self._overwrites_weights and self.is_global_zero else ():
-            check = MasterWeightCheck(type(self).__name__, combines_state=self._combines_state)
-            replica.on_step.append(check)
+
+    def take_over(self, replica: Replica) -> None:
+        """Watch the first steps of an optimizer for master weights, and for updates that it sends to other ranks."""
+        name = type(self).__name__
+        if self._overwrites_weights and self.is_global_zero:
+            replica.on_step.append(MasterWeightCheck(name, combines_state=self._combines_state))
+        if self.exchange is not None and self.num_replicas > 1:
+            replica.on_step.append(
+                SharedUpdateCheck(name, self.exchange, replica, self.warmup_steps).compare
+            )
+
+    @property
+    def _has_state(self) -> bool:
+        """Whether a single replica keeps something that belongs to its earlier weights."""
+        return self._rounds.has_state
+
+    def make_reload_watch(self) -> ReloadWatch | None:
+        """Watch the weights, unless a single replica trains as it would without this strategy."""
+        assert self.common_model is not None
+        if self.num_replicas == 1 and not self._has_state:
+            return None
+        ranks = self.exchange, self.common_model.roll_call
+        has_all = self.num_ranks == self.num_replicas * self._replica_size
+        return ReloadWatch(self._module, self.replicas, *ranks, can_compare=has_all)
+
+    def uses_earlier_weights(self, replica: Replica) -> bool:
+        """Tell whether this step ends a round that has an origin or a drift correction."""
+        return self._rounds.has_state and self._due_fragment(replica) is not None
+
+    def restart(self, reloaded: list[Tensor]) -> None:
+        """Start the rounds anew from the reloaded weights, or from their mean if the ranks have loaded their own."""
+        exchange = self.exchange
+        differ = exchange is not None and bool(exchange.differing(reloaded, self._num_steps))
+        self._rounds.restart(set(reloaded), differ and not self._rounds.settings.is_elastic)
+        super().restart(reloaded)
+        for replica in self.replicas:
+            replica.is_shared &= not differ
 
     def teardown(self) -> None:
         """Free the buffers, and restore the methods of the precision plugin."""
@@ -325,6 +361,19 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         expect(not absent, "requires_grad", "the same on all ranks", got, remedy)
         verify_trainable(self.exchange, self._module, replica.tensors)
         self.common_model.settle(replica, before, self._module)
+        known = set(before)
+        if (
+            self._rounds.has_state
+            and self._peers is not None
+            and replica.num_steps >= self.warmup_steps
+        ):
+            assert self.exchange is not None
+            new = [tensor for tensor in replica.tensors if tensor not in known]
+            # All ranks need the same origin, also of a layer that each has initialized or loaded by itself.
+            differ = bool(self.exchange.differing(new, replica.num_steps))
+            self._rounds.begin_step(
+                replica, may_differ=differ and not self._rounds.settings.is_elastic
+            )
 
     # Checkpoints.
 
@@ -342,6 +391,11 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         """Start every rank from the mean."""
         for replica in self.replicas:
             replica.share()
+
+    def start_without_state(self) -> None:
+        """Average the weights, since the rounds have no origin."""
+        for replica in self.replicas:
+            self.average(replica)
 
 
 def describe_warm_up(num_steps: int) -> str:

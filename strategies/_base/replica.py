@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from typing import Any
 
 import torch
@@ -31,6 +31,7 @@ class Replica:
     the parameters that all other state belongs to, and ``toggle_optimizer`` does not count as freezing.
 
     Attributes:
+        optimizer: The optimizer at this index; one that replaces it takes over the counts.
         num_steps: Optimizer steps so far, including those that a GradScaler skipped.
         num_since: Steps since the ranks last had the same weights.
         is_shared: Whether all ranks have the same weights.
@@ -38,6 +39,7 @@ class Replica:
         extra_tensors: Small tensors that are exchanged together with the parameters.
         tensors: The trainable parameters as of the last step, tied ones once.
         on_change: Called with the replica and its previous parameters after these have changed.
+        on_update: Called with the replica after all hooks of a step, before its optimizer updates the weights.
         on_step: Called with the replica after each step of its optimizer.
         finish_exchange: Waits for an exchange in the background that uses :attr:`flat`.
     """
@@ -50,6 +52,7 @@ class Replica:
         self.extra_tensors: list[Tensor] = []
         self.tensors = [param for param in self.listed if param.requires_grad]
         self.on_change: list[Callable[[Replica, list[Tensor]], None]] = []
+        self.on_update: list[Callable[[Replica], None]] = []
         self.on_step: list[Callable[[Replica], None]] = []
         self.finish_exchange: Callable[[], None] | None = None
         self._flat: FlatBuffers | None = None
@@ -65,7 +68,15 @@ class Replica:
     def update(self) -> None:
         """Follow parameters that were frozen, unfrozen or added to the optimizer."""
         # Optimizers step whatever has a gradient, even if it was assigned or its parameter frozen since.
-        tensors = [p for p in self.listed if p.requires_grad or p.grad is not None]
+        self._change_to([p for p in self.listed if p.requires_grad or p.grad is not None])
+
+    def restart(self, reloaded: Set[Tensor]) -> None:
+        """Let the listeners drop their state of some parameters, as if these were frozen and unfrozen."""
+        tensors = self.tensors
+        self._change_to([tensor for tensor in tensors if tensor not in reloaded])
+        self._change_to(tensors)
+
+    def _change_to(self, tensors: list[Tensor]) -> None:
         if not same_tensors(tensors, self.tensors):
             before, self.tensors = self.tensors, tensors
             for listener in self.on_change:
@@ -125,13 +136,13 @@ class Replica:
             "trainable": positions(self.tensors, self.listed),
         }
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the counts, and the parameters that the saved state of the strategy belongs to."""
+    def load_state_dict(self, state: dict[str, Any], tensors: list[Tensor] | None = None) -> None:
+        """Restore the counts, and the parameters that the saved state belongs to: ``tensors``, or else by position."""
         self.num_steps, self.num_since = state["num_steps"], state["num_since"]
         self.is_shared, self._had_gradients = state["is_shared"], state.get("had_gradients", False)
         # Without the key, the saved state covers frozen parameters too; the next `update` drops them.
         listed = self.listed
-        self.tensors = [listed[index] for index in state.get("trainable", range(len(listed)))]
+        self.tensors = tensors or [listed[i] for i in state.get("trainable", range(len(listed)))]
 
 
 class GradientReplica(Replica):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from datetime import timedelta
 from inspect import unwrap
+from typing import TypeVar
 
 import torch
 import torch.distributed as dist
@@ -15,6 +16,8 @@ from torch.nn.parameter import is_lazy
 from lightning_sgd._inputs.validation import Words, expect, expect_whole, warn_no_effect
 from lightning_sgd._lightning.plugins import syncs_batchnorm
 from lightning_sgd.strategies._base.replica import Replica
+
+ReplicaT = TypeVar("ReplicaT", bound=Replica)
 
 # By name: importing them takes longer than importing this package.
 WRAPPERS = ("FullyShardedDataParallel", "DistributedDataParallel", "DeepSpeedEngine")
@@ -92,6 +95,29 @@ def refuse_unsupported(strategy: DDPStrategy, why_unsynced: str, takes_shards: b
     got = Words(", ".join(type(optimizer).__name__ for optimizer in repeated))
     expected = f"limited to optimizers that evaluate their closure once per step with {name}"
     expect(not repeated, "configure_optimizers", expected, got, ONE_GRADIENT)
+
+
+def refuse_unattached(strategy: DDPStrategy) -> None:
+    """Raise if no optimizer holds a parameter of the module, whose weights would then never move."""
+    assert strategy.lightning_module is not None
+    params = set(strategy.lightning_module.parameters())
+    held = (x for each in strategy.optimizers for g in each.param_groups for x in g["params"])
+    expected = f"an optimizer of the module's parameters with {type(strategy).__name__}"
+    remedy = "Create it in `configure_optimizers`: `configure_model` may replace the parameters, as `fully_shard` does."
+    is_attached = not params or not params.isdisjoint(held)
+    expect(is_attached, "configure_optimizers", expected, Words("none that holds one"), remedy)
+
+
+def replica_of(optimizer: torch.optim.Optimizer, replicas: Sequence[ReplicaT]) -> ReplicaT:
+    """Return the replica of an optimizer, or raise if the trainer does not know it."""
+    found = [replica for replica in replicas if replica.optimizer is optimizer]
+    got, expected = (
+        Words(f"another {type(optimizer).__name__}"),
+        "in `trainer.optimizers` when the batch starts",
+    )
+    remedy = "Assign that list in a hook such as `on_train_epoch_start`."
+    expect(bool(found), "optimizer", expected, got, remedy)
+    return found[0]
 
 
 def refuse_second_gradient(optimizer: torch.optim.Optimizer) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
@@ -108,6 +108,14 @@ class Round:
         self.wait()
         self.reset_feedback()
         self.tensors = tensors
+
+    def restart(self, reloaded: Set[Tensor], may_differ: bool) -> None:
+        """Begin anew at the present values of some parameters, without momentum or a mean that is on its way."""
+        tensors = self.tensors
+        if self.origin is not None and self.origin.weights and not reloaded.isdisjoint(tensors):
+            for kept in [tensor for tensor in tensors if tensor not in reloaded], tensors:
+                self.follow(kept)
+                self.begin_step(may_differ)
 
     def reset_feedback(self) -> None:
         """Drop the rounding errors of the compression."""
@@ -250,7 +258,7 @@ class Rounds:
         """Tell whether the joint round has some of an optimizer's parameters."""
         return len(self._own[replica.index].tensors) < len(replica.tensors)
 
-    def begin_step(self, replica: Replica) -> None:
+    def begin_step(self, replica: Replica, *, may_differ: bool = False) -> None:
         """Let the origins follow the parameters, before each step after the warm-up."""
         if not self._is_split:
             self._is_split = True
@@ -259,9 +267,21 @@ class Rounds:
             if each.replica is replica or (each.origin is not None and each.origin.weights):
                 # A checkpoint of plain averages, written between two of them, has other weights for every rank.
                 blocks = not (each.is_delayed or self.settings.is_elastic)
-                each.begin_step(blocks and not each.replica.is_shared)
+                each.begin_step(may_differ or (blocks and not each.replica.is_shared))
         if self._joint is not None:
             self._joint.begin_step(not all(each.is_shared for each in self.replicas))
+
+    def restart(self, reloaded: Set[Tensor], may_differ: bool) -> None:
+        """Begin anew at the present values of some parameters; all ranks call this together."""
+        for each in self:
+            each.restart(reloaded, may_differ)
+        for correction in self.corrections:
+            correction.load_state_dict({})
+
+    @property
+    def has_state(self) -> bool:
+        """Whether a boundary depends on more than the present weights."""
+        return bool(self.corrections) or any(each.origin is not None for each in self)
 
     def synchronize(self, replica: Replica, fragment: int) -> None:
         """Act at a boundary of an optimizer; all ranks call this together."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import cycle
+
 from lightning.pytorch import Trainer
 from torch.nn.parameter import is_lazy
 
@@ -71,9 +73,8 @@ class TrafficLog:
         if self.exchange is None:
             return f"{steps} steps, nothing to exchange."
         traffic = self.exchange.traffic
-        new = [
-            r.num_steps - old for r, old in zip(self.method.replicas, self._resumed_at, strict=True)
-        ]
+        resumed_at = cycle(self._resumed_at)  # the number of optimizers may have changed
+        new = [r.num_steps - old for r, old in zip(self.method.replicas, resumed_at, strict=False)]
         if any(self._resumed_at):
             steps += f" steps, {', '.join(map(str, new))} of them in this run"
         else:

@@ -34,7 +34,7 @@ from lightning_sgd.strategies._base.checkpoints.rank_checkpoints import Rank, Ra
 from lightning_sgd.strategies._base.checkpoints.saved_weights import SavedWeights
 from lightning_sgd.strategies._base.evaluation import Evaluation
 from lightning_sgd.strategies._base.grace_period import GracePeriod
-from lightning_sgd.strategies._base.gradient_hooks import LocalGradientCheck
+from lightning_sgd.strategies._base.gradient_hooks import STEP_HOOKS, LocalGradientCheck, user_hooks
 from lightning_sgd.strategies._base.method import Method
 from lightning_sgd.strategies._base.preemption import INTERVAL, SharedStop
 from lightning_sgd.strategies._base.replica_layout import RanksPerReplica, ReplicaLayout, has_shards
@@ -43,7 +43,7 @@ from lightning_sgd.strategies._comm import attempts
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.failures import ExchangeError
 from lightning_sgd.strategies._comm.finite_means import FiniteMeans
-from lightning_sgd.strategies._comm.objects import broadcast
+from lightning_sgd.strategies._comm.values import broadcast_value
 
 StartMethod: TypeAlias = Literal["popen", "spawn", "fork", "forkserver"]
 InitialWeights: TypeAlias = Literal["broadcast", "verify"]
@@ -72,6 +72,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         self.initial_weights, self.ranks_per_replica = initial_weights, ranks_per_replica
         self.sigterm_every_n_batches = sigterm_every_n_batches
         self.shared_stop: SharedStop | None = None
+        self._has_step_hooks = False
         self._local_gradients: LocalGradientCheck | None = None
         self._layout, self._checkpoints = ReplicaLayout(timeout), RankCheckpoints(self)
         self._evaluation, self._grace_period = Evaluation(self, self._layout), GracePeriod()
@@ -169,14 +170,26 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         requirements.refuse_unsupported(self, self.against_sync_batchnorm, takes_shards)
         self._connect()
         super().setup(trainer)
-        # Again: only now the optimizers are known.
-        requirements.refuse_unsupported(self, self.against_sync_batchnorm, takes_shards)
-        self.begin()
-        trainable = [tensor for replica in self.replicas for tensor in replica.tensors]
-        agreement.verify_trainable(self.exchange, module, trainable)
+        self._begin_with_optimizers()
         self._checkpoints.restored = None
         self._evaluation.attach(trainer)
         self._grace_period.time_saves(trainer, has_folders=self._is_gathered)
+
+    def _check_optimizers(self) -> None:
+        requirements.refuse_unsupported(self, self.against_sync_batchnorm, self._takes_shards)
+        self._layout.reshard(self._module)
+        requirements.refuse_unattached(self)
+
+    def _begin_with_optimizers(self) -> None:
+        self._check_optimizers()
+        self.begin()
+        for replica in self.replicas:
+            self.take_over(replica)
+        trainable = [tensor for replica in self.replicas for tensor in replica.tensors]
+        agreement.verify_trainable(self.exchange, self._module, trainable)
+        assert self.common_model is not None
+        self.common_model.reloads = self.reloads = self.make_reload_watch()
+        self._has_step_hooks = bool(user_hooks(self._trainer, STEP_HOOKS))
 
     def _setup_evaluation(self, trainer: Trainer) -> None:
         if not has_shards(self._module):
@@ -249,7 +262,31 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
         """Restore the random generators before the first batch, and expect ranks to differ from now on."""
         self._checkpoints.restore_random_states()
+        if len(self.optimizers) != len(self.replicas):
+            self._begin_anew()
+        self._follow_optimizers()
         self.mark_diverged()
+
+    def _follow_optimizers(self) -> None:
+        """Let optimizers that user code has put in the place of others take over."""
+        for replica, optimizer in zip(self.replicas, self.optimizers, strict=False):
+            if replica.optimizer is not optimizer:
+                self._check_optimizers()
+                replica.optimizer = optimizer
+                self.take_over(replica)
+
+    def _begin_anew(self) -> None:
+        """Continue from the common model with another number of optimizers, as a further ``fit`` would."""
+        kept, traffic = (self.shared_stop, self._traffic_log), self.traffic
+        num_steps = max(replica.num_steps for replica in self.replicas)
+        self._layout.reshard(self._module)
+        self._finish_without_steps()
+        self._begin_with_optimizers()
+        self.shared_stop, self._traffic_log = kept
+        if self.exchange is not None and traffic is not None:
+            self.exchange.traffic = traffic
+        for replica in self.replicas:
+            replica.num_steps = num_steps
 
     def backward(
         self, closure_loss: Tensor, optimizer: Optimizer | None, *args: Any, **kwargs: Any
@@ -275,7 +312,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         """Take one step of this rank, with the hooks before and after it."""
         # Not in hooks of the optimizer: a GradScaler may skip its step on one rank but not on another, and all ranks
         # must communicate equally often.
-        replica = next(r for r in self.replicas if r.optimizer is optimizer)
+        self._follow_optimizers()
+        replica = requirements.replica_of(optimizer, self.replicas)
         num_calls, is_empty = count(), False
 
         def closure_then_exchange() -> Any:
@@ -288,6 +326,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
             replica.loss = result.detach() if isinstance(result, Tensor) else None
             drop_stale_gradients(optimizer)
             self._repeat_initial_weights()
+            self._follow_reloads(is_round=False)
             is_empty = self._is_empty_step(replica)
             self._update_replica(replica)
             if check is not None:
@@ -302,15 +341,36 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         else:
             replica.step()
             try:
+                if self.uses_earlier_weights(replica):
+                    self._follow_reloads(is_round=True)
                 self.after_step(replica)
             except ExchangeError:  # raised before a result is written
                 self._evaluation.is_updating = self._steps_slices
                 raise
         self._evaluation.is_updating = False
+        if self.reloads is not None:
+            self.reloads.sample(has_stepped=True)
         note_applied_gradients(optimizer)
         if self.traffic is not None:
             self._traffic_log.after_step(self.traffic, replica.num_bytes)
         return output
+
+    def before_update(self, optimizer: Optimizer) -> None:
+        """Tell the replica's listeners, and sample the weights again if hooks have run since the closure."""
+        replica = requirements.replica_of(optimizer, self.replicas)
+        for listener in replica.on_update:
+            listener(replica)
+        if self.reloads is not None and self._has_step_hooks:
+            self.reloads.sample()
+
+    def _follow_reloads(self, *, is_round: bool) -> None:
+        """Restart from weights that user code has loaded: before each step, and again before a round."""
+        if self.reloads is None:
+            return
+        if not is_round:
+            self.reloads.sample()
+        if reloaded := self.reloads.take(waits=is_round):
+            self.restart(reloaded)
 
     def on_validation_start(self) -> None:
         """Validate the common model."""
@@ -430,7 +490,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         # Lightning would unpickle it. By the time of `teardown` there may be no process group any more.
         if self._has_failed or not dist.is_initialized():
             return obj
-        return broadcast(obj, src, self.root_device)
+        return broadcast_value(obj, src, self.root_device)
 
     def on_exception(self, exception: BaseException) -> None:
         """Restore this rank's weights, abort the process groups, and report which rank failed."""

@@ -27,7 +27,8 @@ def fingerprint(tensors: Iterable[Tensor]) -> int:
     digest = hashlib.sha256()
     for tensor in tensors:
         # NumPy has no bfloat16, so bytes are compared; −0 and 0, or two kinds of NaN, are then different.
-        flat = tensor.detach().cpu().contiguous().reshape(-1)
+        dense = tensor if tensor.layout == torch.strided else torch.tensor(checksum(tensor))
+        flat = dense.detach().cpu().contiguous().reshape(-1)
         digest.update(flat.view(torch.uint8).numpy().data)
     return _to_int(digest.digest())
 
@@ -57,6 +58,9 @@ def checksums(tensors: Sequence[Tensor]) -> list[int]:
 
 
 def _word_sums(tensor: Tensor) -> list[Tensor]:
+    if tensor.layout != torch.strided:
+        coo = tensor.detach().to_sparse_coo().coalesce()
+        return [*_word_sums(coo.indices()), *_word_sums(coo.values())]
     content = local_part(tensor.detach()).contiguous().reshape(-1).view(torch.uint8)
     size = len(content) - len(content) % (4 * ROW_WORDS)
     if not size:

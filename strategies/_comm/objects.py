@@ -34,15 +34,21 @@ class UnreadableError(RuntimeError):
     """Bytes of another rank are damaged, or hold an object that could run code."""
 
 
-def to_bytes(thing: Any) -> Tensor:
-    """Write a container as a vector of bytes.
+def allowing(classes: Iterable[Any]) -> torch.serialization.safe_globals:
+    """Let ``weights_only`` read more classes in a block; torch's own context would drop those that the user allows."""
+    allowed = torch.serialization.get_safe_globals()
+    return torch.serialization.safe_globals([each for each in classes if each not in allowed])
+
+
+def to_bytes(thing: Any, **options: Any) -> Tensor:
+    """Write a container as a vector of bytes, with the ``options`` of ``torch.save``.
 
     Example:
         >>> from_bytes(to_bytes({"step": 3, "name": "a"}), limit=10_000)
         {'step': 3, 'name': 'a'}
     """
     buffer = io.BytesIO()
-    torch.save(thing, buffer)
+    torch.save(thing, buffer, **options)
     # `frombuffer` warns about memory that cannot be written to, hence the view of the buffer itself.
     return torch.frombuffer(buffer.getbuffer(), dtype=torch.uint8)
 
@@ -102,7 +108,8 @@ def from_file(file: Path | io.BytesIO, limit: int, *, mmap: bool = False) -> Any
             records = Counter(record.file_size for record in archive.infolist())
         if isinstance(file, io.BytesIO):
             file.seek(0)
-        with torch.serialization.safe_globals(HARMLESS):
+        # torch checks the indices of sparse tensors only on request.
+        with allowing(HARMLESS), torch.sparse.check_sparse_tensor_invariants():
             thing = torch.load(file, map_location="cpu", weights_only=True, mmap=mmap)
         # torch maps as many bytes as the pickle claims, whatever the record holds.
         mapped = _Storages(thing).storages.values() if mmap else ()
@@ -132,12 +139,25 @@ def _refuse_large_allocations(archive: Archive) -> None:
 
 def _is_larger_than_its_memory(leaf: object) -> bool:
     # A view that repeats its elements: whoever copies it would fill the memory.
-    return isinstance(leaf, Tensor) and leaf.nbytes > leaf.untyped_storage().nbytes()
+    return any(x.nbytes > x.untyped_storage().nbytes() for x in _dense_parts(leaf))
+
+
+def _dense_parts(leaf: object) -> list[Tensor]:
+    """Return a dense tensor, or the indices and values of a sparse one."""
+    if not isinstance(leaf, Tensor):
+        return []
+    if leaf.is_sparse:
+        return [leaf._indices(), leaf._values()]
+    if leaf.layout in (torch.sparse_csr, torch.sparse_bsr):
+        return [leaf.crow_indices(), leaf.col_indices(), leaf.values()]
+    if leaf.layout in (torch.sparse_csc, torch.sparse_bsc):
+        return [leaf.ccol_indices(), leaf.row_indices(), leaf.values()]
+    return [leaf]
 
 
 def tensor_bytes(thing: Any) -> int:
     """Return the size of all tensors in a container."""
-    return sum(leaf.nbytes for leaf in tree_leaves(thing) if isinstance(leaf, Tensor))
+    return sum(x.nbytes for leaf in tree_leaves(thing) for x in _dense_parts(leaf))
 
 
 def _first_refusal(error: Exception) -> str:
@@ -157,18 +177,20 @@ def broadcast(
     *,
     group: dist.ProcessGroup | None = None,
     limit: int = MAX_BROADCAST_BYTES,
+    write: Callable[[Any], Tensor] = to_bytes,
 ) -> Any:
     """Send a container from one rank to all, which get it on the CPU.
 
     Args:
         group: The ranks; all by default.
         limit: Largest size that is accepted, in bytes.
+        write: Turns the container into bytes.
 
     Raises:
         UnreadableError: On a rank that refuses the content.
     """
     is_source = dist.get_rank(group) == source
-    content = to_bytes(thing).to(device) if is_source else torch.empty(0, device=device)
+    content = write(thing).to(device) if is_source else torch.empty(0, device=device)
     length = torch.tensor([len(content)], device=device)
     dist.broadcast(length, group_src=source, group=group)
     if not 0 <= int(length) <= limit:

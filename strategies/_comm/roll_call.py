@@ -28,16 +28,13 @@ class RollCall:
         self._key, self._position = self._keys[rank], 0
         self.pass_step()
 
-    def pass_step(self) -> None:
-        """Report a step without an event."""
+    def pass_step(self, *, is_quiet: bool = False) -> None:
+        """Report a step without an event; a quiet one is only counted, right before another one that is reported."""
         self._position += 2
         # If the store's host is gone, the next exchange reports that, with a diagnosis.
         with suppress(dist.DistError):
-            self.store.set(self._key, str(self._position))
-
-    def _pass_quietly(self) -> None:
-        """Count a step without an event, right before another one that is reported."""
-        self._position += 2
+            if not is_quiet:
+                self.store.set(self._key, str(self._position))
 
     def find_absent(self) -> list[int]:
         """Report a step with an event; return the first few ranks that passed it without one or did not reach it."""

@@ -28,6 +28,7 @@ from lightning_sgd.aggregation import Aggregator, Attack, Mimic, get_aggregator
 from lightning_sgd.functional.distributed.flat_buffers import carry_over
 from lightning_sgd.strategies._base.common_model import BufferRule
 from lightning_sgd.strategies._base.gradient_aggregation import GradientAggregationStrategy, Workers
+from lightning_sgd.strategies._base.reloads import ReloadWatch
 from lightning_sgd.strategies._base.replica import GradientReplica, Replica
 from lightning_sgd.strategies._base.replica_layout import RanksPerReplica
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod
@@ -394,6 +395,16 @@ class ByzantineStrategy(GradientAggregationStrategy):
     def is_identity_on_one_rank(self) -> bool:
         """Whether a single worker's gradient stays unchanged, which holds without worker momentum."""
         return self.momenta.beta == 0
+
+    def make_reload_watch(self) -> ReloadWatch | None:
+        """Watch the weights if workers have momentum. Each rank decides alone, since it cannot trust the others."""
+        if not self.momenta.beta:
+            return None
+        return ReloadWatch(self._module, self.replicas, None, None, can_compare=False)
+
+    def restart(self, reloaded: list[Tensor]) -> None:
+        """Drop the momentum of this rank's workers."""
+        self.momenta = WorkerMomentum(self.momenta.beta)
 
     def _carry_over(self, replica: Replica, before: list[Tensor]) -> None:
         def moved(values: Tensor | None) -> Tensor | None:

@@ -14,6 +14,7 @@ import torch.distributed as dist
 from lightning.pytorch import Trainer
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities.exceptions import SIGTERMException
+from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, expect_one_of, warn_at_user_line
@@ -337,6 +338,14 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         super().before_step(replica)
         self._committed.begin_step()
         self._has_final_weights, self._averaged = False, None
+
+    def restart(self, reloaded: list[Tensor]) -> None:
+        """Start anew from the reloaded weights. Replicas that have others receive the state of one of them."""
+        super().restart(reloaded)
+        self._committed.committed_buffers = {}
+        coordinator, weights = self._running, self._committed.checksums(reloaded)
+        coordinator.recovery.cancel()
+        coordinator.history = short_hash(f"{coordinator.history} {weights}".encode())
 
     def after_step(self, replica: Replica) -> None:
         """Meet the other replicas after the first step, after each period, and after the last step."""

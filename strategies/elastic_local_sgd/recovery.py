@@ -267,6 +267,7 @@ class Recovery:
             self.data.before_jump(ours["loader"])
             # First, so that the state overwrites what the hooks of a new epoch do.
             position.move_to(self.trainer, ours["position"])
+            self.model.replica.optimizer = self.trainer.optimizers[0]  # they may have replaced it
         weights = self._weights
         self._regroup(ours["groups"], set(ours["trainable"]))
         module.on_load_checkpoint(state)

@@ -178,9 +178,10 @@ class CommittedModel(MeanModel):
     def _load(self) -> None:
         buffers = dict(self.module.named_buffers())
         values = {buffers[k]: x for k, x in self.committed_buffers.items() if k in buffers}
-        if self._final:
-            values = self._final
-        shared = [x for x in self.origin.weights if x not in values]
+        if reloaded := self._reloaded_since_step():
+            values = {}
+        values = self._final or values
+        shared = [x for x in self.origin.weights if x not in values and x not in reloaded]
         self._back_up([*shared, *values], [*self.origin.whole(shared), *values.values()])
         self.put_shared(shared)
         copy_all_(list(map(elements, values)), list(map(real, values.values())))

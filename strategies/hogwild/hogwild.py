@@ -36,6 +36,7 @@ from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
 from lightning_sgd.strategies._base.master_weights import MasterWeightCheck
 from lightning_sgd.strategies._base.preemption import SharedStop
 from lightning_sgd.strategies._base.replica import Replica
+from lightning_sgd.strategies._base.shared_updates import SharedUpdateCheck
 from lightning_sgd.strategies._base.unwrapped import StartMethod
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import weights_fingerprint
@@ -168,6 +169,7 @@ class HogwildStrategy(EqualReplicasStrategy):
             None  # made later: spawned processes get no generator
         )
         self._replicas: list[Replica] = []
+        self._update_checks: dict[int, SharedUpdateCheck] = {}
         self._next_look, self._threads_before = 0.0, 0
         self._nonfinite_steps: list[int] = []
 
@@ -206,11 +208,22 @@ class HogwildStrategy(EqualReplicasStrategy):
         super().begin()
         if self.share_buffers and self.common_model is not None:
             self.common_model._adopts_buffers = False  # the shared memory cannot grow
-        for replica in self._replicas if self.exchange and self.is_global_zero else ():
-            check = MasterWeightCheck(
-                type(self).__name__, combines_state=self.share_optimizer_state
-            )
-            replica.on_step.append(check)
+
+    def take_over(self, replica: Replica) -> None:
+        """Watch the first steps of an optimizer for master weights, and for updates that it sends to other ranks."""
+        name, is_shared = type(self).__name__, self.share_optimizer_state
+        remedy = "Change the settings of its groups instead."
+        expected = "False when an optimizer is replaced during training"
+        expect(not (is_shared and self.shared), "share_optimizer_state", expected, True, remedy)
+        if self.exchange is not None:
+            self._update_checks[replica.index] = SharedUpdateCheck(name, self.exchange, replica)
+            if self.is_global_zero:
+                replica.on_step.append(MasterWeightCheck(name, combines_state=is_shared))
+
+    def _begin_anew(self) -> None:
+        super()._begin_anew()
+        if self.exchange is not None:
+            self._share(self.exchange)
 
     @property
     def replicas(self) -> list[Replica]:
@@ -313,6 +326,8 @@ class HogwildStrategy(EqualReplicasStrategy):
         if self.lockstep and self.exchange is not None:
             for _ in range(self.exchange.num_ranks - self.exchange.rank):
                 self.exchange.meet(Purpose.GRADIENTS, replica.num_steps - 1)
+        if self.exchange is not None:
+            self._update_checks[replica.index].compare(replica)
 
     def _report_nonfinite(self, replica: Replica, board: Board) -> None:
         """Name the origin of a NaN, which every other rank will see in its next batch."""

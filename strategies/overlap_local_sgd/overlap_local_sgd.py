@@ -297,13 +297,15 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         if lrs is not None:
             for group, lr in zip(replica.optimizer.param_groups, lrs, strict=True):
                 group["lr"] = lr
-        num_steps = replica.num_steps - self.warmup_steps
-        if num_steps <= 0:
+        if replica.num_steps <= self.warmup_steps:
             replica.share()
-        else:
-            for fragment in due_fragments(num_steps, self.period, self.fragments):
-                self._rounds.synchronize(replica, fragment)
+        elif (fragment := self._due_fragment(replica)) is not None:
+            self._rounds.synchronize(replica, fragment)
         self._peak_bytes.end_step(self.traffic)
+
+    def _due_fragment(self, replica: Replica) -> int | None:
+        step = replica.num_steps - self.warmup_steps
+        return next(iter(due_fragments(step, self.period, self.fragments)), None)
 
     def model_to_average(self, replica: Replica) -> list[Tensor] | None:
         """Return the anchor, or the weights of the outer optimizer, if that is to be evaluated."""

@@ -23,7 +23,7 @@ from lightning_sgd.strategies._base.common_model import BufferRule
 from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
 from lightning_sgd.strategies._base.gradient_hooks import STEP_HOOKS, GradientReads, user_hooks
 from lightning_sgd.strategies._base.replica import Replica
-from lightning_sgd.strategies._base.requirements import is_elementwise
+from lightning_sgd.strategies._base.requirements import is_elementwise, replica_of
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies.sharded_step.sliced_replica import SlicedReplica
@@ -165,8 +165,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
     # Set-up.
 
     def begin(self) -> None:
-        """Check that the optimizers support sharding, and create the replicas."""
-        refuse_unsuited(self.optimizers)
+        """Create the replicas."""
         names = {id(param): name for name, param in self._module.named_parameters()}
         exchange = self.exchange
         self._replicas = [
@@ -190,6 +189,15 @@ class ShardedStepStrategy(EqualReplicasStrategy):
                     "`self.clip_gradients`."
                 )
         super().begin()
+
+    def take_over(self, replica: Replica) -> None:
+        """Check that the optimizer supports sharding."""
+        refuse_unsuited(self.optimizers)
+
+    def _begin_anew(self) -> None:
+        self._patches.remove()
+        super()._begin_anew()
+        self._evaluation.attach(self._trainer)  # above the new patches
 
     def _needs_full_gradients(self, exchange: Collectives) -> bool:
         """Return whether any rank does: a logging callback may exist on rank 0 only."""
@@ -266,7 +274,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         """Return the replica of an optimizer, after a check that its gradients have been averaged."""
         if is_instance(optimizer, LightningOptimizer):
             optimizer = optimizer.optimizer
-        replica = next(replica for replica in self._sliced if replica.optimizer is optimizer)
+        replica = replica_of(optimizer, self._sliced)
         remedy = "Gradients are averaged in the step: clip in the hook `on_before_optimizer_step`."
         got = Words("a call before it")
         expect(replica.is_in_step, "clip_gradients", "called in an optimizer step", got, remedy)
@@ -282,6 +290,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         """Return the consolidated optimizer state on rank 0. Must be called on all ranks."""
         if is_instance(optimizer, LightningOptimizer):
             optimizer = optimizer.optimizer
+        self._follow_optimizers()
         replica = next((each for each in self._sliced if each.optimizer is optimizer), None)
         if replica is None:
             return super().optimizer_state(optimizer)

@@ -234,11 +234,21 @@ class SlicedReplica(Replica):
     # Checkpoints.
 
     def _cut(self, state: State, param: Tensor) -> State:
+        # Any tensor could be a stack of scalars, so the slices of a scalar are known by their length.
+        piece = self._slices.get(param) if param in self._sliced_states and not param.ndim else None
+        if piece is not None and any(
+            x.shape == piece.shape for x in sliced_tensors(state).values()
+        ):
+            return state
         return cut_state(state, param.shape, self.exchange.rank, self.exchange.num_ranks)
 
     def whole_state_dict(self) -> StateDict:
         """Return the optimizer's state as it is without slices, on rank 0; all ranks must call this together."""
-        saved, states = self.optimizer.state_dict(), self.optimizer.state
+        states = self.optimizer.state
+        for param in {*self.trained, *self._sliced_states}.intersection(states):
+            if states[param] is not self._sliced_states.get(param):  # the user has loaded it
+                states[param] = self._sliced_states[param] = self._cut(states[param], param)
+        saved = self.optimizer.state_dict()
         part = {
             index: sliced_tensors(states[param])
             for index, param in enumerate(listed_params(self.optimizer))

@@ -247,16 +247,18 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             if not (self._micro_batches_vote and per_rank == 1 and accumulates(self._trainer)):
                 warn_of_few_voters(self.vote_weights, self.num_ranks * per_rank)
             _warn_of_failed_weights(self.vote_weights)
-        for replica in self.replicas:
-            refuse_momentum(self.compressor, replica.optimizer)
-            if self.is_global_zero:
-                warn_of_other_steps(replica.optimizer)
-                warn_of_clipping(self._trainer, replica.tensors)
         self._votes = [self._make_vote() for _ in self.replicas]
         self._widths = [None] * len(self._votes)
         # `seed_everything` gives all ranks one seed, from which each makes its own.
         self._seed, self._has_warned = torch.initial_seed() % 2**63, False
         self._found, self._logged_shares = {}, {}
+
+    def take_over(self, replica: Replica) -> None:
+        """Check that the optimizer suits votes."""
+        refuse_momentum(self.compressor, replica.optimizer)
+        if self.is_global_zero:
+            warn_of_other_steps(replica.optimizer)
+            warn_of_clipping(self._trainer, replica.tensors)
 
     def _make_vote(self) -> SignVote:
         rank, num = (0, 1) if self.exchange is None else (self.exchange.rank, self.num_ranks)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import errno
+import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,9 @@ from lightning_sgd.strategies._base.checkpoints.contents import Checkpoint
 from lightning_sgd.strategies._base.checkpoints.files import written_beside
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.objects import write_to
+
+UNEDITED = b"lightning_sgd"
+"""The comment of the ZIP file, which ``torch.save`` drops when a user saves an edited checkpoint."""
 
 
 def is_streamed(io: CheckpointIO, path: object) -> bool:
@@ -32,7 +36,24 @@ def write_file(io: CheckpointIO, content: Checkpoint, path: CheckpointPath, opti
     file = Path(path).expanduser()
     file.parent.mkdir(parents=True, exist_ok=True)
     with written_beside(file) as part, part.open("wb") as stream:
-        write_to(stream.write, content)
+        last = b""
+
+        def write(frame: memoryview) -> None:  # without seeking, which some mounts cannot
+            nonlocal last
+            stream.writelines([last, frame[:-2]])
+            last = bytes(frame[-2:])
+
+        write_to(write, content)
+        # The last two bytes of a ZIP file are the length of its comment.
+        stream.write(len(UNEDITED).to_bytes(2, "little") + UNEDITED)
+
+
+def is_unedited(path: CheckpointPath) -> bool:
+    """Tell whether a file is known to be as :func:`write_file` wrote it, without reading its tensors."""
+    with suppress(OSError), Path(path).expanduser().open("rb") as stream:
+        stream.seek(-len(UNEDITED), os.SEEK_END)
+        return stream.read() == UNEDITED
+    return False
 
 
 @contextmanager

@@ -229,7 +229,8 @@ def mean_model(checkpoint: Checkpoint, readers: Readers = ALONE) -> Checkpoint:
     readers = readers if len(parts) > size else ALONE  # of one replica, each reads only its rows
     # Counted from the end: of a first replica that was rejected, only rank 0 is there.
     replicas = [parts[max(end - size, 0) : end] for end in range(len(parts), 0, -size)][::-1]
-    parts = parts[:1] + list(chain(*replicas[readers.rank :: readers.num_ranks]))
+    parts = [with_all_states(parts[0], parts)] if parts else []
+    parts += chain(*replicas[readers.rank :: readers.num_ranks])
     if states := [part["optimizer_states"] for part in parts if "optimizer_states" in part]:
         is_linear = can_average_optimizers(checkpoint, readers)
         mean["optimizer_states"] = mean_of_states(states, readers) if is_linear else states[0]
@@ -238,6 +239,37 @@ def mean_model(checkpoint: Checkpoint, readers: Readers = ALONE) -> Checkpoint:
             states = [part.get("callbacks", {}).get(key, state) for part in parts]
             mean["callbacks"] = {**mean["callbacks"], key: mean_of_states(states, readers)}
     return mean
+
+
+def with_all_states(checkpoint: Checkpoint, parts: Sequence[Checkpoint]) -> Checkpoint:
+    """Add the optimizer state of parameters that only other ranks have used, from the first one that has it."""
+    if (optimizers := checkpoint.get("optimizer_states")) is None:
+        return checkpoint
+    for part in {id(part): part for part in parts}.values():
+        for index, (ours, theirs) in enumerate(
+            zip(optimizers, part.get("optimizer_states", ()), strict=False)
+        ):
+            known = _states(ours)
+            if more := {k: x for k, x in _states(theirs).items() if x and not known.get(k)}:
+                filled = {**ours, "state": {**known, **more}}
+                optimizers = [*optimizers[:index], filled, *optimizers[index + 1 :]]
+    is_same = optimizers is checkpoint["optimizer_states"]
+    return checkpoint if is_same else {**checkpoint, "optimizer_states": optimizers}
+
+
+def _states(optimizer: Any) -> Mapping[Any, Any]:
+    states = optimizer.get("state") if isinstance(optimizer, Mapping) else None
+    is_by_parameter = isinstance(states, Mapping) and all(
+        isinstance(x, Mapping) for x in states.values()
+    )
+    return states if states and is_by_parameter else {}
+
+
+def lacks_states(checkpoint: Checkpoint, readers: Readers) -> bool:
+    """Tell whether any reader has found optimizer state that rank 0 does not have."""
+    parts = checkpoint[KEY]["ranks"] if KEY in checkpoint else []
+    lacks = bool(parts) and with_all_states(parts[0], parts) is not parts[0]
+    return bool(readers.add_up(torch.tensor([int(lacks)], device="cpu")))
 
 
 def can_average_optimizers(checkpoint: Checkpoint, readers: Readers = ALONE) -> bool:
@@ -286,7 +318,7 @@ def _describe_difference(checkpoint: Checkpoint, num_now: int, layout: Layout) -
 
 def _shared(state: Mapping[str, Any]) -> Checkpoint:
     """Remove from the state of the strategy what belongs to one rank."""
-    return {key: value for key, value in state.items() if key not in ("random", "own")}
+    return {key: value for key, value in state.items() if key not in ("random", "own", "reloads")}
 
 
 def mean_of_states(states: Sequence[Any], readers: Readers = ALONE) -> Any:

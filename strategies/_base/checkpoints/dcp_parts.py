@@ -22,7 +22,7 @@ from lightning_sgd._system.files import Archive, Window
 from lightning_sgd.strategies._base.checkpoints.deferred import Deferred
 from lightning_sgd.strategies._base.checkpoints.trees import Place, filled, map_leaves
 from lightning_sgd.strategies._base.views import view_of
-from lightning_sgd.strategies._comm.objects import HARMLESS
+from lightning_sgd.strategies._comm.objects import HARMLESS, allowing
 
 METADATA, STRUCTURE = ".metadata", "structure"
 
@@ -115,7 +115,7 @@ class PartReader:
                     self.reject(name, "is damaged")
             window.seek(0)
             try:
-                with torch.serialization.safe_globals(HARMLESS):
+                with allowing(HARMLESS):
                     return torch.load(window, map_location="cpu", weights_only=weights_only)
             except pickle.UnpicklingError as error:
                 window.seek(0)

@@ -21,6 +21,7 @@ from lightning_sgd.strategies._base.checkpoints.contents import (
     mean_model,
     refuse_malformed,
 )
+from lightning_sgd.strategies._base.checkpoints.edits import with_edits
 from lightning_sgd.strategies._base.checkpoints.files import load_verified
 from lightning_sgd.strategies._base.checkpoints.folders import FolderReader
 from lightning_sgd.strategies._base.checkpoints.placement import in_memory
@@ -81,7 +82,10 @@ def read_mean_model(
     refuse_malformed(saved)
     if "optimizer_states" not in without and not can_average_optimizers(saved):
         rank_zero_warn(f"The exported checkpoint has {STATES_OF_RANK_ZERO}.")
-    kept = {key: value for key, value in mean_model(saved).items() if key not in without}
+    mean = mean_model(saved)
+    if "optimizer_states" not in without:
+        mean, _ = with_edits(saved, mean)
+    kept = {key: value for key, value in mean.items() if key not in without}
     content: dict[str, Any] = in_memory(kept)
     return content
 

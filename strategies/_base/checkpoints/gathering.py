@@ -10,7 +10,13 @@ from lightning.fabric.utilities.apply_func import move_data_to_device
 from lightning.pytorch.utilities import rank_zero_warn
 
 from lightning_sgd.strategies._base.checkpoints._spool import Spool
-from lightning_sgd.strategies._base.checkpoints.contents import KEY, Checkpoint, Layout, with_ranks
+from lightning_sgd.strategies._base.checkpoints.contents import (
+    KEY,
+    Checkpoint,
+    Layout,
+    with_all_states,
+    with_ranks,
+)
 from lightning_sgd.strategies._base.checkpoints.foreign_objects import with_objects
 from lightning_sgd.strategies._base.checkpoints.pieces import (
     COMMON,
@@ -73,7 +79,9 @@ def gathered(pieces: list[Any], layout: Layout, num_ranks: int, spool: Spool | N
     if pieces[0][PART] is None:
         return common
     parts = [with_objects(part, parts[0]) for part in parts]
-    return with_ranks(common, parts, num_ranks, shared, layout, sharded_places(good))
+    return with_ranks(
+        with_all_states(common, parts), parts, num_ranks, shared, layout, sharded_places(good)
+    )
 
 
 def _on_cpu(common: Checkpoint, parts: list[Any], layout: Layout, spool: Spool | None) -> Any:

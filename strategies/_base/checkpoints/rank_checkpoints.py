@@ -23,15 +23,18 @@ from lightning_sgd._run.checkpoint_checks import is_download
 from lightning_sgd._run.checks import expect_distributed_target
 from lightning_sgd._run.manifest import Manifest, is_distributed
 from lightning_sgd._run.random_states import PendingRandomStates, random_states
+from lightning_sgd.optimizers._versions import Version
 from lightning_sgd.strategies._base.checkpoints import contents
 from lightning_sgd.strategies._base.checkpoints._single_file import (
     failing_together,
     is_streamed,
+    is_unedited,
     write_file,
 )
 from lightning_sgd.strategies._base.checkpoints._spool import Spool
 from lightning_sgd.strategies._base.checkpoints.contents import KEY, Checkpoint, Layout
 from lightning_sgd.strategies._base.checkpoints.deferred import ALONE, Readers
+from lightning_sgd.strategies._base.checkpoints.edits import with_digests, with_edits
 from lightning_sgd.strategies._base.checkpoints.files import (
     agree_on_loading,
     can_map,
@@ -80,6 +83,7 @@ class RankCheckpoints:
         self._has_warned_of_missing = False
         self._random_states: PendingRandomStates | None = None
         self._started = 0.0
+        self._unedited: dict[str, Version] = {}  # the weights that were loaded as they were saved
 
     def begin(self) -> None:
         """Note that a run has connected its ranks, and may load a checkpoint next."""
@@ -141,7 +145,9 @@ class RankCheckpoints:
             pieces = piece and gather_pieces(piece, exchange, step, spool)
             with failing_together(exchange if is_together else None, step, filepath):
                 if pieces:
-                    checkpoint = gathered(pieces, layout, self.method.num_ranks, spool)
+                    checkpoint = with_digests(
+                        gathered(pieces, layout, self.method.num_ranks, spool)
+                    )
                 if rank.global_rank == 0:
                     write_file(rank.io, checkpoint, filepath, options)
             del pieces, checkpoint  # unmaps the files
@@ -161,11 +167,17 @@ class RankCheckpoints:
         """Return the common checkpoint, with the state that all replicas share, and the part of this rank."""
         method, mine = self.method, self.method.rank_state(checkpoint)
         pending = self._random_states
-        state = {
+        assert rank.module is not None
+        names = {param: name for name, param in rank.module.named_parameters()}
+        state: dict[str, Any] = {
             "replicas": [replica.state_dict() for replica in method.replicas],
+            # Positions would not do for an optimizer that has been replaced since its last step.
+            "names": [[names.get(x) for x in replica.tensors] for replica in method.replicas],
             "random": random_states(rank.device) if pending is None else pending.current(),
             "own": method.own_state(),  # waits for pending communication, before any further exchange
         }
+        if method.reloads is not None:
+            state["reloads"] = method.reloads.state_dict()
         common = {**checkpoint, KEY: {"shared": method.shared_state()}}
         if rank.exchange and (substitutes := self.written.substitutes(common["state_dict"])):
             average = method.average_over_ranks(substitutes, rank.exchange)
@@ -209,13 +221,17 @@ class RankCheckpoints:
         trainer, layout = attached_trainer(rank.module), rank.layout
         is_fit = trainer is not None and trainer.state.fn == TrainerFn.FITTING and not is_common
         run = rank.world_size, self.method.own_keys, layout
+        edited: set[str] = set()
 
         def select(saved: Checkpoint) -> tuple[Checkpoint, Any]:
+            nonlocal edited
             if is_fit:
                 contents.refuse_malformed(saved)
                 is_own = contents.is_complete(saved, *run)
                 self.restored = frozenset(saved.get("state_dict", ())) if is_own else None
                 mine = contents.for_rank(saved, rank.global_rank, *run, readers)
+                if not is_unedited(path):
+                    mine, edited = with_edits(saved, mine)
             else:
                 mine = saved if trainer is None else contents.for_evaluation(saved, readers)
             return mine, contents.sharded_in(saved)
@@ -228,26 +244,45 @@ class RankCheckpoints:
             if not (is_fit and contents.is_complete(saved, *run)):
                 averaged = range(readers.rank, folder.manifest.num_parts, readers.num_ranks)
                 saved = folder.checkpoint(only=[own, *averaged])
+                if contents.lacks_states(saved, readers):  # all must know of each of them
+                    saved = folder.checkpoint()
             if folder.layout == layout:
                 position = rank.global_rank % layout.ranks_per_replica
             mine, sharded = select(saved)
         else:
             mine, sharded = load_verified(rank.io, path, weights_only, select)
-        return placed(mine, rank.module, sharded=sharded, position=position, is_mapped=is_mapped)
+        mine = placed(mine, rank.module, sharded=sharded, position=position, is_mapped=is_mapped)
+        if is_fit:
+            self._unedited = {k: Version(x) for k, x in _weights(mine).items() if k not in edited}
+        return mine
 
     def restore(self, trainer: Trainer, checkpoint: Mapping[str, Any]) -> None:
         """Restore the counts, random generators and state of the method, after the optimizers."""
-        state = checkpoint.get(KEY)
-        if state is None or not self.method.replicas:
+        state, method = checkpoint.get(KEY), self.method
+        if state is None or not method.replicas:
             return
-        for replica, saved in zip(self.method.replicas, state["replicas"], strict=True):
-            replica.load_state_dict(saved)
-        self.method.load_shared_state(state.get("shared", {}))
+        params = dict(trainer.lightning_module.named_parameters(remove_duplicate=False))
+        if len(state["replicas"]) != len(method.replicas):
+            for replica in method.replicas:
+                replica.num_steps = max(saved["num_steps"] for saved in state["replicas"])
+            method.start_without_state()
+            return
+        for replica, saved in zip(method.replicas, state["replicas"], strict=True):
+            names = state["names"][replica.index] if "names" in state else [None]
+            is_named = params.keys() >= set(names)
+            replica.load_state_dict(saved, [params[name] for name in names] if is_named else None)
+        method.load_shared_state(state.get("shared", {}))
+        # Without a sample of the trained weights, a hook that puts them in place would count as an edit.
+        if method.reloads is not None and ("reloads" in state or "own" not in state):
+            known, weights = self._unedited, _weights(checkpoint).items()
+            names = [k for k, x in weights if not (k in known and known[k].matches(x))]
+            edited = [params[name] for name in names if name in params]
+            method.reloads.load_state_dict(state.get("reloads", {}), edited)
         if "own" not in state:  # the checkpoint is of another layout
-            self.method.start_from_common()
+            method.start_from_common()
             return
-        self.method.mark_diverged()
-        self.method.load_own_state(state["own"])
+        method.mark_diverged()
+        method.load_own_state(state["own"])
         self.release_random_states()
         self._random_states = PendingRandomStates(trainer, state["random"], checkpoint)
 
@@ -275,6 +310,11 @@ def _spool_for(rank: Rank, path: CheckpointPath, piece: Piece | None) -> Iterato
     size, num_copies = rank.world_size * tensor_bytes(piece), 1 + rank.layout.is_sharded
     with closing(Spool(file)) as spool:
         yield spool if spool.is_worthwhile(size, num_copies) else None
+
+
+def _weights(checkpoint: Mapping[str, Any]) -> dict[str, torch.Tensor]:
+    state = checkpoint.get("state_dict", {})
+    return {name: x for name, x in state.items() if isinstance(x, torch.Tensor)}
 
 
 def _piece(rank: Rank, common: Checkpoint, part: Checkpoint | None) -> Piece:

@@ -1,0 +1,32 @@
+"""Tell from some elements of a tensor whether an edit has modified its values or replaced them."""
+
+import torch
+from torch import Tensor
+
+
+def is_same(old: Tensor, new: Tensor) -> Tensor:
+    """Tell for each element whether it is unchanged; NaN equals NaN."""
+    return (old == new) | (old.isnan() & new.isnan())
+
+
+def is_rewritten(old: Tensor, new: Tensor, lengths: Tensor, eps: Tensor) -> Tensor:
+    """Tell for each row whether most elements have distinct new values, which no affine map of the old ones gives.
+
+    Args:
+        old: Samples of shape (t, k), one row per tensor.
+        new: The same elements after the edit.
+        lengths: Number of elements in each row, which repeats them if they are fewer than k.
+        eps: Resolution of each tensor's dtype.
+
+    Example:
+        >>> old = torch.tensor([1.0, 2.0, 4.0, 8.0], dtype=torch.float64)
+        >>> new = torch.stack([old.clamp(max=1.5), 0.9 * old + 1, old.flip(0)])
+        >>> is_rewritten(old.expand(3, 4), new, torch.tensor([4] * 3), torch.tensor([1e-7] * 3))
+        tensor([False, False,  True])
+    """
+    values = new.where(~is_same(old, new), torch.nan).sort(1).values
+    num_distinct = values[:, 0].isfinite() + (values.diff(dim=1) > 0).sum(1)
+    x, y = old - old.mean(1, keepdim=True), new - new.mean(1, keepdim=True)
+    slope = ((x * y).sum(1) / x.square().sum(1)).nan_to_num(0.0, 0.0, 0.0)
+    is_affine = (y - slope[:, None] * x).norm(dim=1) <= 2 * eps.clamp(min=1e-14) * new.norm(dim=1)
+    return (2 * num_distinct > lengths) & ~is_affine
