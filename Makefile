@@ -16,7 +16,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr $(CORES) + 1)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo elastic finetune tables check test test-rest test-all test-cpu test-devices test-standalone test-gpu matrix fuzz fuzz-noise lint docs oldest ecosystem bench netlab netlab-text netlab-transformer bench-elastic examples defaults study reproduce build installs clean
+.PHONY: help demo elastic finetune tables check test test-rest test-all test-cpu test-devices test-standalone test-gpu matrix fuzz fuzz-noise fuzz-strategies lint docs oldest ecosystem bench netlab netlab-text netlab-transformer bench-elastic examples defaults study reproduce build installs clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -105,6 +105,9 @@ fuzz: $(VENV)/.dev ## Judge per-sample scores on new generated programs; FUZZ="-
 
 fuzz-noise: $(VENV)/.dev ## Judge the noise scale and the tail index likewise; about 7 s per program
 	PYTHONPATH=tests $(BIN)/python -m support.noise_judge $(FUZZ)
+
+fuzz-strategies: $(VENV)/.dev ## Judge the strategies on generated modules that edit optimizers, weights and checkpoints
+	OMP_NUM_THREADS=1 PYTHONPATH=tests $(BIN)/python -m support.user_code $(FUZZ)
 
 lint: $(VENV)/.dev ## Check style, types and the direction of imports
 	$(BIN)/ruff check .

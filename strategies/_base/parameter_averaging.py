@@ -227,7 +227,11 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         """Return the loss; parameters that several optimizers hold are averaged after all steps of the batch."""
         self._rounds.is_in_batch = True
         output = super().training_step(*args, **kwargs)
-        if self._rounds.end_batch():
+        self._rounds.is_in_batch = False
+        if self._rounds.is_joint_due:
+            self._follow_reloads(samples=True, waits=True)
+            self._rounds.synchronize_joint()
+            self._note_step()
             self._peak_bytes.end_step(self.traffic)
         return output
 

@@ -196,9 +196,13 @@ class ReloadWatch:
         # Code that trains only some rows restores the others, and possibly the whole sample, in every step.
         is_return = key in self._seen and key != self._first and bool(changed.any())
         size = 0.0 if is_return else _size(old[rewritten], new[rewritten])
-        if not is_return and size <= FAR * max(self._recent):
+        is_far = size > FAR * self._step_size
+        # An edit like the recent ones is a habit; one that is far from a step needs two of them for that.
+        if not is_return and size <= FAR * sorted([0.0, *self._recent])[-1 - is_far]:
             return None, size
-        hashes, is_far = [fingerprint([row]) for row in new], size > FAR * self._step_size
+        if not is_return:  # a clamp beside the reload stays a modification
+            changed &= 2 * is_same(old, new).sum(1) < WIDTH
+        hashes = [fingerprint([row]) for row in new]
         is_certain = is_return or size > FAR**2 * self._step_size
         return Edit(changed.tolist(), rewritten.tolist(), hashes, is_certain, is_far), size
 
@@ -284,4 +288,6 @@ class ReloadWatch:
 
 
 def _size(old: Tensor, new: Tensor) -> float:
-    return float((new - old).where(~is_same(old, new), 0).abs().nan_to_num(1e300, 1e300).sum())
+    """Return the mean distance of the elements that have changed."""
+    distances = (new - old)[~is_same(old, new)].abs().nan_to_num(1e300, 1e300)
+    return float(distances.sum()) / max(len(distances), 1)

@@ -208,7 +208,7 @@ class Rounds:
         kind: The class of the rounds; ``None`` for a method that averages by itself.
 
     Attributes:
-        is_in_batch: Whether :meth:`end_batch` will follow.
+        is_in_batch: Whether :meth:`synchronize_joint` will be called at the end of the batch.
     """
 
     def __init__(
@@ -290,18 +290,18 @@ class Rounds:
         self._own[replica.index].synchronize(fragment)
         if self.has_joint(replica):
             if replica in self._due:  # a batch may have any number of steps
-                self._synchronize_joint()
+                self.synchronize_joint()
             self._due[replica] = fragment
             if not self.is_in_batch:
-                self._synchronize_joint()
+                self.synchronize_joint()
 
-    def end_batch(self) -> bool:
-        """Run the joint round if it is due, and tell whether it was."""
-        self.is_in_batch, is_due = False, bool(self._due)
-        self._synchronize_joint()
-        return is_due
+    @property
+    def is_joint_due(self) -> bool:
+        """Whether the joint round is waiting for the end of the batch."""
+        return bool(self._due)
 
-    def _synchronize_joint(self) -> None:
+    def synchronize_joint(self) -> None:
+        """Run the joint round if it is due; all ranks call this together."""
         due, self._due = self._due, {}
         for fragment in sorted(set(due.values())):
             assert self._joint is not None

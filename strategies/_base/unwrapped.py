@@ -269,10 +269,14 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
 
     def _follow_optimizers(self) -> None:
         """Let optimizers that user code has put in the place of others take over."""
-        for replica, optimizer in zip(self.replicas, self.optimizers, strict=False):
-            if replica.optimizer is not optimizer:
+        # Those that Lightning steps, which an assignment to an item of `trainer.optimizers` does not change.
+        given: Any = self._module.optimizers()
+        for replica, each in zip(
+            self.replicas, given if isinstance(given, list) else [given], strict=False
+        ):
+            if replica.optimizer is not each.optimizer:
                 self._check_optimizers()
-                replica.optimizer = optimizer
+                replica.optimizer = each.optimizer
                 self.take_over(replica)
 
     def _begin_anew(self) -> None:
@@ -326,7 +330,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
             replica.loss = result.detach() if isinstance(result, Tensor) else None
             drop_stale_gradients(optimizer)
             self._repeat_initial_weights()
-            self._follow_reloads(is_round=False)
+            self._follow_reloads(samples=True, waits=False)
             is_empty = self._is_empty_step(replica)
             self._update_replica(replica)
             if check is not None:
@@ -342,14 +346,13 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
             replica.step()
             try:
                 if self.uses_earlier_weights(replica):
-                    self._follow_reloads(is_round=True)
+                    self._follow_reloads(samples=False, waits=True)
                 self.after_step(replica)
             except ExchangeError:  # raised before a result is written
                 self._evaluation.is_updating = self._steps_slices
                 raise
         self._evaluation.is_updating = False
-        if self.reloads is not None:
-            self.reloads.sample(has_stepped=True)
+        self._note_step()
         note_applied_gradients(optimizer)
         if self.traffic is not None:
             self._traffic_log.after_step(self.traffic, replica.num_bytes)
@@ -363,13 +366,17 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         if self.reloads is not None and self._has_step_hooks:
             self.reloads.sample()
 
-    def _follow_reloads(self, *, is_round: bool) -> None:
+    def _note_step(self) -> None:
+        if self.reloads is not None:
+            self.reloads.sample(has_stepped=True)
+
+    def _follow_reloads(self, *, samples: bool, waits: bool) -> None:
         """Restart from weights that user code has loaded: before each step, and again before a round."""
         if self.reloads is None:
             return
-        if not is_round:
+        if samples:
             self.reloads.sample()
-        if reloaded := self.reloads.take(waits=is_round):
+        if reloaded := self.reloads.take(waits=waits):
             self.restart(reloaded)
 
     def on_validation_start(self) -> None:

@@ -68,7 +68,9 @@ class CommittedModel(MeanModel):
 
     def _roll_back_frozen(self, replica: Replica, before: list[Tensor]) -> None:
         """Reset newly frozen parameters to their shared weights, because no later round includes them."""
-        self.put_shared(list(set(before).intersection(self.origin.weights) - set(replica.tensors)))
+        frozen = set(before).intersection(self.origin.weights) - set(replica.tensors)
+        if not replica.is_shared:  # else they differ from these only by what user code did
+            self.put_shared(list(frozen))
 
     def put_shared(self, tensors: Sequence[Tensor]) -> None:
         """Reset parameters to their shared weights."""

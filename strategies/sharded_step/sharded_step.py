@@ -241,7 +241,9 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         if self._gathers:
             replica.gather_gradients()
         else:
-            replica.begin_step(has_scaler=self.has_scaler)
+            # Another optimizer may step the same gradients.
+            kept = {x for other in self._replicas if other is not replica for x in other.listed}
+            replica.begin_step(kept, has_scaler=self.has_scaler)
 
     def _run_hooks(self, model: LightningModule, optimizer: Optimizer) -> None:
         """Run ``on_before_optimizer_step`` and clipping, then shard the gradients that were gathered for them."""

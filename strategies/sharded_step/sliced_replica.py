@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from functools import reduce
 from itertools import chain, compress
 
@@ -89,11 +89,11 @@ class SlicedReplica(Replica):
     # A step.
 
     @torch.no_grad()
-    def begin_step(self, *, has_scaler: bool) -> None:
-        """Average the gradients over the ranks, and let the optimizer step the slices of this rank."""
+    def begin_step(self, kept: Set[Tensor], *, has_scaler: bool) -> None:
+        """Average the gradients over the ranks, free all but those ``kept``, and let the optimizer step its slices."""
         if self._has_nothing_to_train():
             return
-        row, used = self._reduce_scatter()
+        row, used = self._reduce_scatter(kept)
         views = self._table.views(row, self.exchange.rank)
         gradients = dict(compress(zip(self._trained, views, strict=True), used))
         self._hand_over(gradients, has_scaler=has_scaler)
@@ -143,7 +143,7 @@ class SlicedReplica(Replica):
             piece.grad = gradients[param].to(piece.dtype) if param in gradients else None
         self.list_slices()
 
-    def _reduce_scatter(self) -> tuple[Tensor, list[bool]]:
+    def _reduce_scatter(self, kept: Set[Tensor] = frozenset()) -> tuple[Tensor, list[bool]]:
         """Return the mean gradient of this rank's slices, of shape (s,), and which parameters have one."""
         device = self._trained[0].device
         for tensor in self._trained:
@@ -152,7 +152,7 @@ class SlicedReplica(Replica):
         used = [tensor.grad is not None for tensor in self._trained]
         sent = self._table.pack([x.grad for x in self._trained], self._gradient_type, device)
         # Before memory of the same size is needed for what arrives.
-        for tensor in self.listed:
+        for tensor in set(self.listed) - kept:
             tensor.grad = None
         # A rank without a gradient counts as one with a gradient of zeros, as in DDP.
         mean, metadata = self.exchange.reduce_scatter_mean(

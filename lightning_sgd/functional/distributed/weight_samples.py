@@ -26,7 +26,13 @@ def is_rewritten(old: Tensor, new: Tensor, lengths: Tensor, eps: Tensor) -> Tens
     """
     values = new.where(~is_same(old, new), torch.nan).sort(1).values
     num_distinct = values[:, 0].isfinite() + (values.diff(dim=1) > 0).sum(1)
-    x, y = old - old.mean(1, keepdim=True), new - new.mean(1, keepdim=True)
+    # The extremes may have been clamped as well, and zeros pruned; a short row needs all its elements.
+    is_inner = (new > new.amin(1, keepdim=True)) & (new < new.amax(1, keepdim=True)) & (new != 0)
+    fitted = is_inner | (lengths < 6)[:, None]
+    count = fitted.sum(1, keepdim=True).clamp(min=1)
+    x, y = (
+        (z - z.where(fitted, 0).sum(1, keepdim=True) / count).where(fitted, 0) for z in (old, new)
+    )
     slope = ((x * y).sum(1) / x.square().sum(1)).nan_to_num(0.0, 0.0, 0.0)
     is_affine = (y - slope[:, None] * x).norm(dim=1) <= 2 * eps.clamp(min=1e-14) * new.norm(dim=1)
     return (2 * num_distinct > lengths) & ~is_affine
