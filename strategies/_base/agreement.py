@@ -17,6 +17,7 @@ from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
 from lightning_sgd.functional.robust.robust_statistics import majority
+from lightning_sgd.strategies._base.hook_edits import refuse_sparse
 from lightning_sgd.strategies._base.replica import copy_all_
 from lightning_sgd.strategies._comm.agreed_rows import AgreedRows, bytes_of
 from lightning_sgd.strategies._comm.all_to_all import UNKNOWN, AllToAll
@@ -93,6 +94,7 @@ def broadcast_weights(
     differing = set(exchange.differing([tensor for _, tensor in named], 0))
     skipped = {name for name, tensor in named if tensor not in differing}
     skipped.update(keep, getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
+    refuse_sparse((tensor for name, tensor in named if name not in skipped), dict(named))
     for name, tensor in named:
         if is_sharded(tensor) and name not in skipped:
             flat = FlatBuffers([tensor])

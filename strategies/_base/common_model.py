@@ -23,6 +23,7 @@ from lightning_sgd.strategies._base.hook_edits import (
     _is_mask,
     add_edit_,
     is_unedited,
+    refuse_sparse,
 )
 from lightning_sgd.strategies._base.reloads import ReloadWatch
 from lightning_sgd.strategies._base.replica import Replica, clone_all, copy_all_, state_tensors
@@ -540,6 +541,7 @@ class AgreedBuffers(CommonModel):
         mine = torch.tensor(checksums(tensors), device=tensors[0].device)
         rows = self._gather(self.exchange, mine, tensors)
         differing = list(compress(tensors, (rows != rows[0]).any(dim=0).tolist()))
+        refuse_sparse(differing, self.buffers())
         agreed = clone_all(differing)
         views = list(map(real, agreed))
         self._combine([x for x in views if x.is_floating_point()], torch.float64)

@@ -7,7 +7,7 @@ from lightning.pytorch import Callback
 from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor, nn
 
-from lightning_sgd._inputs.validation import warn_at_user_line
+from lightning_sgd._inputs.validation import Words, expect, warn_at_user_line
 from lightning_sgd._lightning.namespaces import KNOWN_PACKAGES
 from lightning_sgd._tensors.batches import tensors_in
 from lightning_sgd._tensors.devices import chunks, to_host
@@ -72,6 +72,21 @@ class FollowedBuffers:
             )
 
 
+def refuse_sparse(differing: Iterable[Tensor], named: Mapping[str, Tensor]) -> None:
+    """Raise if a tensor that differs between ranks is sparse; equal ones are never sent."""
+    for tensor in differing:
+        if tensor.layout != torch.strided:
+            name = next((name for name, x in named.items() if x is tensor), "a sparse tensor")
+            remedy = "Register its `to_dense()` instead, or keep it in a plain attribute, which stays with each rank."
+            expect(
+                False,
+                name,
+                "dense, or the same on all ranks",
+                Words("a sparse one that differs"),
+                remedy,
+            )
+
+
 def _is_mask(tensor: Tensor) -> Tensor:
     """Tell whether all elements are 0 or 1, as a scalar on the tensor's device."""
     values = elements(tensor)
@@ -80,6 +95,7 @@ def _is_mask(tensor: Tensor) -> Tensor:
 
 def _have_means(tensors: Sequence[Tensor], named: Mapping[str, Tensor]) -> list[bool]:
     """Tell which of this rank's tensors are floating-point and not masks."""
+    refuse_sparse(tensors, named)
     # Batch norm statistics are never masks, and reading them would synchronize with the device.
     known = {x for name, x in named.items() if name.endswith(("running_mean", "running_var"))}
     floating = [x for x in tensors if elements(x).is_floating_point() and x not in known]

@@ -78,7 +78,7 @@ class Sampler:
         parts = iter(to_host([part for sample in samples for part in sample]))
         zero = torch.zeros(1, dtype=torch.float64, device="cpu")
         joined = [torch.cat([*(next(parts, zero) for _ in sample), zero]) for sample in samples]
-        return [each[self._columns] for each in joined]
+        return [each[self._columns] + 0.0 for each in joined]  # −0 must have the hash of 0
 
 
 class Edit(NamedTuple):
@@ -124,6 +124,8 @@ class ReloadWatch:
         self._was_written = False
         self._unread: list[tuple[bool, list[Tensor]]] = []
         self._placed: Tensor | None = None
+        self._last: Tensor | None = None
+        self._edit: Edit | None = None
         self.load_state_dict({})
         for replica in replicas:
             replica.on_change.append(self._follow)
@@ -176,8 +178,9 @@ class ReloadWatch:
             elif old is not None:
                 edit, size = self._classify(old, new)
                 self._edit, self._recent[-1] = edit or self._edit, self._recent[-1] + size
-            if not has_stepped and self._first != key:
-                self._first = key if self._first is None else 0
+            if not has_stepped:
+                self._has_moved |= self._previous not in (None, key)
+                self._previous = key
             self._remember(key)
 
     def _remember(self, key: int) -> None:
@@ -193,8 +196,9 @@ class ReloadWatch:
         trained = {x for replica in self._replicas for x in replica.tensors}
         changed = ~is_same(old, new).all(1) & torch.tensor([x in trained for x in sampler.params])
         rewritten = changed & is_rewritten(old, new, sampler.lengths, sampler.eps)
-        # Code that trains only some rows restores the others, and possibly the whole sample, in every step.
-        is_return = key in self._seen and key != self._first and bool(changed.any())
+        # A mask, or code that trains only some rows, may undo every step for the whole sample.
+        is_masked = key == self._previous and not (self._has_moved and rewritten.any())
+        is_return = key in self._seen and not is_masked and bool(changed.any())
         size = 0.0 if is_return else _size(old[rewritten], new[rewritten])
         is_far = size > FAR * self._step_size
         # An edit like the recent ones is a habit; one that is far from a step needs two of them for that.
@@ -256,7 +260,7 @@ class ReloadWatch:
             "last": self._last,
             "seen": torch.tensor(list(self._seen), dtype=torch.int64, device="cpu"),
             "sizes": [self._step_size, *self._recent],
-            "first": self._first,
+            "previous": [self._previous, self._has_moved],
             "edit": self._edit and list(self._edit),
         }
 
@@ -267,12 +271,12 @@ class ReloadWatch:
             edited: Parameters whose entries in the checkpoint have been edited.
         """
         self._unread, self._stamp, self._was_written = [], None, False
-        self._last: Tensor | None = state.get("last")
+        self._last = state.get("last")
         self._seen.update(dict.fromkeys(state["seen"].tolist() if state else ()))
         self._step_size, *recent = state.get("sizes", [math.inf, 0.0])
         self._recent = deque(recent, maxlen=4)  # sizes of the edits after each of the last steps
-        # The hash that all samples before a step have had; 0 once they have differed.
-        self._first: int | None = state.get("first")
+        # The hash of the sample before the last step, and whether an earlier one was different.
+        self._previous, self._has_moved = state.get("previous", (None, False))
         self._edit = Edit(*state["edit"]) if state.get("edit") else None
         if self._last is not None and len(self._last) != len(self._sampler.params):
             self._last = self._edit = None

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from itertools import compress
+from typing import Any
 
 from torch import Tensor
 from torch.distributed.distributed_c10d import _world
@@ -74,4 +75,5 @@ class SharedUpdateCheck:
 
 def _num_collectives() -> int:
     """Count the collectives and messages that this process has started, in all groups."""
-    return sum(group._get_sequence_number_for_group() for group in list(_world.pg_map))
+    groups: list[Any] = list(_world.pg_map)
+    return sum(group._get_sequence_number_for_group() for group in groups)

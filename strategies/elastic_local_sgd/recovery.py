@@ -20,6 +20,7 @@ from lightning_sgd._run.protocols import LooksAtIntervals
 from lightning_sgd._tensors.shards import local_part
 from lightning_sgd.strategies._base.checkpoints.trees import Place, leaf_at
 from lightning_sgd.strategies._base.replica import copy_all_
+from lightning_sgd.strategies._base.views import is_plain
 from lightning_sgd.strategies._comm.objects import UnreadableError, from_bytes
 from lightning_sgd.strategies.elastic_local_sgd import transfer
 from lightning_sgd.strategies.elastic_local_sgd.data_position import DataPosition
@@ -222,7 +223,8 @@ class Recovery:
     @property
     def _weights(self) -> dict[str, Tensor]:
         module = self.model.module
-        return dict((*module.named_parameters(), *module.named_buffers()))
+        named = (*module.named_parameters(), *module.named_buffers())
+        return {name: x for name, x in named if is_plain(x)}  # sparse ones travel in `state_dict`
 
     @property
     def _groups(self) -> list[list[str]]:

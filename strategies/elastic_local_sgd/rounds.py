@@ -19,6 +19,7 @@ from lightning_sgd.strategies._base.common_model import BufferPolicy, MeanModel
 from lightning_sgd.strategies._base.hook_edits import _have_means, is_unedited
 from lightning_sgd.strategies._base.replica import Replica, copy_all_
 from lightning_sgd.strategies._base.rounds import Rounds, RoundSettings
+from lightning_sgd.strategies._base.views import is_plain
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import checksums
 
@@ -111,7 +112,7 @@ class CommittedModel(MeanModel):
             # Only those that training changes: constant ones, such as attention masks, may be large.
             for (name, buffer), checksum in zip(named.items(), sums, strict=True):
                 has_changed = buffer in means or checksum != self._initial_buffers.get(name)
-                if has_changed or name in self.committed_buffers:
+                if (has_changed or name in self.committed_buffers) and is_plain(buffer):
                     self.committed_buffers[name] = buffer.detach().clone()
 
         return commit
@@ -140,8 +141,8 @@ class CommittedModel(MeanModel):
         return {} if self.buffer_policy == "local" else dict(self.module.named_buffers())
 
     def _checked_buffers(self) -> dict[str, Tensor]:
-        # float8, as in a quantized base model, has no reductions.
-        named = self._averaged_buffers().items()
+        # float8, as in a quantized base model, has no reductions, and sparse tensors no comparisons.
+        named = [(k, x) for k, x in self._averaged_buffers().items() if is_plain(x)]
         return {name: x for name, x in named if real(x).is_floating_point() and x.itemsize > 1}
 
     def _differing(self, tensors: Sequence[Tensor], mine: Sequence[int]) -> list[Tensor]:

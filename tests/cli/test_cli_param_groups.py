@@ -245,3 +245,47 @@ def test_names_do_not_add_parameters_that_the_model_withholds(build):
     options = "--optimizer=lightning_sgd.MLBFGS", "--optimizer.blocks=[[net.3.weight]]"
     (group,) = build(*options, model=OnlyHead).model.configure_optimizers().param_groups
     assert group["param_names"] == ["net.3.weight", "net.3.bias"]
+
+
+class BuildsLate(DigitsClassifier):
+    """Has other parameters after ``configure_model``, as with FSDP2."""
+
+    def configure_model(self):
+        self.net = copy.deepcopy(self.net)
+        self.late = torch.nn.Linear(1, 1)
+
+
+class BuildsInSetup(DigitsClassifier):
+    def setup(self, stage):
+        BuildsLate.configure_model(self)
+
+
+@pytest.mark.parametrize(
+    ("model", "groups"),
+    [(BuildsLate, None), (BuildsLate, [{"params": "^late", "lr": 0.5}]), (BuildsInSetup, None)],
+)
+def test_the_optimizer_holds_the_parameters_that_hooks_have_created(build, tmp_path, model, groups):
+    words = ["--optimizer=SGD", "--lr_scheduler=ExponentialLR", "--lr_scheduler.gamma=0.5"]
+    words += ["--trainer.max_steps=1", "--trainer.enable_checkpointing=false"]
+    words += [f"--trainer.default_root_dir={tmp_path}"]
+    cli = build(*words, f"--param_groups={json.dumps(groups)}", model=model)
+    cli.trainer.fit(cli.model, datamodule=cli.datamodule)
+    (optimizer,) = cli.trainer.optimizers
+    held = {param for group in optimizer.param_groups for param in group["params"]}
+    assert held == set(cli.model.parameters())
+    assert cli.trainer.lr_scheduler_configs[0].scheduler.optimizer is optimizer
+
+
+def test_a_plateau_scheduler_keeps_the_ratio_of_the_rates(build):
+    words = [
+        "--optimizer=SGD",
+        "--optimizer.lr=1",
+        '--param_groups=[{"params": "bias", "lr": 0.1}]',
+    ]
+    words += ["--lr_scheduler=lightning.pytorch.cli.ReduceLROnPlateau", "--lr_scheduler.monitor=a"]
+    cli = build(*words, "--lr_scheduler.patience=0", "--lr_scheduler.factor=0.5")
+    cli.model.trainer = cli.trainer
+    made = cli.model.configure_optimizers()
+    for _ in range(2):
+        made["lr_scheduler"]["scheduler"].step(1.0)
+    assert sorted(group["lr"] for group in made["optimizer"].param_groups) == [0.05, 0.5]

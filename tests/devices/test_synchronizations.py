@@ -30,8 +30,8 @@ LIMITS = {
     "AdversarialTraining": (2, 2),
     "BatchSizeDoubling": (0, 1),  # doubles, and logs that
     "LocalSGDStrategy": (0, 3),  # averages weights, and compares and averages buffers
-    "LocalSGDStrategy-drift": (0, 5),  # also checks the mean, and exchanges the corrections
-    "OverlapLocalSGDStrategy": (0, 1),  # ends a round
+    "LocalSGDStrategy-drift": (0, 6),  # also checks the mean, and exchanges the corrections
+    "OverlapLocalSGDStrategy": (0, 2),  # ends a round
     "GossipPGAStrategy": (1, 3),  # as Local SGD
     "ElasticLocalSGDStrategy": (1, 4),  # two ranks average gradients; a round also checks for NaN
     "ShardedStepStrategy": (2, 2),
@@ -39,7 +39,11 @@ LIMITS = {
     "ByzantineStrategy": (3, 3),
     "ByzantineMonitor": (3, 3),  # those of ByzantineStrategy
 }
-"""In an ordinary step, and in the one step of these runs that does what the comment says; 0 for other plug-ins."""
+"""In an ordinary step, and in the one step of these runs that does what the comment says; 0 for other plug-ins.
+
+A round that uses earlier weights first reads the samples of the present ones: a rollback through ``.data`` leaves no
+other trace.
+"""
 
 NUM_STEPS, RARELY = 6, 100
 SMALL, LARGE = [8], [128, 128, 128]

@@ -6,6 +6,7 @@ import copy
 from collections.abc import Collection, Mapping
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -60,6 +61,8 @@ def placed(
                     return _distribute(leaf, weight)
             elif place in were_sharded:
                 return _distribute(leaf, like)
+        if isinstance(leaf, Tensor) and leaf.layout != torch.strided:
+            return leaf.clone()  # `deepcopy` does not support all sparse layouts
         # Also objects other than tensors, which may hold some.
         return copy.deepcopy(leaf, copies) if is_mapped and not isinstance(leaf, Deferred) else leaf
 

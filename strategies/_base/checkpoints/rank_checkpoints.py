@@ -168,11 +168,13 @@ class RankCheckpoints:
         method, mine = self.method, self.method.rank_state(checkpoint)
         pending = self._random_states
         assert rank.module is not None
-        names = {param: name for name, param in rank.module.named_parameters()}
+        names = {id(param): name for name, param in rank.module.named_parameters()}
         state: dict[str, Any] = {
             "replicas": [replica.state_dict() for replica in method.replicas],
             # Positions would not do for an optimizer that has been replaced since its last step.
-            "names": [[names.get(x) for x in replica.tensors] for replica in method.replicas],
+            "names": [
+                [names.get(id(x), "") for x in replica.tensors] for replica in method.replicas
+            ],
             "random": random_states(rank.device) if pending is None else pending.current(),
             "own": method.own_state(),  # waits for pending communication, before any further exchange
         }
@@ -268,7 +270,7 @@ class RankCheckpoints:
             method.start_without_state()
             return
         for replica, saved in zip(method.replicas, state["replicas"], strict=True):
-            names = state["names"][replica.index] if "names" in state else [None]
+            names = state["names"][replica.index] if "names" in state else [""]
             is_named = params.keys() >= set(names)
             replica.load_state_dict(saved, [params[name] for name in names] if is_named else None)
         method.load_shared_state(state.get("shared", {}))

@@ -1,10 +1,12 @@
 """Without faults, separate jobs train as the ranks of LocalSGDStrategy do."""
 
+import copy
 import os
 from functools import partial
 
 import pytest
 import torch
+from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint, WeightAveraging
 from support.elastic import (
     MARKS,
@@ -168,3 +170,48 @@ def test_resumes_exactly(job, stop):
     saved = torch.load(job.folder / f"saved/step={stop}-replica1.ckpt")
     torch.testing.assert_close(saved["state_dict"], short[0]["weights"], rtol=0, atol=0)
     assert_identical(*run(37), *run(37, resumes=True))
+
+
+class RollsBack(Callback):
+    """Diverges in steps 7 and 8, and after step 9 loads its own weights of step ``saved``."""
+
+    def __init__(self, saved):
+        self.saved = saved
+
+    def on_train_batch_start(self, trainer, module, *args):
+        if trainer.global_step == self.saved:
+            self.weights = copy.deepcopy(module.state_dict())
+        if trainer.global_step == 9:
+            module.load_state_dict(self.weights)
+            trainer.optimizers[0].state.clear()
+
+    def on_after_backward(self, trainer, module):
+        for param in module.parameters() if trainer.global_step in (6, 7) else ():
+            param.grad *= 1000
+
+
+@pytest.mark.parametrize("saved", [4, 5], ids=["shared weights", "own weights"])
+def test_a_rollback_starts_the_rounds_anew(job, saved):
+    job.settings |= {"num_replicas": 2, "outer_optimizer": "nesterov", "compression": "int4"}
+    job.lighthouse(2)
+    replicas = [job.replica(index, callbacks=[RollsBack(saved)]) for index in range(2)]
+    results = [each.result() for each in replicas]
+    assert_identical(*results)
+    assert max(results[0]["validated"].values()) < 1  # above 1000 with the old origin
+    has_recovered = any(event["kind"] == "recovered" for event in results[0]["events"])
+    assert has_recovered == (saved == 5)
+
+
+class WithGraph(Net):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("graph", torch.eye(5).to_sparse())
+
+
+def test_a_replica_recovers_a_module_with_a_sparse_buffer(job):
+    job.settings |= {"num_replicas": 2}
+    job.lighthouse(2)
+    replicas = [job.replica(i, model=WithGraph, callbacks=[RollsBack(5)]) for i in range(2)]
+    results = [each.result() for each in replicas]
+    assert_identical(*results)
+    assert any(event["kind"] == "recovered" for event in results[0]["events"])

@@ -142,8 +142,8 @@ def _events(rng, program):
         yield at(begin, "freeze")
         yield from [at(end, "unfreeze")] * (rng.random() < 0.7)
     others = {"add_group": (), "broadcast": (), "replace": ("list", "setup_optimizers")}
-    if program.optimizers != "automatic" and "Elastic" not in program.name:
-        others["regroup"] = ()
+    can_regroup = program.optimizers != "automatic" and "Elastic" not in program.name
+    others |= {"regroup": ()} if can_regroup else {}
     for action, how in others.items():
         if rng.random() < 0.3:
             yield at(rng.randrange(1, last), action, *how)

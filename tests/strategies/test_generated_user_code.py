@@ -1,0 +1,52 @@
+"""The strategies follow generated modules as DDP or a plain loop does."""
+
+from functools import partial
+from unittest import mock
+
+import pytest
+from support.user_code import LIKE_LOOP, generate
+from support.user_code.judge import REJECTED, RIGHT, WRONG, judge
+
+from lightning_sgd.strategies._base.checkpoints import rank_checkpoints
+from lightning_sgd.strategies._base.rounds import Rounds
+
+pytestmark = pytest.mark.ranks
+
+HINT = 'Print a program with `make fuzz-strategies FUZZ="--show SEED"`.'
+
+RARE = {
+    51: "two optimizers step the same gradients in slices",
+    54: "a clamped layer is frozen right after a round",
+    65: "a joint round is no edit",
+    92: "a layer is loaded soon after another edit",
+    99: "a clamp beside a load",
+}
+
+
+def test_every_program_is_right_unless_its_optimizer_shares_updates(tmp_path):
+    verdicts = judge([*range(50), *RARE, 98], tmp_path)
+    others = {seed: each for seed, each in verdicts.items() if each[0] != RIGHT}
+    assert all(each[0] == REJECTED for each in others.values()), (others, HINT)
+    assert all("TakingTurns" in reason for _, reason in others.values()), (others, HINT)
+    assert 0 < len(others) <= 0.05 * len(verdicts)
+
+
+def rolls_back_diloco(program):
+    return program.name == "DiLoCo" and any(each.action == "spike" for each in program.events)
+
+
+def edits_the_file(program):
+    return program.name in LIKE_LOOP and (program.second, program.edited) == ("file", "state_dict")
+
+
+@pytest.mark.parametrize(
+    ("fault", "is_exposed"),
+    [
+        pytest.param((Rounds, "restart", lambda *_: None), rolls_back_diloco, id="stale origin"),
+        pytest.param((rank_checkpoints, "is_unedited", bool), edits_the_file, id="ignored edit"),
+    ],
+)
+def test_the_judge_finds_a_planted_fault(tmp_path, fault, is_exposed):
+    seeds = [seed for seed in range(200) if is_exposed(generate(seed))][:2]
+    verdicts = judge(seeds, tmp_path, partial(mock.patch.object, *fault))
+    assert [outcome for outcome, _ in verdicts.values()] == [WRONG, WRONG]

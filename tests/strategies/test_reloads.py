@@ -1,0 +1,195 @@
+"""After a rollback, training continues as a new run from those weights would; other edits restart nothing."""
+
+from __future__ import annotations
+
+import copy
+from functools import partial
+from unittest import mock
+
+import pytest
+import torch
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
+from support.habits import Plain, fit
+from support.replica_training import Sharded, flat, network, on_ranks
+from torch.nn.functional import normalize
+
+from lightning_sgd import (
+    ByzantineStrategy,
+    ElasticLocalSGDStrategy,
+    GossipPGAStrategy,
+    HogwildStrategy,
+    LocalSGDStrategy,
+    OverlapLocalSGDStrategy,
+    ShardedStepStrategy,
+)
+from lightning_sgd.strategies._base import reloads
+
+pytestmark = pytest.mark.ranks
+
+DILOCO = partial(LocalSGDStrategy, period=2, outer_optimizer="nesterov", compression="int4")
+OVERLAP = partial(OverlapLocalSGDStrategy, period=2, scale_velocity_with_lr=False)
+SHARDABLE = [
+    DILOCO,
+    partial(DILOCO, fragments=2, drift_correction=True),
+    partial(OVERLAP, compression="int8"),
+    partial(OVERLAP, outer_optimizer="nesterov", fragments=2),
+    partial(GossipPGAStrategy, period=None, order="overlap"),
+]
+OTHERS = [
+    partial(ElasticLocalSGDStrategy, period=2, num_replicas=1, outer_optimizer="nesterov"),
+    partial(ByzantineStrategy, "mean", worker_momentum=0.9),
+    partial(HogwildStrategy, lockstep=True),
+    ShardedStepStrategy,
+]
+
+
+class RollsBack(Plain):
+    """Diverges in its second epoch, and then returns to its initial weights and optimizer state."""
+
+    def __init__(self, hook=None):
+        super().__init__()
+        self.hook = hook
+
+    def on_train_start(self):
+        self.saved = getattr(self, "saved", None) or copy.deepcopy(self.state_dict())
+
+    def training_step(self, batch, batch_idx):
+        factor = 1000 if self.hook and self.current_epoch == 1 else 1
+        return factor * super().training_step(batch, batch_idx)
+
+    def roll_back(self, hook, epoch=1):
+        if (hook, epoch) == (self.hook, self.current_epoch):
+            self.load_state_dict(self.saved)
+            self.trainer.optimizers[0].state.clear()
+
+    def on_validation_epoch_end(self):
+        self.roll_back("on_validation_epoch_end")
+
+    def on_train_epoch_end(self):
+        self.roll_back("on_train_epoch_end")
+
+
+class ShardedRollsBack(RollsBack):
+    configure_model = Sharded.configure_model
+
+
+@pytest.mark.parametrize("hook", ["on_validation_epoch_end", "on_train_epoch_end"])
+@pytest.mark.parametrize(
+    ("num_ranks", "module", "strategies"),
+    [
+        (2, RollsBack, SHARDABLE + OTHERS),
+        (3, RollsBack, SHARDABLE[:3]),
+        (4, ShardedRollsBack, [partial(each, ranks_per_replica=2) for each in SHARDABLE]),
+    ],
+    ids=["2 ranks", "3 ranks", "FSDP2"],
+)
+def test_a_rollback_leaves_nothing_of_the_diverged_run(
+    tmp_path, hook, num_ranks, module, strategies
+):
+    def work(rank):
+        for strategy in strategies:
+            if strategy is OTHERS[2] and hook == "on_train_epoch_end":
+                continue  # the other ranks of Hogwild may still be stepping
+            train = partial(fit, tmp_path, rank, strategy, num_ranks=num_ranks)
+            found, expected = train(module(hook), max_epochs=5), train(module(), max_epochs=3)
+            assert torch.equal(flat(found.model), flat(expected.model)), strategy
+
+    on_ranks(tmp_path, num_ranks, work)
+
+
+@pytest.mark.filterwarnings("ignore:Be aware that when using `ckpt_path`")
+@pytest.mark.parametrize("hook", ["on_validation_epoch_end", "on_train_epoch_end"])
+def test_a_checkpoint_right_after_a_rollback_resumes_exactly(tmp_path, hook):
+    is_late = hook == "on_train_epoch_end"
+    strategies = [partial(DILOCO, period=3), partial(LocalSGDStrategy, period=3), OVERLAP]
+
+    def work(rank):
+        for index, strategy in enumerate([*strategies, ShardedStepStrategy]):
+            folder, train = tmp_path / str(index), partial(fit, tmp_path, rank, strategy)
+            saver = ModelCheckpoint(
+                folder, "{epoch}", save_top_k=-1, save_on_train_epoch_end=is_late
+            )
+            whole = train(
+                RollsBack(hook), max_epochs=4, callbacks=[saver], enable_checkpointing=True
+            )
+            saved = torch.load(folder / "epoch=1.ckpt")["state_dict"]
+            torch.testing.assert_close(saved, whole.model.saved, rtol=0, atol=0)
+            resumed = train(RollsBack(), max_epochs=4, resume=folder / "epoch=1.ckpt")
+            assert torch.equal(flat(resumed.model), flat(whole.model)), strategy
+
+    on_ranks(tmp_path, 2, work)
+
+
+def test_a_rollback_after_the_last_step_is_the_final_model(tmp_path):
+    tail = partial(LocalSGDStrategy, period=None, average="tail")
+    strategies = [partial(OVERLAP, eval_model="anchor"), tail, OTHERS[0]]
+
+    def work(rank):
+        for strategy in strategies:
+            module = fit(tmp_path, rank, strategy, RollsBack("on_train_epoch_end")).model
+            assert torch.equal(flat(module), flat(network())), strategy
+
+    on_ranks(tmp_path, 2, work)
+
+
+def test_a_rollback_before_the_update_drops_the_outer_momentum(tmp_path):
+    class InStep(RollsBack):
+        def on_before_optimizer_step(self, optimizer):
+            if self.global_step == 5:
+                self.load_state_dict(self.saved)
+                optimizer.state.clear()
+                optimizer.zero_grad()
+
+    def work(rank):
+        found = fit(tmp_path, rank, DILOCO, InStep("spike"), max_epochs=5)
+        assert torch.equal(flat(found.model), flat(fit(tmp_path, rank, DILOCO, Plain()).model))
+
+    on_ranks(tmp_path, 2, work)
+
+
+def restore_all_but_the_first_element(module):
+    for param, initial in zip(module.parameters(), network().parameters(), strict=True):
+        param.data.view(-1)[1:] = initial.data.view(-1)[1:]
+    module.net[-1].bias.data.zero_()
+    for layer in module.net[2], module.net[-1]:  # whose short vectors are sampled whole
+        layer.weight.data.view(-1)[0] = layer.bias.data[0] = 0.0
+
+
+HABITS = {
+    "clamp": lambda module: [x.data.clamp_(-0.05, 0.05) for x in module.parameters()],
+    "decay": lambda module: [x.data.mul_(0.99) for x in module.parameters()],
+    "prune": lambda module: [x.data.mul_(x.abs() > 0.2) for x in module.parameters()],
+    "normalize": lambda module: module.net[0].weight.data.copy_(normalize(module.net[0].weight)),
+    "noise": lambda module: [x.data.add_(0.01 * torch.randn_like(x)) for x in module.parameters()],
+    "restore": restore_all_but_the_first_element,
+}
+
+
+def test_edits_in_every_step_train_as_if_nothing_watched_them(tmp_path):
+    def work(rank):
+        for name, edit in HABITS.items():
+            habit = LambdaCallback(
+                on_train_batch_start=lambda _, module, *a, edit=edit: edit(module)
+            )
+            train = partial(fit, tmp_path, rank, DILOCO, callbacks=[habit], max_epochs=6)
+            with mock.patch.object(reloads, "Edit", wraps=reloads.Edit) as suspected:
+                found = train(Plain())
+            with mock.patch.object(LocalSGDStrategy, "make_reload_watch", return_value=None):
+                expected = train(Plain())
+            assert torch.equal(flat(found.model), flat(expected.model)), name
+            assert suspected.call_count <= 2, name  # each makes the ranks wait for each other
+
+    on_ranks(tmp_path, 2, work)
+
+
+def test_a_load_on_one_rank_only_makes_no_rank_wait(tmp_path):
+    class Alone(RollsBack):
+        def roll_back(self, hook, epoch=1):
+            if self.global_rank == 0:
+                super().roll_back(hook, epoch)
+
+    def work(rank):
+        hooks = "on_validation_epoch_end", "on_train_epoch_end"
+        return [flat(fit(tmp_path, rank, DILOCO, Alone(x), max_epochs=3).model) for x in hooks]
+
+    torch.testing.assert_close(*on_ranks(tmp_path, 2, work), rtol=0, atol=0)
