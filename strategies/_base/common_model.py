@@ -204,6 +204,8 @@ class CommonModel(ABC):
             self._load()
         self._follow_new_buffers()
         self.combine_edits()
+        if self.reloads is not None:
+            self.reloads.keep_common()
         self._own, self._placed, self._edited, self.is_closed = None, {}, None, True
         self._unedited = None
 

@@ -181,6 +181,8 @@ class Evaluation:
         traffic = self.method.traffic or Traffic()
         before = traffic - Traffic()
         with self._active():
+            if self.method.reloads is not None:  # for a checkpoint after `fit`
+                self.method.reloads.sample()
             self.method._finish_training()
             self._common.swap_in_finally()
             self._common.watch_edits()

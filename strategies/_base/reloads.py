@@ -55,6 +55,10 @@ class Sampler:
         lengths = self.lengths[:, None]
         columns = lengths.cumsum(0) - lengths + torch.arange(WIDTH) % lengths.clamp(min=1)
         self._columns = columns.where(lengths > 0, lengths.sum())
+        self.release()
+
+    def release(self) -> None:
+        """Drop the views of the parameters until the next sample."""
         self._addresses: list[int] = []
         self._views: list[list[Tensor]] = []
 
@@ -121,7 +125,7 @@ class ReloadWatch:
         self._seen = _SEEN.setdefault(module, {})
         self._made: Sampler | None = None
         self._stamp: object = None
-        self._was_written = False
+        self._was_written = self._is_written = False  # before the last step, and since
         self._unread: list[tuple[bool, list[Tensor]]] = []
         self._placed: Tensor | None = None
         self._last: Tensor | None = None
@@ -149,10 +153,13 @@ class ReloadWatch:
         """Sample this rank's own weights: after a step and its round, or after user code has run."""
         sample, stamp = self._sampler.take()
         self._unread.append((has_stepped, sample))
-        is_new = not (has_stepped or self._was_written) and stamp != self._stamp
-        if not has_stepped:  # a write in every step must not make the host wait in every step
-            self._was_written = stamp != self._stamp
-        self._stamp = stamp
+        is_written, self._stamp, self._placed = stamp != self._stamp, stamp, None
+        # A write in every step must not make the host wait in every step.
+        is_new = is_written and not (has_stepped or self._was_written)
+        if has_stepped:
+            self._was_written, self._is_written = self._is_written, False
+        else:
+            self._is_written |= is_written
         if is_new or len(self._unread) >= MAX_UNREAD or all(part.is_cpu for part in sample):
             self._read()
 
@@ -178,7 +185,9 @@ class ReloadWatch:
             elif old is not None:
                 edit, size = self._classify(old, new)
                 self._edit, self._recent[-1] = edit or self._edit, self._recent[-1] + size
-            if not has_stepped:
+            if has_stepped:
+                self._is_replay = key in self._seen and key != self._previous
+            else:
                 self._has_moved |= self._previous not in (None, key)
                 self._previous = key
             self._remember(key)
@@ -197,8 +206,9 @@ class ReloadWatch:
         changed = ~is_same(old, new).all(1) & torch.tensor([x in trained for x in sampler.params])
         rewritten = changed & is_rewritten(old, new, sampler.lengths, sampler.eps)
         # A mask, or code that trains only some rows, may undo every step for the whole sample.
-        is_masked = key == self._previous and not (self._has_moved and rewritten.any())
-        is_return = key in self._seen and not is_masked and bool(changed.any())
+        if key == self._previous and not (self._has_moved and rewritten.any()):
+            return None, 0.0
+        is_return = key in self._seen and not self._is_replay and bool(changed.any())
         size = 0.0 if is_return else _size(old[rewritten], new[rewritten])
         is_far = size > FAR * self._step_size
         # An edit like the recent ones is a habit; one that is far from a step needs two of them for that.
@@ -249,6 +259,16 @@ class ReloadWatch:
         is_known = self._placed is not None
         return self._agree(self._classify(self._placed, self._now())[0] if is_known else None)
 
+    def keep_common(self) -> None:
+        """Note that the common model stays in place for good, which is no edit."""
+        self._last = self._last if self._placed is None else self._placed
+
+    def release(self) -> None:
+        """Let go of the ranks, and of the views, which would keep the memory of the weights on a device."""
+        self._exchange = self._roll_call = None
+        if self._made is not None:
+            self._made.release()
+
     def _now(self) -> Tensor:
         self._read()
         return self._sampler.read([self._sampler.take()[0]])[0]
@@ -260,7 +280,7 @@ class ReloadWatch:
             "last": self._last,
             "seen": torch.tensor(list(self._seen), dtype=torch.int64, device="cpu"),
             "sizes": [self._step_size, *self._recent],
-            "previous": [self._previous, self._has_moved],
+            "previous": [self._previous, self._has_moved, self._is_replay],
             "edit": self._edit and list(self._edit),
         }
 
@@ -272,11 +292,15 @@ class ReloadWatch:
         """
         self._unread, self._stamp, self._was_written = [], None, False
         self._last = state.get("last")
-        self._seen.update(dict.fromkeys(state["seen"].tolist() if state else ()))
+        if state:
+            self._seen = _SEEN[self._module] = dict.fromkeys(state["seen"].tolist())
         self._step_size, *recent = state.get("sizes", [math.inf, 0.0])
         self._recent = deque(recent, maxlen=4)  # sizes of the edits after each of the last steps
-        # The hash of the sample before the last step, and whether an earlier one was different.
-        self._previous, self._has_moved = state.get("previous", (None, False))
+        # The hash of the sample before the last step, whether an earlier one was different, and whether that step
+        # has repeated an earlier one: then a clamp leads to known weights too.
+        self._previous, self._has_moved, self._is_replay = state.get(
+            "previous", (None, False, False)
+        )
         self._edit = Edit(*state["edit"]) if state.get("edit") else None
         if self._last is not None and len(self._last) != len(self._sampler.params):
             self._last = self._edit = None

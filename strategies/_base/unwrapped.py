@@ -413,6 +413,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
             self.launcher.failure = None
         if self.common_model is not None:
             self.common_model.roll_call = None
+        if self.reloads is not None:
+            self.reloads.release()
         for replica in self.replicas:
             replica.release()
         if self.lightning_module is None or not has_shards(self._module):

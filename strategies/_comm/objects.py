@@ -177,20 +177,20 @@ def broadcast(
     *,
     group: dist.ProcessGroup | None = None,
     limit: int = MAX_BROADCAST_BYTES,
-    write: Callable[[Any], Tensor] = to_bytes,
+    write: Callable[[Any], Tensor] | None = None,
 ) -> Any:
     """Send a container from one rank to all, which get it on the CPU.
 
     Args:
         group: The ranks; all by default.
         limit: Largest size that is accepted, in bytes.
-        write: Turns the container into bytes.
+        write: Turns the container into bytes, in place of :func:`to_bytes`.
 
     Raises:
         UnreadableError: On a rank that refuses the content.
     """
     is_source = dist.get_rank(group) == source
-    content = write(thing).to(device) if is_source else torch.empty(0, device=device)
+    content = (write or to_bytes)(thing).to(device) if is_source else torch.empty(0, device=device)
     length = torch.tensor([len(content)], device=device)
     dist.broadcast(length, group_src=source, group=group)
     if not 0 <= int(length) <= limit:

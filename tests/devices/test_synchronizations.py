@@ -5,7 +5,8 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
-from lightning.pytorch import seed_everything
+import torch
+from lightning.pytorch import Callback, seed_everything
 from support.devices.cases import KINDS, TABLE, case_of, of, param
 from support.devices.training import (
     Witness,
@@ -33,7 +34,7 @@ LIMITS = {
     "LocalSGDStrategy-drift": (0, 6),  # also checks the mean, and exchanges the corrections
     "OverlapLocalSGDStrategy": (0, 2),  # ends a round
     "GossipPGAStrategy": (1, 3),  # as Local SGD
-    "ElasticLocalSGDStrategy": (1, 4),  # two ranks average gradients; a round also checks for NaN
+    "ElasticLocalSGDStrategy": (1, 5),  # two ranks average gradients; a round also checks for NaN
     "ShardedStepStrategy": (2, 2),
     "StochasticSignStrategy": (3, 3),
     "ByzantineStrategy": (3, 3),
@@ -54,9 +55,7 @@ def quiet_case(name, **settings):
     """A run without logging steps, whose monitors measure at most in the first step."""
     trainer = {"max_epochs": 1, "limit_train_batches": NUM_STEPS, "limit_val_batches": 0}
     rare = {"every_n_steps": RARELY} if name.endswith("Monitor") else {}
-    rare |= (
-        {"period": 2} if name == "OverlapLocalSGDStrategy" else {}
-    )  # whose first round waits for nothing
+    rare |= {"period": 2} if name == "OverlapLocalSGDStrategy" else {}
     return case_of(name, {**rare, **settings, "trainer": trainer | {"log_every_n_steps": RARELY}})
 
 
@@ -85,7 +84,10 @@ CASES.append(param("LocalSGDStrategy-drift", DRIFT))
 @pytest.mark.parametrize(("name", "case"), CASES)
 def test_every_step_keeps_to_the_limit(name, case, tmp_path):
     (small, large), messages = result_of(partial(watch, case, tmp_path), case, tmp_path)
-    *ordinary, most = sorted(map(len, large))
+    counts = list(map(len, large))
+    if name == "OverlapLocalSGDStrategy":  # its first round waits for the samples, but for no mean
+        assert counts.pop(0) == 1, large
+    *ordinary, most = sorted(counts)
     limit, rare_limit = LIMITS.get(name, (0, 0))
     assert max(ordinary) <= limit, large
     assert most <= rare_limit, large
@@ -123,4 +125,50 @@ def test_a_replica_waits_once_per_step_however_many_buckets_it_averages(tmp_path
     settings = {"period": 3, "ranks_per_replica": 2, "compression": "int4", "buffers": "local"}
     case = case_of(name, {**settings, "trainer": trainer})
     (small, large), _ = result_of(partial(watch, case, tmp_path), case, tmp_path)
-    assert list(map(len, small)) == list(map(len, large)) == [1, 4, 1, 1], (small, large)
+    assert list(map(len, small)) == list(map(len, large)) == [1, 5, 1, 1], (small, large)
+
+
+class Edits(Callback):
+    """Clamps before every step, diverges in the third, and rolls back after the fifth."""
+
+    def __init__(self, *, clamps, through_data):
+        self.clamps, self.through_data = clamps, through_data
+
+    @torch.no_grad()
+    def on_train_batch_start(self, trainer, module, batch, batch_idx):
+        params = list(module.parameters())
+        if self.clamps:
+            params[0].clamp_(-1e6, 1e6)
+        if batch_idx == 1:
+            self.saved = [weight.clone() for weight in params]
+        for weight, saved in zip(params, self.saved, strict=True) if batch_idx == 5 else ():
+            (weight.data if self.through_data else weight).copy_(saved)
+            trainer.optimizers[0].state.clear()
+
+    def on_after_backward(self, trainer, module):
+        for weight in module.parameters() if trainer.global_step == 2 else ():
+            weight.grad *= 1e4
+
+
+@pytest.mark.ranks
+@pytest.mark.needs("cuda")
+@pytest.mark.parametrize(
+    ("clamps", "through_data", "waiting"),
+    [(False, False, [3, 5, 7]), (False, True, [3, 7]), (True, False, [3, 7])],
+)
+def test_a_rollback_is_noticed_by_the_next_round(clamps, through_data, waiting, tmp_path):
+    name = "LocalSGDStrategy"
+    trainer = quiet_case(name)["trainer"] | {"limit_train_batches": 10}
+    settings = {"period": 4, "outer_optimizer": "nesterov", "trainer": trainer}
+    case = case_of(name, settings) | {"optimizer": of("torch.optim.SGD", lr=0.1)}
+
+    def work():
+        witness, module = Witness(), make_module(case)
+        edits = Edits(clamps=clamps, through_data=through_data)
+        make_trainer(case, tmp_path, True, [witness, edits]).fit(module, build(case["data"]))
+        largest = max(float(weight.detach().abs().max()) for weight in module.parameters())
+        return [i for i, each in enumerate(witness.synchronizations[:9]) if each and i], largest
+
+    found, largest = result_of(work, case, tmp_path)
+    assert found == waiting
+    assert largest < 2

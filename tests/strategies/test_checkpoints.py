@@ -154,7 +154,7 @@ def test_the_checkpoint_is_an_ordinary_one(make, tmp_path):
     for step, weights in enumerate(run.trace, start=1):
         module = Classifier()
         saved = content(tmp_path / f"{step}.ckpt")
-        assert set(saved[KEY]) - {"shared"} == {"version", "num_ranks", "ranks"}
+        assert set(saved[KEY]) - {"shared"} == {"version", "num_ranks", "ranks", "digests"}
         module.load_state_dict(saved["state_dict"])
         mean = torch.stack(weights).double().mean(dim=0).float()
         torch.testing.assert_close(flat(module), mean, rtol=1e-6, atol=1e-7)

@@ -14,17 +14,9 @@ pytestmark = pytest.mark.ranks
 
 HINT = 'Print a program with `make fuzz-strategies FUZZ="--show SEED"`.'
 
-RARE = {
-    51: "two optimizers step the same gradients in slices",
-    54: "a clamped layer is frozen right after a round",
-    65: "a joint round is no edit",
-    92: "a layer is loaded soon after another edit",
-    99: "a clamp beside a load",
-}
-
 
 def test_every_program_is_right_unless_its_optimizer_shares_updates(tmp_path):
-    verdicts = judge([*range(50), *RARE, 98], tmp_path)
+    verdicts = judge(range(100), tmp_path)
     others = {seed: each for seed, each in verdicts.items() if each[0] != RIGHT}
     assert all(each[0] == REJECTED for each in others.values()), (others, HINT)
     assert all("TakingTurns" in reason for _, reason in others.values()), (others, HINT)
@@ -47,6 +39,7 @@ def edits_the_file(program):
     ],
 )
 def test_the_judge_finds_a_planted_fault(tmp_path, fault, is_exposed):
-    seeds = [seed for seed in range(200) if is_exposed(generate(seed))][:2]
+    programs = [each for each in map(generate, range(200)) if not each.shares_updates]
+    seeds = [each.seed for each in programs if is_exposed(each)][:2]
     verdicts = judge(seeds, tmp_path, partial(mock.patch.object, *fault))
     assert [outcome for outcome, _ in verdicts.values()] == [WRONG, WRONG]

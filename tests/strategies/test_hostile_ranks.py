@@ -192,7 +192,9 @@ def test_a_part_of_another_length_than_its_kind_is_not_received(tmp_path, monkey
 @pytest.mark.ranks
 def test_a_broadcast_of_code_is_refused(tmp_path, monkeypatch):
     def work(rank):
-        lie(rank, 0, monkeypatch, to_bytes(Bomb(tmp_path / "ran")))
+        # Past the check by which an honest sender would refuse it.
+        bomb = to_bytes(["", Bomb(tmp_path / "ran")])
+        monkeypatch.setattr("lightning_sgd.strategies._comm.values._write", lambda _: bomb)
         dist.barrier()
         strategy = LocalSGDStrategy(period=2)
         strategy.parallel_devices = [torch.device("cpu")]

@@ -275,7 +275,7 @@ def test_edits_reach_another_number_of_ranks_and_an_export(tmp_path):
         module = fit(tmp_path, rank, strategy, Scheduled(), 3, resume=file, max_steps=3).model
         return module.found[1]["param_groups"][0]["lr"], module.found[2], module.net[4].bias.item()
 
-    # One step of Adam moves by at most about its rate; from the old origin, the outer step would overshoot by 1.6.
+    # One step of Adam moves by at most about its rate; from the old origin, the outer step would overshoot.
     assert on_ranks(tmp_path, 3, work) == [(0.5, 0.7, pytest.approx(5.0, abs=0.8))] * 3
     export_checkpoint(file, tmp_path / "mean.ckpt")
     assert torch.load(tmp_path / "mean.ckpt")["optimizer_states"][0]["param_groups"][0]["lr"] == 0.5

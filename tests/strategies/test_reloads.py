@@ -177,6 +177,9 @@ def test_edits_in_every_step_train_as_if_nothing_watched_them(tmp_path):
             with mock.patch.object(LocalSGDStrategy, "make_reload_watch", return_value=None):
                 expected = train(Plain())
             assert torch.equal(flat(found.model), flat(expected.model)), name
+            # The same steps again, whose weights are all known.
+            (module := found.model).load_state_dict(Plain().state_dict())
+            assert torch.equal(flat(train(module).model), flat(expected.model)), name
             assert suspected.call_count <= 2, name  # each makes the ranks wait for each other
 
     on_ranks(tmp_path, 2, work)
@@ -193,3 +196,15 @@ def test_a_load_on_one_rank_only_makes_no_rank_wait(tmp_path):
         return [flat(fit(tmp_path, rank, DILOCO, Alone(x), max_epochs=3).model) for x in hooks]
 
     torch.testing.assert_close(*on_ranks(tmp_path, 2, work), rtol=0, atol=0)
+
+
+def test_the_final_average_is_no_load(tmp_path):
+    strategy, file = partial(DILOCO, period=3), tmp_path / "a.ckpt"
+
+    def work(rank):
+        fit(tmp_path, rank, strategy, Plain()).save_checkpoint(file)
+        with mock.patch.object(LocalSGDStrategy, "restart") as restart:
+            fit(tmp_path, rank, strategy, Plain(), resume=file, max_epochs=3)
+        return restart.call_count
+
+    assert on_ranks(tmp_path, 2, work) == [0, 0]

@@ -197,7 +197,7 @@ def test_a_rollback_starts_the_rounds_anew(job, saved):
     replicas = [job.replica(index, callbacks=[RollsBack(saved)]) for index in range(2)]
     results = [each.result() for each in replicas]
     assert_identical(*results)
-    assert max(results[0]["validated"].values()) < 1  # above 1000 with the old origin
+    assert max(results[0]["validated"].values()) < 1
     has_recovered = any(event["kind"] == "recovered" for event in results[0]["events"])
     assert has_recovered == (saved == 5)
 
