@@ -135,9 +135,11 @@ class CommonModel(ABC):
         self.swap_in()
         self._own = self._own or {}
 
-    def find_reloaded(self) -> set[Tensor]:
+    def find_reloaded(self, *, keeps_edits: bool = True) -> set[Tensor]:
         """Return the tensors that hooks on all ranks have loaded over the common model; a collective."""
-        if self.reloads is None or not self._own or not (found := self.reloads.over_common()):
+        if self.reloads is None or not self._own:
+            return set()
+        if not (found := self.reloads.over_common(keeps_edits=keeps_edits)):
             return set()
         others = [x for x in self._own if not x.requires_grad]  # such as batch statistics
         return {*found, *(x for x in others if not is_unedited(x, self._placed[x]).all())}

@@ -89,9 +89,9 @@ class Evaluation:
         common, own = self._common, {}
         if common.is_diverged or self.is_active:
             # The optimizer's state may belong to the edited weights. A hook that replaces them has undone its edits.
-            reloaded = set() if self.method._has_failed else common.find_reloaded()
-            keeps_edits = written.is_intact and not self.method._has_failed
-            with common.own(keeps_edits=keeps_edits, reloaded=reloaded):
+            has_failed, keeps_edits = self.method._has_failed, written.is_intact
+            reloaded = set() if has_failed else common.find_reloaded(keeps_edits=keeps_edits)
+            with common.own(keeps_edits=keeps_edits and not has_failed, reloaded=reloaded):
                 own = common.snapshot(module.state_dict())
         if self.layout.is_sharded and not self.method._has_failed:
             written.gather_copied(checkpoint, own, self.layout.inside)

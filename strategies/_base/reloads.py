@@ -128,8 +128,17 @@ class ReloadWatch:
         self._was_written = self._is_written = False  # before the last step, and since
         self._unread: list[tuple[bool, list[Tensor]]] = []
         self._placed: Tensor | None = None
+        self._own: Tensor | None = None  # the last sample before the common model was placed
         self._last: Tensor | None = None
         self._edit: Edit | None = None
+        self._step_size = math.inf
+        self._recent: deque[float] = deque()  # sizes of the edits after each of the last steps
+        self._previous: int | None = None  # hash of the sample before the last step
+        self._fresh: list[int] = []  # that of the sample after it, and those that are new since
+        self._has_moved = False  # whether an earlier one of these was different
+        self._is_replay = (
+            False  # whether the last step has repeated an earlier one, as a clamp after it will
+        )
         self.load_state_dict({})
         for replica in replicas:
             replica.on_change.append(self._follow)
@@ -182,17 +191,20 @@ class ReloadWatch:
             if old is not None and has_stepped:
                 self._step_size = min(_size(old, new) or math.inf, 1.1 * self._step_size)
                 self._recent.append(0.0)
-            elif old is not None:
+            elif old is not None and [key] != self._fresh[:1]:  # else hooks have undone their edits
                 edit, size = self._classify(old, new)
                 self._edit, self._recent[-1] = edit or self._edit, self._recent[-1] + size
             if has_stepped:
                 self._is_replay = key in self._seen and key != self._previous
+                self._fresh = [key]
             else:
                 self._has_moved |= self._previous not in (None, key)
                 self._previous = key
             self._remember(key)
 
     def _remember(self, key: int) -> None:
+        if key not in self._seen and key not in self._fresh:
+            self._fresh.append(key)
         self._seen[key] = None
         if len(self._seen) > MAX_REMEMBERED:
             del self._seen[next(iter(self._seen), key)]
@@ -203,12 +215,13 @@ class ReloadWatch:
             return None, 0.0
         sampler, key = self._sampler, fingerprint([new])
         trained = {x for replica in self._replicas for x in replica.tensors}
-        changed = ~is_same(old, new).all(1) & torch.tensor([x in trained for x in sampler.params])
+        changed = ~is_same(old, new).all(1) & _mask([x in trained for x in sampler.params])
         rewritten = changed & is_rewritten(old, new, sampler.lengths, sampler.eps)
         # A mask, or code that trains only some rows, may undo every step for the whole sample.
         if key == self._previous and not (self._has_moved and rewritten.any()):
             return None, 0.0
-        is_return = key in self._seen and not self._is_replay and bool(changed.any())
+        is_known = key in self._seen and key not in self._fresh[1:]
+        is_return = is_known and not self._is_replay and bool(changed.any())
         size = 0.0 if is_return else _size(old[rewritten], new[rewritten])
         is_far = size > FAR * self._step_size
         # An edit like the recent ones is a habit; one that is far from a step needs two of them for that.
@@ -233,7 +246,7 @@ class ReloadWatch:
         if exchange is not None:
             flags[2 * count : -1] = [not x for x in exchange.peers.equal(edit.hashes, step)]
             flags = exchange.wait_any(exchange.start_any(flags, step))
-        changed, rewritten, differs = torch.tensor(flags[:-1], device="cpu").view(3, count)
+        changed, rewritten, differs = _mask(flags[:-1]).view(3, count)
         if flags[-1]:
             changed = changed & ~differs & (rewritten & ~differs).any()
         trained = list(dict.fromkeys(x for replica in self._replicas for x in replica.tensors))
@@ -251,13 +264,24 @@ class ReloadWatch:
 
     def note_common(self) -> None:
         """Sample the common model, which has been put in place."""
-        self._placed = self._now()
+        self._placed, self._own = self._now(), self._last
         self._remember(fingerprint([self._placed]))
 
-    def over_common(self) -> list[Tensor]:
-        """Return the parameters that hooks on all ranks have loaded over the common model; a collective."""
-        is_known = self._placed is not None
-        return self._agree(self._classify(self._placed, self._now())[0] if is_known else None)
+    def over_common(self, *, keeps_edits: bool) -> list[Tensor]:
+        """Return the parameters that hooks on all ranks have loaded over the common model; a collective.
+
+        Args:
+            keeps_edits: Whether the other edits will be added to this rank's own weights, where they are no news.
+        """
+        if self._placed is None:
+            return self._agree(None)
+        now = self._now()
+        found = self._agree(self._classify(self._placed, now)[0])
+        if self._own is not None:
+            loaded = set(found)
+            is_added = [keeps_edits and x not in loaded for x in self._sampler.params]
+            self._last = self._own + (now - self._placed).nan_to_num() * _mask(is_added)[:, None]
+        return found
 
     def keep_common(self) -> None:
         """Note that the common model stays in place for good, which is no edit."""
@@ -281,6 +305,7 @@ class ReloadWatch:
             "seen": torch.tensor(list(self._seen), dtype=torch.int64, device="cpu"),
             "sizes": [self._step_size, *self._recent],
             "previous": [self._previous, self._has_moved, self._is_replay],
+            "fresh": list(self._fresh),
             "edit": self._edit and list(self._edit),
         }
 
@@ -295,24 +320,27 @@ class ReloadWatch:
         if state:
             self._seen = _SEEN[self._module] = dict.fromkeys(state["seen"].tolist())
         self._step_size, *recent = state.get("sizes", [math.inf, 0.0])
-        self._recent = deque(recent, maxlen=4)  # sizes of the edits after each of the last steps
-        # The hash of the sample before the last step, whether an earlier one was different, and whether that step
-        # has repeated an earlier one: then a clamp leads to known weights too.
+        self._recent = deque(recent, maxlen=4)
         self._previous, self._has_moved, self._is_replay = state.get(
             "previous", (None, False, False)
         )
+        self._fresh = list(state.get("fresh", ()))
         self._edit = Edit(*state["edit"]) if state.get("edit") else None
         if self._last is not None and len(self._last) != len(self._sampler.params):
             self._last = self._edit = None
         if not edited:
             return
         wanted = set(edited)
-        changed = torch.tensor([x in wanted for x in self._sampler.params], device="cpu")
+        changed = _mask([x in wanted for x in self._sampler.params])
         if self._last is not None:  # a hook may only have put the trained weights back in place
             changed &= ~is_same(self._last, self._now()).all(1)
         if changed.any():
             self._last, flags = self._now(), changed.tolist()
             self._edit = Edit(flags, flags, [0] * len(flags), is_certain=True)
+
+
+def _mask(flags: Sequence[bool]) -> Tensor:
+    return torch.tensor(flags, dtype=torch.bool, device="cpu")
 
 
 def _size(old: Tensor, new: Tensor) -> float:

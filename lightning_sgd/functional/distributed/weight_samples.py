@@ -34,5 +34,7 @@ def is_rewritten(old: Tensor, new: Tensor, lengths: Tensor, eps: Tensor) -> Tens
         (z - z.where(fitted, 0).sum(1, keepdim=True) / count).where(fitted, 0) for z in (old, new)
     )
     slope = ((x * y).sum(1) / x.square().sum(1)).nan_to_num(0.0, 0.0, 0.0)
-    is_affine = (y - slope[:, None] * x).norm(dim=1) <= 2 * eps.clamp(min=1e-14) * new.norm(dim=1)
+    is_affine: Tensor = (y - slope[:, None] * x).norm(dim=1) <= 2 * eps.clamp(min=1e-14) * new.norm(
+        dim=1
+    )
     return (2 * num_distinct > lengths) & ~is_affine

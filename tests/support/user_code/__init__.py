@@ -104,6 +104,8 @@ def generate(seed):
         edited=rng.choice(["", "state_dict", "optimizer_states", "lr_schedulers"]),
         shares_updates=is_automatic and unused == "none" and rng.random() < 0.1,
     )
+    if "Elastic" in name and program.clamp:  # it validates the last round, without later edits
+        program.clamp = "on_train_batch_start"
     program.events = sorted(_events(rng, program))
     return program
 
