@@ -40,8 +40,8 @@ from torch.utils._pytree import tree_leaves
 import lightning_sgd as sgd
 from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd._tensors import devices
-from lightning_sgd.strategies._base import reloads
-from lightning_sgd.strategies._base.reloads import Sampler
+from lightning_sgd.strategies._base.reloads import watch
+from lightning_sgd.strategies._base.reloads.sampler import Sampler
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.rounds import Round, RoundSettings
 from lightning_sgd.strategies._comm.in_flight import ThreadedWork
@@ -237,7 +237,7 @@ def counting(totals: Counter[str]) -> Iterator[None]:
         mock.patch("lightning_sgd.strategies._comm.replica_groups.ThreadedWork", CountedWork),
         mock.patch.object(devices, "CHUNK", devices.CHUNK * WIDTH**2 // FULL_WIDTH**2),
         # Samples of the weights take 37 kB at any width, which only here would be a visible fraction of the model.
-        mock.patch.object(reloads, "Sampler", lambda params: Sampler(params[:1])),
+        mock.patch.object(watch, "Sampler", lambda params: Sampler(params[:1])),
         Counting(totals),
     ):
         yield

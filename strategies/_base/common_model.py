@@ -25,7 +25,7 @@ from lightning_sgd.strategies._base.hook_edits import (
     is_unedited,
     refuse_sparse,
 )
-from lightning_sgd.strategies._base.reloads import ReloadWatch
+from lightning_sgd.strategies._base.reloads.watch import ReloadWatch
 from lightning_sgd.strategies._base.replica import Replica, clone_all, copy_all_, state_tensors
 from lightning_sgd.strategies._base.views import copier, with_copies
 from lightning_sgd.strategies._comm.all_to_all import AllToAll

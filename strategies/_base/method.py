@@ -37,7 +37,7 @@ from torch.optim import Optimizer
 from lightning_sgd._inputs.validation import expect_switch
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.strategies._base.common_model import CommonModel
-from lightning_sgd.strategies._base.reloads import ReloadWatch
+from lightning_sgd.strategies._base.reloads.watch import ReloadWatch
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.replica_groups import ReplicaGroup

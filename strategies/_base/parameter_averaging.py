@@ -43,7 +43,7 @@ from lightning_sgd.strategies._base.common_model import (
 )
 from lightning_sgd.strategies._base.hook_edits import FollowedBuffers
 from lightning_sgd.strategies._base.master_weights import MasterWeightCheck
-from lightning_sgd.strategies._base.reloads import ReloadWatch
+from lightning_sgd.strategies._base.reloads.watch import ReloadWatch
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.replica_layout import refuse_other_shards
 from lightning_sgd.strategies._base.rounds import Rounds, RoundSettings, refuse_on_shards

@@ -28,7 +28,7 @@ from lightning_sgd.aggregation import Aggregator, Attack, Mimic, get_aggregator
 from lightning_sgd.functional.distributed.flat_buffers import carry_over
 from lightning_sgd.strategies._base.common_model import BufferRule
 from lightning_sgd.strategies._base.gradient_aggregation import GradientAggregationStrategy, Workers
-from lightning_sgd.strategies._base.reloads import ReloadWatch
+from lightning_sgd.strategies._base.reloads.watch import ReloadWatch
 from lightning_sgd.strategies._base.replica import GradientReplica, Replica
 from lightning_sgd.strategies._base.replica_layout import RanksPerReplica
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod

@@ -22,7 +22,7 @@ from lightning_sgd import (
     OverlapLocalSGDStrategy,
     ShardedStepStrategy,
 )
-from lightning_sgd.strategies._base import reloads
+from lightning_sgd.strategies._base.reloads import history
 
 pytestmark = pytest.mark.ranks
 
@@ -172,7 +172,7 @@ def test_edits_in_every_step_train_as_if_nothing_watched_them(tmp_path):
                 on_train_batch_start=lambda _, module, *a, edit=edit: edit(module)
             )
             train = partial(fit, tmp_path, rank, DILOCO, callbacks=[habit], max_epochs=6)
-            with mock.patch.object(reloads, "Edit", wraps=reloads.Edit) as suspected:
+            with mock.patch.object(history, "Edit", wraps=history.Edit) as suspected:
                 found = train(Plain())
             with mock.patch.object(LocalSGDStrategy, "make_reload_watch", return_value=None):
                 expected = train(Plain())

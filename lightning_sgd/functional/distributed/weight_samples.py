@@ -38,3 +38,14 @@ def is_rewritten(old: Tensor, new: Tensor, lengths: Tensor, eps: Tensor) -> Tens
         dim=1
     )
     return (2 * num_distinct > lengths) & ~is_affine
+
+
+def mean_change(old: Tensor, new: Tensor) -> float:
+    """Return the mean distance of the elements that have changed; a NaN is as far away as possible.
+
+    Example:
+        >>> mean_change(torch.zeros(3, dtype=torch.float64), torch.tensor([0.0, 1.0, -2.0]))
+        1.5
+    """
+    distances = (new - old)[~is_same(old, new)].abs().nan_to_num(1e300, 1e300)
+    return float(distances.sum()) / max(len(distances), 1)

@@ -279,7 +279,7 @@ class RankCheckpoints:
             known, weights = self._unedited, _weights(checkpoint).items()
             names = [k for k, x in weights if not (k in known and known[k].matches(x))]
             edited = [params[name] for name in names if name in params]
-            method.reloads.load_state_dict(state.get("reloads", {}), edited)
+            method.reloads.load_state_dict(state.get("reloads"), edited)
         if "own" not in state:  # the checkpoint is of another layout
             method.start_from_common()
             return
