@@ -199,10 +199,12 @@ class RescaledOptimizer:
         return layer.total**self.power
 
     def _group(self, layer: NormalizedLayer) -> dict[str, Any]:
-        return next(
-            group
-            for group in self.optimizer.param_groups
-            if any(param is layer.weight for param in group["params"])
+        for group in self.optimizer.param_groups:
+            if any(param is layer.weight for param in group["params"]):
+                return group
+        raise ValueError(
+            f"Expected `{layer.name}` to stay in its optimizer while WeightRescaling runs, but it was removed. Freeze "
+            "it with `requires_grad_(False)` instead."
         )
 
 

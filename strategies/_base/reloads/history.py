@@ -119,8 +119,8 @@ class History:
     def state_dict(self) -> dict[str, Any]:
         """Return the attributes as plain data."""
         seen = torch.tensor(list(self.seen), dtype=torch.int64, device="cpu")
-        lists = {"fresh": self.fresh, "recent": self.recent, "edit": self.edit or ()}
-        return vars(self) | {"seen": seen} | {name: list(each) for name, each in lists.items()}
+        lists = {"fresh": [*self.fresh], "recent": [*self.recent], "edit": [*(self.edit or ())]}
+        return vars(self) | {"seen": seen} | lists
 
     @classmethod
     def from_state_dict(cls, state: dict[str, Any]) -> History:
