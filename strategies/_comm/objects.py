@@ -114,7 +114,7 @@ def from_file(file: Path | io.BytesIO, limit: int, *, mmap: bool = False) -> Any
         # torch maps as many bytes as the pickle claims, whatever the record holds.
         mapped = _Storages(thing).storages.values() if mmap else ()
         is_beyond = Counter(x.nbytes() for x in mapped if x.nbytes()) - records
-        if is_beyond or any(map(_is_larger_than_its_memory, tree_leaves(thing))):
+        if is_beyond or any(map(is_expanded, tree_leaves(thing))):
             raise UnreadableError("it holds a tensor that is larger than its content")
         return thing
     except UnreadableError:
@@ -137,8 +137,8 @@ def _refuse_large_allocations(archive: Archive) -> None:
                     raise UnreadableError("it holds a call that could fill the memory")
 
 
-def _is_larger_than_its_memory(leaf: object) -> bool:
-    # A view that repeats its elements: whoever copies it would fill the memory.
+def is_expanded(leaf: object) -> bool:
+    """Tell whether this is a view that repeats its elements. Readers reject it: a copy could fill their memory."""
     return any(x.nbytes > x.untyped_storage().nbytes() for x in _dense_parts(leaf))
 
 

@@ -24,6 +24,7 @@ from lightning_sgd.strategies._comm.objects import (
     allowing,
     broadcast,
     from_bytes,
+    is_expanded,
     to_bytes,
 )
 
@@ -42,6 +43,8 @@ CLASSES: list[Any] = [
 
 class _Pickler(pickle.Pickler):
     def reducer_override(self, thing: Any) -> Any:
+        if is_expanded(thing):
+            return thing.clone().__reduce_ex__(2)
         if isinstance(thing, ZoneInfo):
             return ZoneInfo, (thing.key,)
         if type(thing) is np.ndarray or isinstance(thing, np.generic):

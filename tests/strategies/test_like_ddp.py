@@ -312,7 +312,7 @@ def test_state_that_rank_0_lacks_is_the_mean_of_the_ranks_that_have_it(tmp_path,
 
 
 class Sparse(With):
-    """Has a sparse buffer, and saves sparse tensors of its own."""
+    """Has a sparse buffer, and saves sparse and expanded tensors of its own."""
 
     def __init__(self, changes=False):
         super().__init__()
@@ -326,7 +326,7 @@ class Sparse(With):
 
     def on_save_checkpoint(self, checkpoint):
         counts = torch.eye(3) * (1 + self.global_rank)
-        checkpoint["counts"] = [counts.to_sparse(), counts.to_sparse_csr()]
+        checkpoint["counts"] = [counts.to_sparse(), counts.to_sparse_csr(), counts.expand(2, 3, 3)]
 
     def on_load_checkpoint(self, checkpoint):
         self.counts = checkpoint["counts"]
@@ -344,7 +344,7 @@ def test_sparse_tensors_are_saved_and_a_constant_sparse_buffer_works(tmp_path, s
         resumed = train(Sparse(), resume=tmp_path / "a.ckpt").model
         assert torch.equal(flat(resumed), flat(whole))
         assert torch.equal(flat(whole), flat(train(With()).model))
-        assert all(x.to_dense().equal(torch.eye(3) * (1 + rank)) for x in resumed.counts)
+        assert all((x.to_dense() == torch.eye(3) * (1 + rank)).all() for x in resumed.counts)
         with pytest.raises(ValueError, match=r"`adjacency` to be .* `to_dense"):
             train(Sparse(changes=True))
 
@@ -416,6 +416,7 @@ def test_broadcast_carries_common_values_and_names_a_remedy_for_others(tmp_path)
         for found, expected in zip(got_arrays, arrays, strict=True):
             np.testing.assert_array_equal(found, expected, strict=True)
             assert (type(found), found.flags.writeable) == (np.ndarray, True)
+        assert send(torch.ones(1).expand(4)).equal(torch.ones(4))
         for other in Custom(), np.array([Custom()]), lambda: None:
             with pytest.raises(
                 RuntimeError, match=r"on rank 0, .* `vars\(obj\)`, .*add_safe_globals"

@@ -21,6 +21,7 @@ from lightning_sgd._tensors.shards import LocalRows, first_row, is_sharded, loca
 from lightning_sgd.strategies._base.checkpoints.deferred import Joined
 from lightning_sgd.strategies._base.checkpoints.trees import Place, filled, leaf_at, map_leaves
 from lightning_sgd.strategies._base.views import view_of
+from lightning_sgd.strategies._comm.objects import is_expanded
 
 COMMON, PART = "common", "part"
 
@@ -30,7 +31,7 @@ Piece: TypeAlias = dict[str, Any]
 def make_piece(
     common: dict[str, Any] | None, part: dict[str, Any] | None, borrowed: Collection[str] | None
 ) -> Piece:
-    """Separate the shards from the rest; no tensor is copied.
+    """Separate the shards from the rest; only expanded views are copied.
 
     Args:
         common: The checkpoint of the mean model, in the first replica.
@@ -55,7 +56,7 @@ def make_piece(
         elif borrowed is not None and place[0] == PART and _is_replicated(place[1:], borrowed):
             places.append(place)
         else:
-            return leaf
+            return leaf.clone() if place[0] == PART and is_expanded(leaf) else leaf
         return None
 
     return {**map_leaves(take, {COMMON: common, PART: part}), "rows": rows, "borrowed": places}
