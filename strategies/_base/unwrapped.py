@@ -270,7 +270,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
     def _follow_optimizers(self) -> None:
         """Let optimizers that user code has put in the place of others take over."""
         # Those that Lightning steps, which an assignment to an item of `trainer.optimizers` does not change.
-        given: Any = self._module.optimizers()
+        given: Any = LightningModule.optimizers(self._module)
         for replica, each in zip(
             self.replicas, given if isinstance(given, list) else [given], strict=False
         ):
