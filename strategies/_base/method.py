@@ -16,8 +16,8 @@ Hook                                     When                                   
 ``shared_state``, ``load_shared_state``  a checkpoint is written, or read on any number of ranks      all
 =======================================  ===========================================================  =====
 
-The other hooks describe a family of methods, and are implemented by ``ParameterAveragingStrategy`` and
-``EqualReplicasStrategy``.
+``restart`` needs the watch that ``make_reload_watch`` returns. The other hooks describe a family of methods, and are
+implemented by ``ParameterAveragingStrategy`` and ``EqualReplicasStrategy``.
 """
 
 # ruff: noqa: B027  # most hooks are optional
