@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from datetime import timedelta
 from typing import Any, ClassVar, Literal, TypeAlias
 
@@ -18,7 +18,7 @@ from lightning_sgd._inputs.validation import (
     warn_no_effect,
 )
 from lightning_sgd._tensors.devices import chunks
-from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
+from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, elements
 from lightning_sgd.functional.distributed.gossip_pga import (
     AdaptivePeriod,
     Smoothed,
@@ -241,6 +241,10 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         if self.adaptive and replica.loss is not None:
             self._losses[replica.index].update(replica.loss)
         mixer = self._mixers[replica.index]
+        # Two changes on their way to one parameter would close the same gap twice, which diverges.
+        for other in self._mixers:
+            if self.in_background and other is not mixer:
+                other.apply_to(set(replica.tensors))
         if self._is_due(replica, replica.num_since):
             self._average(replica)
         else:
@@ -416,6 +420,19 @@ class Mixer:
             buffer.add_(change)
         self._flat.unpack()
         self._change = None
+
+    def apply_to(self, params: Set[Tensor]) -> None:
+        """Do :meth:`apply` for some parameters only; the change of the others stays pending."""
+        if (flat := self._flat) is None or params.isdisjoint(flat.tensors):
+            return
+        self.receive()
+        if self._change is not None:
+            copy_all_(flat.buffers, self._change)
+            for tensor, change in zip(flat.tensors, flat.views, strict=True):
+                if tensor in params:
+                    elements(tensor).detach().add_(change)
+                    change.zero_()
+            copy_all_(self._change, flat.buffers)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the number of rounds, and the change that has been received but not been applied."""

@@ -9,7 +9,7 @@ from support.replica_training import EXACT, Whole, batches, fit, flat, on_ranks,
 from support.training import loss_of
 from torch.nn.utils import parameters_to_vector
 
-from lightning_sgd import LocalSGDStrategy, OverlapLocalSGDStrategy
+from lightning_sgd import GossipPGAStrategy, LocalSGDStrategy, OverlapLocalSGDStrategy
 
 pytestmark = [pytest.mark.ranks, pytest.mark.filterwarnings("ignore::UserWarning")]
 
@@ -111,6 +111,42 @@ def test_a_layer_of_two_optimizers_has_one_round(tmp_path, order):
         trace = torch.stack([each["trace"] for each in ranks])
         torch.testing.assert_close(trace, by_hand(rule, ORDERS[order]), **EXACT)
         assert torch.equal(ranks[0]["final"], ranks[1]["final"])
+
+
+def gossip_by_hand(order, period):
+    """Return the weights of a ring of four after each batch; a layer has at most one change on its way."""
+    modules = [TwoLosses() for _ in range(4)]
+    optimizers, counts, pending, trace = [x.configure_optimizers() for x in modules], [0, 0], {}, []
+    for step in range(14):
+        for index in order(step):
+            for rank, module in enumerate(modules):
+                module.zero_grad()
+                loss_of(module.net, batches(rank, 4)[step % 7]).backward()
+                optimizers[rank][index].step()
+            counts[index] = (counts[index] + 1) % period
+            for layer in 2, 4 * index:
+                x = torch.stack([flat(each.net[layer]) for each in modules]) + pending.pop(layer, 0)
+                if counts[index] == 0:
+                    x = x.mean(0).repeat(4, 1)
+                elif counts[index] < period - 1:
+                    pending[layer] = (x.roll(1, 0) + x.roll(-1, 0) - 2 * x) / 3
+                for module, weights in zip(modules, x, strict=True):
+                    torch.nn.utils.vector_to_parameters(weights, module.net[layer].parameters())
+        trace.append(torch.stack(list(map(flat, modules))))
+    return torch.stack(trace, dim=1)
+
+
+def test_overlapped_gossip_closes_a_gap_to_the_neighbors_once(tmp_path):
+    strategy = partial(GossipPGAStrategy, topology="ring", period=5, order="overlap")
+
+    def work(rank):
+        for name, order in ORDERS.items():
+            run = partial(fit, tmp_path, rank, 4, strategy, partial(TwoLosses, order))
+            trace = run(callbacks=[saver(path := tmp_path / f"{name}.ckpt")])["trace"]
+            torch.testing.assert_close(trace, gossip_by_hand(order, 5)[rank], **EXACT)
+            assert torch.equal(run(resume=path)["trace"], trace[7:]), name
+
+    on_ranks(tmp_path, 4, work)
 
 
 def test_it_is_sent_once_and_the_ranks_agree_after_each_round(tmp_path):
