@@ -1,6 +1,7 @@
 """Notice an optimizer that sends its updates to the other ranks, and so relies on DDP's equal gradients."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import compress
 from typing import Any
 
@@ -76,4 +77,8 @@ class SharedUpdateCheck:
 def _num_collectives() -> int:
     """Count the collectives and messages that this process has started, in all groups."""
     groups: list[Any] = list(_world.pg_map)
-    return sum(group._get_sequence_number_for_group() for group in groups)
+    total = 0
+    for group in groups:
+        with suppress(RuntimeError):  # gloo and NCCL count them, but not every backend does
+            total += group._get_sequence_number_for_group()
+    return total

@@ -178,7 +178,13 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
     def _check_optimizers(self) -> None:
         requirements.refuse_unsupported(self, self.against_sync_batchnorm, self._takes_shards)
         self._layout.reshard(self._module)
-        requirements.refuse_unattached(self)
+        if self._has_optimizer:
+            requirements.refuse_unattached(self)
+
+    @property
+    def _has_optimizer(self) -> bool:
+        """False if ``configure_optimizers`` returns ``None``, as that of a module that only collects statistics may."""
+        return any(optimizer.param_groups for optimizer in self.optimizers)
 
     def _begin_with_optimizers(self) -> None:
         self._check_optimizers()
@@ -296,6 +302,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         self, closure_loss: Tensor, optimizer: Optimizer | None, *args: Any, **kwargs: Any
     ) -> Tensor:
         """Run the backward pass, and notice if the module's ``backward`` accesses the local gradients."""
+        if self.replicas and not self._has_optimizer:
+            requirements.refuse_unattached(self)
         check = self._local_gradients if self._replaces_all_reduce else None
         with nullcontext() if check is None else check.during_backward():
             return super().backward(closure_loss, optimizer, *args, **kwargs)

@@ -6,6 +6,7 @@ import argparse
 import copy
 import datetime as dt
 import zipfile
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -186,6 +187,8 @@ def test_optimizers_that_communicate_without_harm_equal_ddp(tmp_path):
 
     def work(rank):
         expected = flat(fit(tmp_path, rank, DDPStrategy, With()).model)
+        dist.Backend.register_backend("custom", dist.ProcessGroupGloo, devices="cpu")
+        dist.new_group(backend="custom")  # for which torch counts no collectives
         for strategy, make in cases:
             found = flat(fit(tmp_path, rank, strategy, With(make)).model)
             torch.testing.assert_close(found, expected, **EXACT)
@@ -200,6 +203,25 @@ def test_an_optimizer_of_other_parameters_is_rejected(tmp_path, strategy):
         module = With(lambda _: torch.optim.SGD(network().parameters()))
         with pytest.raises(ValueError, match="an optimizer of the module's parameters"):
             fit(tmp_path, rank, strategy, module)
+
+    on_ranks(tmp_path, 2, work)
+
+
+@pytest.mark.filterwarnings("ignore:.*this fit will run with no optimizer")
+def test_a_module_needs_no_optimizer_unless_it_computes_gradients(tmp_path):
+    class Counts(With):
+        def __init__(self):
+            super().__init__(lambda _: None)
+            self.automatic_optimization = False
+            self.register_buffer("total", torch.zeros(()))
+
+        def training_step(self, batch, batch_idx):
+            self.total += 1 + self.global_rank
+
+    def work(rank):
+        assert fit(tmp_path, rank, LOCAL, Counts(), max_epochs=2).model.total == 4 * 1.5
+        with pytest.raises(ValueError, match="an optimizer of the module's parameters"):
+            fit(tmp_path, rank, LOCAL, With(lambda _: None))
 
     on_ranks(tmp_path, 2, work)
 
@@ -279,6 +301,22 @@ def test_edits_reach_another_number_of_ranks_and_an_export(tmp_path):
     assert on_ranks(tmp_path, 3, work) == [(0.5, 0.7, pytest.approx(5.0, abs=0.8))] * 3
     export_checkpoint(file, tmp_path / "mean.ckpt")
     assert torch.load(tmp_path / "mean.ckpt")["optimizer_states"][0]["param_groups"][0]["lr"] == 0.5
+
+
+def test_a_file_without_hashes_warns_if_it_has_been_saved_again(tmp_path):
+    file = tmp_path / "a.ckpt"
+
+    def work(rank):
+        fit(tmp_path, rank, LOCAL, Scheduled(), callbacks=[saver(file)])
+        if rank == 0:
+            edit(checkpoint := torch.load(file))
+            del checkpoint["lightning_sgd"]["digests"]
+            torch.save(checkpoint, file)
+        dist.barrier()
+        with nullcontext() if rank else pytest.warns(match="edited .* delete the entry"):
+            fit(tmp_path, rank, LOCAL, Scheduled(), resume=file)
+
+    on_ranks(tmp_path, 2, work)
 
 
 class Experts(Scheduled):

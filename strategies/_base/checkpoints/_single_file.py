@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from zipfile import BadZipFile, ZipFile
 
 from lightning.fabric.plugins import CheckpointIO, TorchCheckpointIO
 
@@ -53,6 +54,13 @@ def is_unedited(path: CheckpointPath) -> bool:
     with suppress(OSError), Path(path).expanduser().open("rb") as stream:
         stream.seek(-len(UNEDITED), os.SEEK_END)
         return stream.read() == UNEDITED
+    return False
+
+
+def is_saved_again(path: CheckpointPath) -> bool:
+    """Tell whether ``torch.save`` was given the path, after which it names the records; Lightning gives it none."""
+    with suppress(OSError, BadZipFile), ZipFile(Path(path).expanduser()) as archive:
+        return "archive/data.pkl" not in archive.namelist()
     return False
 
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from numbers import Number
 from typing import Any
 
+from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor, nn
 
 from lightning_sgd.strategies._base.checkpoints.contents import KEY, Checkpoint
@@ -31,6 +32,15 @@ def with_edits(saved: Checkpoint, mine: Checkpoint) -> tuple[Checkpoint, set[str
     old, new = before.get("state_dict", {}), now.get("state_dict", {})
     names = {name for name in new if new[name] != old.get(name)} if old != new else set()
     return rest | _merge(before, now, theirs, _editable(mine)), names
+
+
+def warn_of_unknown_edits(saved: Checkpoint) -> None:
+    """Warn if a checkpoint that may have been edited has parts for the ranks, but no hashes."""
+    if KEY in saved and "digests" not in saved[KEY]:
+        rank_zero_warn(
+            "The checkpoint is from before 0.5.0, and has been saved again with `torch.save`. If you have edited its "
+            f"weights, optimizers or schedulers, delete the entry {KEY!r}, or ranks resume from their own copies in it."
+        )
 
 
 def _editable(checkpoint: Checkpoint) -> Checkpoint:

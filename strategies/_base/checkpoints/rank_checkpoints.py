@@ -27,6 +27,7 @@ from lightning_sgd.optimizers._versions import Version
 from lightning_sgd.strategies._base.checkpoints import contents
 from lightning_sgd.strategies._base.checkpoints._single_file import (
     failing_together,
+    is_saved_again,
     is_streamed,
     is_unedited,
     write_file,
@@ -34,7 +35,11 @@ from lightning_sgd.strategies._base.checkpoints._single_file import (
 from lightning_sgd.strategies._base.checkpoints._spool import Spool
 from lightning_sgd.strategies._base.checkpoints.contents import KEY, Checkpoint, Layout
 from lightning_sgd.strategies._base.checkpoints.deferred import ALONE, Readers
-from lightning_sgd.strategies._base.checkpoints.edits import with_digests, with_edits
+from lightning_sgd.strategies._base.checkpoints.edits import (
+    warn_of_unknown_edits,
+    with_digests,
+    with_edits,
+)
 from lightning_sgd.strategies._base.checkpoints.files import (
     agree_on_loading,
     can_map,
@@ -234,6 +239,8 @@ class RankCheckpoints:
                 mine = contents.for_rank(saved, rank.global_rank, *run, readers)
                 if not is_unedited(path):
                     mine, edited = with_edits(saved, mine)
+                    if rank.global_rank == 0 and is_saved_again(path):
+                        warn_of_unknown_edits(saved)
             else:
                 mine = saved if trainer is None else contents.for_evaluation(saved, readers)
             return mine, contents.sharded_in(saved)
