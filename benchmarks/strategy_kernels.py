@@ -236,7 +236,7 @@ def counting(totals: Counter[str]) -> Iterator[None]:
     with (
         mock.patch("lightning_sgd.strategies._comm.replica_groups.ThreadedWork", CountedWork),
         mock.patch.object(devices, "CHUNK", devices.CHUNK * WIDTH**2 // FULL_WIDTH**2),
-        # Samples of the weights take 37 kB at any width, which only here would be a visible fraction of the model.
+        # Samples of the weights do not shrink with the width, and only here would be a visible fraction of the model.
         mock.patch.object(watch, "Sampler", lambda params: Sampler(params[:1])),
         Counting(totals),
     ):

@@ -136,6 +136,10 @@ class SignVote:
         """Continue from :meth:`whole_memory`, on any number of ranks."""
         self._loaded = whole
 
+    def forget(self) -> None:
+        """Drop the residual or the last outcome, right before a vote."""
+        self._loaded = self._memory = None
+
     # One step.
 
     def draw(self, rows: Tensor, num_rows: int, draw: Callable[[Tensor], Tensor]) -> Tensor:

@@ -29,6 +29,7 @@ from lightning_sgd.strategies._base.gradient_aggregation import (
     Workers,
     accumulates,
 )
+from lightning_sgd.strategies._base.reloads.watch import ReloadWatch
 from lightning_sgd.strategies._base.replica import GradientReplica, Replica, positions
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod
 from lightning_sgd.strategies._comm.collectives import Purpose
@@ -282,6 +283,19 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         return generator.manual_seed(short_hash(place.encode()))
 
     # Training.
+
+    def make_reload_watch(self) -> ReloadWatch | None:
+        """Watch the weights if a vote depends on earlier ones. Each rank decides alone, since others may be faulty."""
+        if self.compressor.width_rule is None and not self._votes[0].remembers:
+            return None
+        return ReloadWatch(self._module, self.replicas, None, None, can_compare=False)
+
+    def restart(self, reloaded: list[Tensor]) -> None:
+        """Drop the error feedback and the widths, whose noise would drown the gradients after a spike."""
+        # Zero stands for an unknown width too, and unlike `None` it takes no message of its own.
+        self._widths = [None if x is None else torch.zeros_like(x) for x in self._widths]
+        for vote in self._votes:
+            vote.forget()
 
     def _carry_over(self, replica: Replica, before: list[Tensor]) -> None:
         vote, widths = self._votes[replica.index], self._widths[replica.index]

@@ -21,6 +21,7 @@ from lightning_sgd import (
     LocalSGDStrategy,
     OverlapLocalSGDStrategy,
     ShardedStepStrategy,
+    StochasticSignStrategy,
 )
 from lightning_sgd.strategies._base.reloads import history
 
@@ -73,6 +74,25 @@ class ShardedRollsBack(RollsBack):
     configure_model = Sharded.configure_model
 
 
+class Table(torch.nn.Embedding):
+    """Uses only a few of its rows, none of them in the middle."""
+
+    def __init__(self, width):
+        rows = torch.linspace(-1, 1, 1000 * width, dtype=torch.float64).view(1000, width)
+        super().__init__(1000, width, _weight=rows)
+
+    def forward(self, x):
+        return super().forward((5 * x[:, 0]).abs().long())
+
+
+class TableRollsBack(RollsBack):
+    def __init__(self, hook=None, *, has_head=False):
+        super().__init__(hook)
+        head = self.net[-1].requires_grad_(False)
+        head.bias.requires_grad_(has_head)
+        self.net = torch.nn.Sequential(Table(head.in_features), head)
+
+
 @pytest.mark.parametrize("hook", ["on_validation_epoch_end", "on_train_epoch_end"])
 @pytest.mark.parametrize(
     ("num_ranks", "module", "strategies"),
@@ -80,8 +100,10 @@ class ShardedRollsBack(RollsBack):
         (2, RollsBack, SHARDABLE + OTHERS),
         (3, RollsBack, SHARDABLE[:3]),
         (4, ShardedRollsBack, [partial(each, ranks_per_replica=2) for each in SHARDABLE]),
+        (2, TableRollsBack, SHARDABLE + OTHERS[:2]),
+        (2, partial(TableRollsBack, has_head=True), SHARDABLE[:3]),
     ],
-    ids=["2 ranks", "3 ranks", "FSDP2"],
+    ids=["2 ranks", "3 ranks", "FSDP2", "embedding", "embedding and bias"],
 )
 def test_a_rollback_leaves_nothing_of_the_diverged_run(
     tmp_path, hook, num_ranks, module, strategies
@@ -116,6 +138,36 @@ def test_a_checkpoint_right_after_a_rollback_resumes_exactly(tmp_path, hook):
             torch.testing.assert_close(saved, whole.model.saved, rtol=0, atol=0)
             resumed = train(RollsBack(), max_epochs=4, resume=folder / "epoch=1.ckpt")
             assert torch.equal(flat(resumed.model), flat(whole.model)), strategy
+
+    on_ranks(tmp_path, 2, work)
+
+
+@pytest.mark.filterwarnings("ignore::lightning_sgd.OutsideIntendedUseWarning")
+@pytest.mark.parametrize("settings", [{}, {"error_feedback": True}, {"ties": "previous"}])
+def test_votes_after_a_rollback_do_not_depend_on_the_diverged_steps(tmp_path, settings):
+    class WithoutSpike(RollsBack):  # a new run would draw other signs
+        training_step = Plain.training_step
+
+    def work(rank):
+        train = partial(fit, tmp_path, rank, partial(StochasticSignStrategy, **settings))
+        runs = [train(x("on_train_epoch_end"), max_epochs=5) for x in (RollsBack, WithoutSpike)]
+        assert torch.equal(*(flat(each.model) for each in runs))
+
+    on_ranks(tmp_path, 2, work)
+
+
+def test_an_embedding_may_return_by_one_step(tmp_path):
+    class Undoes(TableRollsBack):
+        def on_train_batch_start(self, batch, batch_idx):
+            if self.global_step == 3:
+                self.load_state_dict(self.saved)
+                self.trainer.optimizers[0].param_groups[0]["lr"] = 0.0
+            elif self.global_step == 2:
+                self.saved = copy.deepcopy(self.state_dict())
+
+    def work(rank):
+        module = fit(tmp_path, rank, partial(DILOCO, period=1), Undoes("spike"), max_epochs=3).model
+        torch.testing.assert_close(module.state_dict(), module.saved, rtol=0, atol=0)
 
     on_ranks(tmp_path, 2, work)
 
@@ -161,6 +213,7 @@ HABITS = {
     "prune": lambda module: [x.data.mul_(x.abs() > 0.2) for x in module.parameters()],
     "normalize": lambda module: module.net[0].weight.data.copy_(normalize(module.net[0].weight)),
     "noise": lambda module: [x.data.add_(0.01 * torch.randn_like(x)) for x in module.parameters()],
+    "restore a layer": lambda module: module.net[2].load_state_dict(network()[2].state_dict()),
     "restore": restore_all_but_the_first_element,
 }
 

@@ -48,7 +48,7 @@ class History:
         seen: The hashes of all samples, oldest first.
         fresh: The hash of the sample after the last step, and those that are new since.
         previous: The hash of the sample before the last step.
-        has_moved: Whether the samples before the steps have ever differed.
+        constant: The values that have been the same before every step, and NaN for the others.
         is_replay: Whether the last step has repeated an earlier one, so that a clamp leads to known weights too.
         step_size: The size of a step; it falls at once and rises slowly, so that a spike does not count.
         recent: The sizes of the edits after each of the last steps.
@@ -59,7 +59,7 @@ class History:
     seen: dict[int, None] = field(default_factory=dict)
     fresh: list[int] = field(default_factory=list)
     previous: int | None = None
-    has_moved: bool = False
+    constant: Tensor | None = None
     is_replay: bool = False
     step_size: float = math.inf
     recent: list[float] = field(default_factory=lambda: [0.0])
@@ -68,7 +68,8 @@ class History:
         """Add the sample after a step."""
         key = fingerprint([new])
         if self.last is not None:
-            self.step_size = min(mean_change(self.last, new) or math.inf, 1.1 * self.step_size)
+            size = mean_change(self.last[:-1], new[:-1])
+            self.step_size = min(size or math.inf, 1.1 * self.step_size)
         self.is_replay = key in self.seen and key != self.previous
         self.last, self.fresh, self.recent = new, [key], [*self.recent[-3:], 0.0]
         self.remember(key)
@@ -79,7 +80,7 @@ class History:
         if self.last is not None and [key] != self.fresh[:1]:  # else hooks have undone their edits
             edit, size = self.classify(self.last, new, sampler, trained)
             self.edit, self.recent[-1] = edit or self.edit, self.recent[-1] + size
-        self.has_moved |= self.previous not in (None, key)
+        self.constant = new if self.constant is None else new.where(new == self.constant, math.nan)
         self.last, self.previous = new, key
         self.remember(key)
 
@@ -97,17 +98,22 @@ class History:
         """Return the edit between two samples unless it is a modification, and what it adds to the recent ones."""
         if old.equal(new):
             return None, 0.0
-        key, is_kept = fingerprint([new]), is_same(old, new)
-        changed = ~is_kept.all(1) & sampler.mask(trained)
+        key, is_kept, is_trained = fingerprint([new]), is_same(old, new), sampler.mask(trained)
+        differs = ~is_kept.all(1)
+        if self.constant is not None:  # code that trains only some rows restores the others
+            differs &= (new != self.constant).any(1)
+        old, new, is_kept, changed = old[:-1], new[:-1], is_kept[:-1], differs[:-1] & is_trained
         rewritten = changed & is_rewritten(old, new, sampler.lengths, sampler.eps)
-        # A mask, or code that trains only some rows, may undo every step for the whole sample.
-        if key == self.previous and not (self.has_moved and rewritten.any()):
+        # A mask may undo a step for the whole sample. If only the checksum differs, the step has missed the rest.
+        if key == self.previous and not (rewritten.any() or is_kept.all()):
             return None, 0.0
         is_known = key in self.seen and key not in self.fresh[1:]
-        is_return = is_known and not self.is_replay and bool(changed.any())
+        is_return = is_known and not self.is_replay and bool(changed.any() or differs[-1])
         size = 0.0 if is_return else mean_change(old[rewritten], new[rewritten])
         is_far = size > FAR * self.step_size
-        if not is_return:
+        if is_return:
+            changed = is_trained  # also those that training has moved only outside of their samples
+        else:
             # An edit like the recent ones is a habit; one that is far from a step needs two of them for that.
             if size <= FAR * sorted([0.0, *self.recent])[-1 - is_far]:
                 return None, size

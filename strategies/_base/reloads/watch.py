@@ -158,7 +158,8 @@ class ReloadWatch:
         now = self._now()
         found = self._agree(self._classify(self._placed, now))
         if self._own is not None and self._placed is not None:
-            is_added = ~self._sampler.mask(found)[:, None] & keeps_edits
+            is_found = self._sampler.mask(found)
+            is_added = ~torch.cat([is_found, is_found.any()[None]])[:, None] & keeps_edits
             self._history.last = self._own + (now - self._placed).nan_to_num() * is_added
         return found
 
@@ -194,7 +195,7 @@ class ReloadWatch:
             edited: Parameters whose entries in the checkpoint have been edited.
         """
         history = History.from_state_dict(state) if state else History()
-        if history.last is not None and len(history.last) != len(self._sampler.params):
+        if history.last is not None and len(history.last) != len(self._sampler.params) + 1:
             history = History()
         self._history, _SEEN[self._module] = history, history.seen
         self._unread, self._stamp, self._was_written = [], None, False
@@ -202,7 +203,8 @@ class ReloadWatch:
             return
         now, changed = self._now(), self._sampler.mask(edited)
         if history.last is not None:  # a hook may only have put the trained weights back in place
-            changed &= ~is_same(history.last, now).all(1)
+            differs = ~is_same(history.last, now).all(1)
+            changed &= differs[:-1] if differs[:-1].any() else differs[-1]
         if changed.any():
             history.last, flags = now, changed.tolist()
             history.edit = Edit(flags, flags, [0] * len(flags), is_certain=True)
