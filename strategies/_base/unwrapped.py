@@ -37,6 +37,7 @@ from lightning_sgd.strategies._base.grace_period import GracePeriod
 from lightning_sgd.strategies._base.gradient_hooks import STEP_HOOKS, LocalGradientCheck, user_hooks
 from lightning_sgd.strategies._base.method import Method
 from lightning_sgd.strategies._base.preemption import INTERVAL, SharedStop
+from lightning_sgd.strategies._base.reloads.watch import ReloadWatch
 from lightning_sgd.strategies._base.replica_layout import RanksPerReplica, ReplicaLayout, has_shards
 from lightning_sgd.strategies._base.traffic_log import TrafficLog
 from lightning_sgd.strategies._comm import attempts
@@ -194,7 +195,11 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         trainable = [tensor for replica in self.replicas for tensor in replica.tensors]
         agreement.verify_trainable(self.exchange, self._module, trainable)
         assert self.common_model is not None
-        self.common_model.reloads = self.reloads = self.make_reload_watch()
+        self.reloads = self.make_reload_watch()
+        # A method without a watch samples in validations only, where a load ends the offsets of each rank's buffers.
+        self.common_model.reloads = self.reloads or ReloadWatch(
+            self._module, self.replicas, None, None, can_compare=True
+        )
         self._has_step_hooks = bool(user_hooks(self._trainer, STEP_HOOKS))
 
     def _setup_evaluation(self, trainer: Trainer) -> None:
@@ -421,8 +426,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
             self.launcher.failure = None
         if self.common_model is not None:
             self.common_model.roll_call = None
-        if self.reloads is not None:
-            self.reloads.release()
+            if self.common_model.reloads is not None:
+                self.common_model.reloads.release()
         for replica in self.replicas:
             replica.release()
         if self.lightning_module is None or not has_shards(self._module):

@@ -156,6 +156,23 @@ def test_votes_after_a_rollback_do_not_depend_on_the_diverged_steps(tmp_path, se
     on_ranks(tmp_path, 2, work)
 
 
+def test_batch_statistics_that_a_validation_loads_keep_no_offset(tmp_path):
+    class Normalized(RollsBack):
+        def __init__(self):
+            super().__init__("on_validation_epoch_end")
+            self.net.insert(1, torch.nn.BatchNorm1d(41, dtype=torch.float64))
+
+        def on_train_epoch_end(self):
+            self.found = copy.deepcopy(self.state_dict())
+
+    def work(rank):
+        for strategy in partial(DILOCO, period=3), partial(ByzantineStrategy, "mean"), *OTHERS:
+            module = fit(tmp_path, rank, strategy, Normalized(), max_epochs=2).model
+            torch.testing.assert_close(module.found, module.saved, rtol=0, atol=0)
+
+    on_ranks(tmp_path, 2, work)
+
+
 def test_an_embedding_may_return_by_one_step(tmp_path):
     class Undoes(TableRollsBack):
         def on_train_batch_start(self, batch, batch_idx):
