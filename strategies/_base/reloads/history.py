@@ -48,7 +48,8 @@ class History:
         seen: The hashes of all samples, oldest first.
         fresh: The hash of the sample after the last step, and those that are new since.
         previous: The hash of the sample before the last step.
-        constant: The values that have been the same before every step, and NaN for the others.
+        first: The sample before the first step.
+        has_moved: For each row, whether it has differed from that one before any step.
         is_replay: Whether the last step has repeated an earlier one, so that a clamp leads to known weights too.
         step_size: The size of a step; it falls at once and rises slowly, so that a spike does not count.
         recent: The sizes of the edits after each of the last steps.
@@ -59,7 +60,8 @@ class History:
     seen: dict[int, None] = field(default_factory=dict)
     fresh: list[int] = field(default_factory=list)
     previous: int | None = None
-    constant: Tensor | None = None
+    first: Tensor | None = None
+    has_moved: Tensor | bool = False
     is_replay: bool = False
     step_size: float = math.inf
     recent: list[float] = field(default_factory=lambda: [0.0])
@@ -80,7 +82,8 @@ class History:
         if self.last is not None and [key] != self.fresh[:1]:  # else hooks have undone their edits
             edit, size = self.classify(self.last, new, sampler, trained)
             self.edit, self.recent[-1] = edit or self.edit, self.recent[-1] + size
-        self.constant = new if self.constant is None else new.where(new == self.constant, math.nan)
+        self.first = new if self.first is None else self.first
+        self.has_moved = (new != self.first).any(1) | self.has_moved
         self.last, self.previous = new, key
         self.remember(key)
 
@@ -100,8 +103,8 @@ class History:
             return None, 0.0
         key, is_kept, is_trained = fingerprint([new]), is_same(old, new), sampler.mask(trained)
         differs = ~is_kept.all(1)
-        if self.constant is not None:  # code that trains only some rows restores the others
-            differs &= (new != self.constant).any(1)
+        if self.first is not None:  # code that trains only some rows restores the others
+            differs &= (new != self.first).any(1) | self.has_moved
         old, new, is_kept, changed = old[:-1], new[:-1], is_kept[:-1], differs[:-1] & is_trained
         rewritten = changed & is_rewritten(old, new, sampler.lengths, sampler.eps)
         # A mask may undo a step for the whole sample. If only the checksum differs, the step has missed the rest.
