@@ -211,13 +211,15 @@ def _serve(connection):
         sys.stdout.flush()
         sys.stderr.flush()
         reply.cpu_seconds = time.process_time()
-        connection.send_bytes(dumps(reply))
+        content = dumps(reply)
         if not reply.is_reusable:
+            connection.send_bytes(content)
             return
         del job, reply
         for number, handler in handlers.items():
             signal.signal(number, handler)
-        gc.collect()
+        gc.collect()  # frees the port of the store, on which the test's next run may listen
+        connection.send_bytes(content)
 
 
 def _clear_sharding_caches():
