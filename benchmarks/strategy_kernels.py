@@ -334,7 +334,8 @@ def main() -> None:
         "averaged over a period without logging. The model has the 293 tensors of a GPT with 24 layers, in float32. It "
         "has a million weights, and is cut into as many chunks as one with a billion. Each operator that is no view is "
         "one launch, which reads its inputs and writes its outputs once, although CUDA splits a `_foreach` operator "
-        "into several. Background threads are included, and the collectives' own kernels and copies are not."
+        "into several. Background threads are included, and the collectives' own kernels and copies are not. "
+        "The samples that detect a rollback cover only the first tensor here, since they do not scale with the model."
     )
     timed = (
         f"Timed on one CPU thread, without a network: an int4 round of {num_weights / 1e6:.0f}M weights on 2 ranks "

@@ -74,17 +74,11 @@ class FollowedBuffers:
 
 def refuse_sparse(differing: Iterable[Tensor], named: Mapping[str, Tensor]) -> None:
     """Raise if a tensor that differs between ranks is sparse; equal ones are never sent."""
-    for tensor in differing:
-        if tensor.layout != torch.strided:
-            name = next((name for name, x in named.items() if x is tensor), "a sparse tensor")
-            remedy = "Register its `to_dense()` instead, or keep it in a plain attribute, which stays with each rank."
-            expect(
-                False,
-                name,
-                "dense, or the same on all ranks",
-                Words("a sparse one that differs"),
-                remedy,
-            )
+    sparse = {x for x in differing if x.layout != torch.strided}
+    name = next((name for name, x in named.items() if x in sparse), "a sparse tensor")
+    remedy = "Register its `to_dense()` instead, or keep it in a plain attribute, which stays with each rank."
+    got = Words("a sparse one that differs")
+    expect(not sparse, name, "dense, or the same on all ranks", got, remedy)
 
 
 def _is_mask(tensor: Tensor) -> Tensor:

@@ -91,6 +91,8 @@ class TableRollsBack(RollsBack):
         head = self.net[-1].requires_grad_(False)
         head.bias.requires_grad_(has_head)
         self.net = torch.nn.Sequential(Table(head.in_features), head)
+        # A frozen base, with longer parameters of another dtype.
+        self.base = torch.nn.ParameterList(torch.ones(5, 2000, 2).unbind()).requires_grad_(False)
 
 
 @pytest.mark.parametrize("hook", ["on_validation_epoch_end", "on_train_epoch_end"])

@@ -117,7 +117,7 @@ class History:
         if is_return:
             changed = is_trained  # also those that training has moved only outside of their samples
         else:
-            # An edit like the recent ones is a habit; one that is far from a step needs two of them for that.
+            # An edit recurs if a recent one had a similar size. If it is much larger than a step, two must have had.
             if size <= FAR * sorted([0.0, *self.recent])[-1 - is_far]:
                 return None, size
             changed &= is_kept.double().mean(1) < 0.5  # a clamp beside it stays a modification

@@ -1,6 +1,7 @@
 """Take a few elements of each parameter, without waiting for its device."""
 
 from collections.abc import Iterable, Sequence
+from itertools import groupby, islice
 
 import torch
 from torch import Tensor
@@ -13,15 +14,15 @@ from lightning_sgd.functional.distributed.flat_buffers import elements
 WIDTH = 32
 """Elements that are sampled of each parameter."""
 
-NUM_LINES, LINE_LENGTH = 4, 2**16
-"""Parameters that enter the checksum, and the most elements of each."""
+LINE_LENGTH = 2**16
+"""The most elements of a parameter that enter the checksum."""
 
 
 class Sampler:
-    """Copies the elements in the middle of each parameter, with one kernel per device and dtype.
+    """Copies the elements in the middle of each parameter, with three kernels per device and dtype.
 
-    Training may never touch the middle of an embedding. So a sample ends with a checksum of one element per row of the
-    parameters that have the most rows.
+    Training may never touch the middle of an embedding. So a sample ends with a checksum of one line of each parameter,
+    along its longest dimension.
     """
 
     def __init__(self, params: Sequence[Tensor]) -> None:
@@ -39,33 +40,30 @@ class Sampler:
 
     def release(self) -> None:
         """Drop the views of the parameters until the next sample."""
-        self._addresses: list[int] | None = None
+        self._addresses: list[int] = []
         self._views: list[list[Tensor]] = []
-        self._lines: list[Tensor] = []
+        self._lines: list[list[Tensor]] = []
 
     def take(self) -> tuple[list[Tensor], object]:
         """Return a sample on the devices, and a stamp that changes with any write but one through ``.data``."""
         with torch.no_grad():
             addresses = [local_part(x).data_ptr() for x in self.params]
         if addresses != self._addresses:
-            self._addresses, self._views = addresses, []
-            self._lines = _longest_lines([elements(x).detach() for x in self.params])
-            for x in map(elements, self.params):
-                length = min(WIDTH, x.numel())
-                start = int(x.storage_offset()) + (x.numel() - length) // 2 * all(x.stride())
-                last = self._views[-1][0] if self._views else None
-                if last is None or (last.device, last.dtype) != (x.device, x.dtype):
-                    self._views.append([])
-                self._views[-1].append(x.detach().as_strided((length,), (1,), start))
-        words = torch.cat(self._lines).view(torch.int32).view(-1, WIDTH)
-        sample = [*map(torch.cat, self._views), words.sum(0, dtype=torch.int32)]
+            tensors = (elements(x).detach() for x in self.params)
+            groups = [list(each) for _, each in groupby(tensors, lambda x: (x.device, x.dtype))]
+            self._addresses, self._lines = addresses, list(map(_lines, groups))
+            self._views = [list(map(_middle, group)) for group in groups]
+        words = (torch.cat(each).view(torch.int32).view(-1, WIDTH) for each in self._lines)
+        sample = [*map(torch.cat, self._views), *(x.sum(0, dtype=torch.int32) for x in words)]
         return sample, (addresses, [x._version for x in self.params])
 
     def read(self, samples: Sequence[list[Tensor]]) -> list[Tensor]:
         """Return each sample as a matrix on the CPU, with one row per parameter and a last one for the checksum."""
         parts = iter(to_host([part for sample in samples for part in sample]))
-        zero = torch.zeros(1, dtype=torch.float64, device="cpu")
-        joined = [torch.cat([*(next(parts, zero) for _ in sample), zero]) for sample in samples]
+        zeros, joined = torch.zeros(WIDTH, dtype=torch.float64, device="cpu"), []
+        for sample in samples:
+            middles, sums = (list(islice(parts, len(sample) // 2)) for _ in range(2))
+            joined.append(torch.cat([*middles, sum(sums, zeros), zeros]))
         return [each[self._columns] + 0.0 for each in joined]  # −0 must have the hash of 0
 
     def mask(self, params: Iterable[Tensor]) -> Tensor:
@@ -74,11 +72,16 @@ class Sampler:
         return torch.tensor([x in chosen for x in self.params], dtype=torch.bool, device="cpu")
 
 
-def _longest_lines(tensors: Sequence[Tensor]) -> list[Tensor]:
-    """Return views along the longest dimensions of all, and the zeros that complete their last row of 32-bit words."""
-    longest = sorted((x for x in tensors if x.numel() > WIDTH), key=lambda x: -max(x.shape))
-    like, lines = longest[0] if longest else torch.zeros(0, device="cpu"), []
-    for x in [x for x in longest if (x.device, x.dtype) == (like.device, like.dtype)][:NUM_LINES]:
+def _middle(x: Tensor) -> Tensor:
+    length = min(WIDTH, x.numel())
+    start = int(x.storage_offset()) + (x.numel() - length) // 2 * all(x.stride())
+    return x.as_strided((length,), (1,), start)
+
+
+def _lines(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Return a view along the longest dimension of each, and the zeros that complete a last row of 32-bit words."""
+    lines = []
+    for x in (x for x in tensors if x.numel() > WIDTH):
         length, stride = max(zip(x.shape, x.stride(), strict=True))
         lines.append(x.as_strided((length,), (stride,))[:: -(-length // LINE_LENGTH)])
-    return [*lines, like.new_zeros(2 * WIDTH - sum(map(len, lines)) % (2 * WIDTH))]
+    return [*lines, tensors[0].new_zeros(2 * WIDTH - sum(map(len, lines)) % (2 * WIDTH))]
