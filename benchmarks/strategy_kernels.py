@@ -40,6 +40,7 @@ from torch.utils._pytree import tree_leaves
 import lightning_sgd as sgd
 from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd._tensors import devices
+from lightning_sgd.functional.distributed import lr_compensation, quantization
 from lightning_sgd.strategies._base.reloads import watch
 from lightning_sgd.strategies._base.reloads.sampler import Sampler
 from lightning_sgd.strategies._base.replica import Replica
@@ -96,6 +97,12 @@ SETTINGS = {
     "Local SGD, period 8": Setting(sgd.LocalSGDStrategy, 8),
     "Local SGD, period 4, int4": Setting(
         partial(sgd.LocalSGDStrategy, period=4, compression="int4"), 4
+    ),
+    "Local SGD, period 4, int2, compensated": Setting(
+        partial(sgd.LocalSGDStrategy, period=4, compression="int2", lr_compensation=True), 4
+    ),
+    "Local SGD, period 4, int1, compensated": Setting(
+        partial(sgd.LocalSGDStrategy, period=4, compression="int1", lr_compensation=True), 4
     ),
     "DiLoCo, period 32, 4 fragments": Setting(
         partial(sgd.LocalSGDStrategy, period=32, outer_optimizer="nesterov", fragments=4), 32
@@ -238,6 +245,8 @@ def counting(totals: Counter[str]) -> Iterator[None]:
         mock.patch.object(devices, "CHUNK", devices.CHUNK * WIDTH**2 // FULL_WIDTH**2),
         # Samples of the weights do not shrink with the width, and only here would be a visible fraction of the model.
         mock.patch.object(watch, "Sampler", lambda params: Sampler(params[:1])),
+        mock.patch.object(lr_compensation, "SAMPLE_SIZE", 256),
+        mock.patch.object(quantization, "SAMPLE_SIZE", 256),
         Counting(totals),
     ):
         yield
@@ -279,8 +288,8 @@ def count(setting: Setting, folder: Path, num_ranks: int = 2) -> Counts:
     return Counts(*(ours - plain for ours, plain in zip(*found, strict=True)))
 
 
-def time_round() -> tuple[int, float, float]:
-    """Return the weights of a model on the CPU, and the seconds of its int4 round and of ``x.add_(y)``."""
+def time_round(compression: quantization.Compression) -> tuple[int, float, float]:
+    """Return the weights of a model on the CPU, and the seconds of its round and of ``x.add_(y)``."""
     params = gpt_weights(CPU_WIDTH)
     # Two ranks that hold the same bytes, without a network.
     peers: Any = SimpleNamespace(
@@ -290,7 +299,7 @@ def time_round() -> tuple[int, float, float]:
         start_packed=lambda packed, combine, *_: combine(packed).repeat(2, 1, 1),
         wait_packed=lambda result: result,
     )
-    settings = RoundSettings(peers=peers, compression="int4")
+    settings = RoundSettings(peers=peers, compression=compression)
     ours = Round(Replica(0, torch.optim.SGD(params)), settings)
     ours.begin_step()
     x, y = torch.randn(2, sum(param.numel() for param in params))
@@ -328,19 +337,22 @@ def main() -> None:
         rows.append(
             f"| {name} | {launches:,.0f} | {on_device:.1f} | {abs(on_host):.2f} | {peak:+.1f} |"
         )
-    num_weights, ours, addition = time_round()
+    num_weights, ours, addition = time_round("int4")
+    int2, int1 = time_round("int2")[1] / ours, time_round("int1")[1] / ours
     conditions = (
         f"Counted, not timed: what rank 0 of {args.num_ranks} adds to an AdamW step of a single simulated CUDA device, "
         "averaged over a period without logging. The model has the 293 tensors of a GPT with 24 layers, in float32. It "
         "has a million weights, and is cut into as many chunks as one with a billion. Each operator that is no view is "
         "one launch, which reads its inputs and writes its outputs once, although CUDA splits a `_foreach` operator "
         "into several. Background threads are included, and the collectives' own kernels and copies are not. "
-        "The samples that detect a rollback cover only the first tensor here, since they do not scale with the model."
+        "The samples that detect a rollback cover only the first tensor here, and those of `lr_compensation` 256 "
+        "weights, since they do not scale with the model."
     )
     timed = (
         f"Timed on one CPU thread, without a network: an int4 round of {num_weights / 1e6:.0f}M weights on 2 ranks "
         f"takes {1e3 * ours:.0f} ms, {ours / addition:.0f} times as long as `x.add_(y)` of that size (median of 7, "
-        f"torch {torch.__version__})."
+        f"torch {torch.__version__}). An int2 round takes {int2:.2f} times as long as that, and an int1 round "
+        f"{int1:.2f} times."
     )
     command = " ".join(["python benchmarks/strategy_kernels.py", *sys.argv[1:]])
     page = "\n".join(

@@ -1,9 +1,9 @@
 """Lightning strategies, one file or folder per method; the arithmetic is in ``functional``.
 
-Importing this package registers the names ``local_sgd``, ``one_shot_averaging``, ``gossip_pga``, ``gossip_aga``,
-``gossip``, ``overlap_local_sgd``, ``elastic_local_sgd``, ``hogwild``, ``sharded_step``, ``byzantine`` and
-``stochastic_sign``, each also with ``_fork``, ``_notebook`` (the same) and ``_spawn``, and the names of the classes in
-lower case, which is what the Trainer makes of ``--trainer.strategy=LocalSGDStrategy``.
+Importing this package registers the names ``local_sgd``, ``local_sgd_int2``, ``one_shot_averaging``, ``gossip_pga``,
+``gossip_aga``, ``gossip``, ``overlap_local_sgd``, ``elastic_local_sgd``, ``hogwild``, ``sharded_step``, ``byzantine``
+and ``stochastic_sign``, each also with ``_fork``, ``_notebook`` (the same) and ``_spawn``, and the names of the classes
+in lower case, which is what the Trainer makes of ``--trainer.strategy=LocalSGDStrategy``.
 """
 
 from typing import Any
@@ -60,6 +60,7 @@ def _register(name: str, strategy: type[Strategy], **settings: Any) -> None:
 
 _register("local_sgd", LocalSGDStrategy)
 _register("localsgdstrategy", LocalSGDStrategy)
+_register("local_sgd_int2", LocalSGDStrategy, period=4, compression="int2", lr_compensation=True)
 _register("one_shot_averaging", LocalSGDStrategy, period=None, average="tail")
 _register("gossip_pga", GossipPGAStrategy)
 _register("gossippgastrategy", GossipPGAStrategy)

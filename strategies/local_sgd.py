@@ -56,6 +56,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
     ``comm/messages_per_step``         messages sent to other ranks per step
     ``comm/blocked_seconds_per_step``  seconds spent waiting for communication per step
     ``comm/peak_bytes``                largest number of bytes sent in one step of the logging interval
+    ``comm/lr_factor``                 measured factor of ``lr_compensation``, the largest of all optimizers
     =================================  ===============================================================
 
     Args:
@@ -83,13 +84,16 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
             so that a step sends at most one.
         ranks_per_replica: Number of consecutive ranks that form a replica, or ``node`` for all of a machine. They
             average gradients in every step, or shard the model with FSDP2, and the method runs between replicas.
-        compression: Send each round's displacement as ``bf16``, or as ``int8`` or ``int4`` in blocks of 256, with
-            error feedback. Null sends 32 bits per weight.
+        compression: Send each round's displacement as ``bf16``, or as ``int8``, ``int4``, ``int2`` or ``int1`` in
+            blocks of 256, with error feedback. Null sends 32 bits per weight.
         save_distributed_checkpoint: Save a folder in which each rank writes its own part, instead of gathering one
             file on rank 0. Requires a file system that all ranks share.
         drift_correction: For data that differs between ranks: add to each gradient the difference between the mean
             gradient of all ranks and of this rank in the last round (control variates, as in SCAFFOLD). It is
             exchanged in int4, and takes 8 bytes of memory per parameter.
+        lr_compensation: Keep a learning rate that was tuned for DDP: lengthen the steps of an optimizer that normalizes
+            them, such as Adam, by as much as averaging shortens them, at most √n times for n replicas. Schedulers,
+            loggers and decoupled weight decay are not affected.
 
     Raises:
         ValueError: If an argument is out of range, or arguments contradict each other.
@@ -111,6 +115,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         "comm/messages_per_step",
         "comm/blocked_seconds_per_step",
         "comm/peak_bytes",
+        "comm/lr_factor",
     )
 
     def __init__(
@@ -133,6 +138,8 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         compression: Compression | None = None,
         save_distributed_checkpoint: bool = False,
         drift_correction: bool = False,
+        *,
+        lr_compensation: bool = False,
     ) -> None:
         super().__init__(
             buffers=buffers,
@@ -148,6 +155,10 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         self._set_drift_correction(drift_correction, period)
         expect_one_of(average, WhatToAverage, "average", "The default is 'last'.")
         self._set_rounds(period, outer_optimizer, outer_lr, fragments, compression)
+        self._set_lr_compensation(lr_compensation, has_outer=self.make_outer is not None)
+        remedy = "The factor is measured when models are averaged. Set a period, such as 4."
+        is_possible = period is not None or not lr_compensation
+        expect(is_possible, "lr_compensation", "false without a period", lr_compensation, remedy)
         self.period, self.outer_optimizer, self.average_of = period, outer_optimizer, average
         expect_whole(warmup_steps, 0, "warmup_steps", "The default is 0.")
         remedy = "Set period to null, or average to 'last'."
@@ -234,7 +245,8 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         is_plain = self.fragments == 1 and self._rounds[replica.index].origin is None
         # With a period of one, the next optimizer must find equal weights, as under DDP.
         if is_plain and (replica.num_since == 1 or not self._rounds.has_joint(replica)):
-            self.average(replica)  # which subclasses may override
+            with self._rounds[replica.index].meter.averaging(replica.tensors):
+                self.average(replica)  # which subclasses may override
         else:
             self._rounds.synchronize(replica, fragment)
             if self.fragments == 1:
@@ -251,12 +263,12 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         return self._tail(replica).values
 
     def own_metrics(self) -> dict[str, float]:
-        """Return the peak bytes sent in one step since the last logged step."""
-        return self._peak_bytes.take()
+        """Return the peak bytes sent in one step since the last logged step, and the factor on the learning rate."""
+        return self._peak_bytes.take() | self._compensation_metrics()
 
     def shared_state(self) -> dict[str, Any]:
         """Return the states of the outer optimizers."""
-        has_outer = self.make_outer is not None or self.compression is not None
+        has_outer = self.make_outer is not None or self.compression is not None or self._compensates
         return self._rounds.shared_state("outer" if has_outer else None)
 
     def load_shared_state(self, state: dict[str, Any]) -> None:

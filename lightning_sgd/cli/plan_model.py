@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from lightning_sgd.functional.distributed.step_time import (
-    BYTES_PER_ELEMENT,
     Choice,
     Costs,
     Link,
@@ -69,7 +68,7 @@ class Training:
     def formats(self) -> list[str | None]:
         """Values of ``compression`` to consider, most exact first."""
         if self.compression == "auto":
-            return list(BYTES_PER_ELEMENT)
+            return [None, "bf16", "int8", "int4"]  # fewer bits were measured only with short rounds
         return [None if self.compression == "none" else self.compression]
 
     @property

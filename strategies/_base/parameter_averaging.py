@@ -21,9 +21,11 @@ from lightning_sgd._inputs.validation import (
     warn_no_effect,
 )
 from lightning_sgd._lightning.loops import _skips_backward
+from lightning_sgd._run._message import action
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
 from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
+from lightning_sgd.functional.distributed.lr_compensation import shortening
 from lightning_sgd.functional.distributed.outer_optimizer import (
     MakeOptimizer,
     OuterOptimizerName,
@@ -46,6 +48,7 @@ from lightning_sgd.strategies._base.master_weights import MasterWeightCheck
 from lightning_sgd.strategies._base.reloads.watch import ReloadWatch
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.replica_layout import refuse_other_shards
+from lightning_sgd.strategies._base.requirements import replica_of
 from lightning_sgd.strategies._base.rounds import Rounds, RoundSettings, refuse_on_shards
 from lightning_sgd.strategies._base.shared_updates import SharedUpdateCheck
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod, UnwrappedStrategy
@@ -55,6 +58,7 @@ from lightning_sgd.strategies._comm.replica_groups import Counterparts, ReplicaG
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
+    from torch.optim import Optimizer
 
 __all__ = ["InitialWeights", "ParameterAveragingStrategy", "StartMethod"]
 
@@ -75,6 +79,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     compression: Compression | None = None
     make_outer: MakeOptimizer | None = None
     drift_correction = False
+    _compensates = False  # for the shortening that the rounds measure
     warmup_steps = 0
     fragments = 1
     _takes_shards = True
@@ -204,6 +209,9 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             compression=self.compression,
             drift_correction=self.drift_correction,
             in_background=self.in_background,
+            start_sums=self.exchange.start_sums
+            if self.exchange and self._is_compensating
+            else None,
         )
 
     def _make_rounds(self) -> Rounds:
@@ -256,7 +264,9 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     @property
     def _needs_equal_start(self) -> bool:
         """Whether the method assumes equal initial weights; plain averaging does not."""
-        has_origin = self.make_outer is not None or self.compression is not None
+        has_origin = (
+            self.make_outer is not None or self.compression is not None or self._compensates
+        )
         return has_origin or self.warmup_steps > 0 or self._replica_size > 1
 
     def _is_empty_step(self, replica: Replica) -> bool:
@@ -378,6 +388,67 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             self._rounds.begin_step(
                 replica, may_differ=differ and not self._rounds.settings.is_elastic
             )
+
+    # Compensation of the learning rate.
+
+    def _set_lr_compensation(self, is_on: bool, *, has_outer: bool) -> None:
+        expect_switch(is_on, "lr_compensation")
+        if is_on and has_outer:
+            warn_no_effect(
+                "`lr_compensation` has no effect with an outer optimizer, whose own learning rate sets the length "
+                "of the step. Remove one of the two."
+            )
+        self.lr_compensation = self._compensates = is_on and not has_outer
+
+    @property
+    def _is_compensating(self) -> bool:
+        return self._compensates and self.num_replicas > 1
+
+    def _lr_factor(self, replica: Replica) -> float:
+        # A checkpoint may be of more replicas.
+        return min(self._rounds.meter_of(replica).factor, math.sqrt(self.num_replicas))
+
+    def before_update(self, optimizer: Optimizer) -> None:
+        """Scale the learning rate for this update."""
+        super().before_update(optimizer)
+        if self._is_compensating:
+            replica = replica_of(optimizer, self.replicas)
+            replica.scaled_step.scale(self._lr_factor(replica), replica.scaled_step.kinds())
+
+    def _describe_compensation(self) -> str:
+        if not self._is_compensating:
+            return ""
+        decisions = dict.fromkeys(replica.scaled_step.describe() for replica in self.replicas)
+        return f"learning rate {', '.join(decisions)}; "
+
+    def _introduction(self) -> str:
+        # First, because a long start message is cut.
+        return self._describe_compensation() + super()._introduction()
+
+    def _compensation_metrics(self) -> dict[str, float]:
+        if not self._is_compensating:
+            return {}
+        factors = [self._lr_factor(each) for each in self.replicas if each.scaled_step.normalizes()]
+        return {"comm/lr_factor": max(factors, default=1.0)}
+
+    def _advise_compensation(self) -> str:
+        """Give the factor for the closing message, if the compensation is off and would have mattered."""
+        for each in () if self._compensates or not self.is_global_zero else self._rounds:
+            factor, step = (
+                shortening(each.meter.read(), self.num_replicas),
+                each.replica.scaled_step,
+            )
+            # Nobody has asked to run a foreign optimizer, which may communicate or have other side effects.
+            is_safe = type(step.optimizer).__module__.startswith(("torch.optim.", "lightning_sgd."))
+            if factor and factor >= 1.2 and is_safe and step.normalizes(warns=False):
+                found = f" Averaging made the steps about {factor:.1f} times shorter"
+                return action(
+                    f"{found}: if the learning rate was tuned for DDP, try `lr_compensation=True`."
+                )
+        return ""
+
+    def _conclusion(self) -> str:
+        return super()._conclusion() + self._advise_compensation()
 
     # Checkpoints.
 

@@ -17,6 +17,7 @@ from lightning_sgd.functional.distributed.flat_buffers import (
     unique,
 )
 from lightning_sgd.functional.distributed.flat_gradients import FlatGradients
+from lightning_sgd.strategies._base.compensation.scaled_step import ScaledStep
 from lightning_sgd.strategies._comm.agreed_rows import AgreedRows, bytes_of
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
@@ -57,7 +58,14 @@ class Replica:
         self.finish_exchange: Callable[[], None] | None = None
         self._flat: FlatBuffers | None = None
         self._sized: list[Tensor] = []
-        self._num_bytes = 0
+        self._num_bytes, self._scaled_step = 0, ScaledStep(optimizer)
+
+    @property
+    def scaled_step(self) -> ScaledStep:
+        """Scales the next update of the present optimizer."""
+        if self._scaled_step.optimizer is not self.optimizer:
+            self._scaled_step = ScaledStep(self.optimizer)
+        return self._scaled_step
 
     @property
     def listed(self) -> list[Tensor]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
@@ -21,7 +22,13 @@ from lightning_sgd.functional.distributed.outer_optimizer import (
     OuterOptimizer,
     fragment_of,
 )
-from lightning_sgd.functional.distributed.quantization import FORMATS, Compression, ErrorFeedback
+from lightning_sgd.functional.distributed.quantization import (
+    FORMATS,
+    Compression,
+    ErrorFeedback,
+    rotate,
+)
+from lightning_sgd.strategies._base.compensation.meter import ShorteningMeter, StartSums
 from lightning_sgd.strategies._base.drift_correction import DriftCorrection
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.requirements import is_elementwise
@@ -39,6 +46,7 @@ class RoundSettings:
         make_outer: Builds the outer optimizer; ``None`` for an average.
         is_elastic: Whether peers are connected only in a round, and need the origin to recover.
         in_background: Whether training continues during an exchange.
+        start_sums: Shares the measurements for the compensation of the learning rate; ``None`` without it.
     """
 
     peers: Peers | None = None
@@ -48,6 +56,7 @@ class RoundSettings:
     drift_correction: bool = False
     is_elastic: bool = False
     in_background: bool = False
+    start_sums: StartSums | None = None
 
 
 class Round:
@@ -57,6 +66,7 @@ class Round:
         tensors: The trainable parameters that this round averages.
         origin: The shared weights at which the round began, and the outer optimizer; ``None`` if they are not needed.
         feedback: The rounding errors of each fragment; empty unless its exchange is compressed.
+        meter: Measures by how much a plain average shortens the displacement.
     """
 
     is_delayed = False
@@ -70,9 +80,9 @@ class Round:
             self.feedback = [ErrorFeedback(FORMATS[compression]) for _ in range(self.num_fragments)]
         self._uses_origin = make is not None or bool(self.feedback) or self.is_delayed
         self.origin: OuterOptimizer | None = None
-        if self._uses_origin or settings.is_elastic:
+        if self._uses_origin or settings.is_elastic or settings.start_sums:
             self.origin = OuterOptimizer(make, self.num_fragments)
-        self.tensors = replica.tensors
+        self.tensors, self.meter = replica.tensors, ShorteningMeter(settings.start_sums)
         self._moved: dict[int, Tensor] = {}
         self._began_finite: bool | None = None
 
@@ -107,11 +117,11 @@ class Round:
         """Average other parameters from now on; the origin follows them in :meth:`begin_step`."""
         self.wait()
         self.reset_feedback()
-        self.tensors = tensors
+        self.tensors, self.meter.last_mean = tensors, None
 
     def restart(self, reloaded: Set[Tensor], may_differ: bool) -> None:
         """Begin anew at the present values of some parameters, without momentum or a mean that is on its way."""
-        tensors = self.tensors
+        tensors, self.meter.last_mean = self.tensors, None
         if self.origin is not None and self.origin.weights and not reloaded.isdisjoint(tensors):
             for kept in [tensor for tensor in tensors if tensor not in reloaded], tensors:
                 self.follow(kept)
@@ -128,6 +138,7 @@ class Round:
 
     def stage(self, fragment: int) -> Callable[[], None]:
         """Average a fragment, and return what commits the mean. Until then, only the error feedback has changed."""
+        self._start_meter()
         flat = self._buffers(fragment)
         flat.pack()
         mean = self._start(flat, fragment)
@@ -137,13 +148,25 @@ class Round:
             if self.origin is None:
                 flat.unpack()
                 return
-            self._move_origin(self.tensors, mean, fragment)
+            with self._measuring(self.tensors, self._parts(self.tensors, fragment), fragment):
+                self._move_origin(self.tensors, mean, fragment)
             self.origin.flats[fragment].unpack(flat.tensors)
 
         return commit
 
     def wait(self) -> None:
         """Wait for the exchanges in the background; the parameters stay as they are."""
+
+    def _start_meter(self) -> None:
+        if self.settings.make_outer is None and self.settings.peers is not None:
+            self.meter.start(self.replica.num_steps)
+
+    def _measuring(
+        self, tensors: Sequence[Tensor], own: Sequence[Tensor], fragment: int
+    ) -> AbstractContextManager[None]:
+        if self.origin is None or not self.meter.is_measuring:
+            return nullcontext()
+        return self.meter.committing(tensors, own, self.origin.fragment(tensors, fragment))
 
     def _parts(self, tensors: Sequence[Tensor], fragment: int) -> list[Tensor]:
         # Views are made anew each time: user code may have given a parameter another storage.
@@ -162,7 +185,8 @@ class Round:
         if self.feedback and self.origin is not None:
             peers, feedback = cast("PackedPeers", peers), self.feedback[fragment]
             origin = self.origin.flats[fragment]
-            flags = {"is_delayed": self.is_delayed, "is_finite": self._is_finite}
+            flags = {"is_delayed": self.is_delayed, "is_finite": self._is_finite, "keeps": keeps}
+            feedback.on_pack = self.meter.note_quantized if self.meter.is_measuring else None
             return PackedMean(peers, feedback, flat, origin, step, **flags)
         flat = flat.clone() if keeps else flat
         if self.is_delayed and isinstance(peers, Collectives):
@@ -258,6 +282,11 @@ class Rounds:
         """Tell whether the joint round has some of an optimizer's parameters."""
         return len(self._own[replica.index].tensors) < len(replica.tensors)
 
+    def meter_of(self, replica: Replica) -> ShorteningMeter:
+        """Return the meter of an optimizer's own round, or of the joint one if that has all of its parameters."""
+        own = self._own[replica.index]
+        return (own if own.tensors else self._joint or own).meter
+
     def begin_step(self, replica: Replica, *, may_differ: bool = False) -> None:
         """Let the origins follow the parameters, before each step after the warm-up."""
         if not self._is_split:
@@ -326,14 +355,19 @@ class Rounds:
         return [owners.get(tensor, origins[0]).whole([tensor])[0] for tensor in tensors]
 
     def shared_state(self, key: str | None) -> dict[str, Any]:
-        """Return the origins and outer optimizers under a key; ``None`` leaves them out."""
-        state = {} if key is None else {key: [each.state_dict() for each in self]}
+        """Return the factors on the learning rates, and under a key, if any, the origins and outer optimizers."""
+        state: dict[str, Any] = {} if key is None else {key: [each.state_dict() for each in self]}
+        if self.settings.start_sums:
+            state["lr_factors"] = [[each.meter.factor, each.meter.next_factor] for each in self]
         return state | ({"has_joint_round": True} if self._joint in list(self) else {})
 
     def load_shared_state(self, state: Mapping[str, Any], key: str | None) -> None:
         """Restore :meth:`shared_state`, and warn if the outer optimizers start from zero."""
         self._is_split = state.get("has_joint_round", False)
         self._assign()
+        factors = iter(state.get("lr_factors", ()))
+        for each in self:
+            each.meter.reset(*next(factors, ()))
         for each, saved in zip(self, state.get(key or "", []), strict=False):
             if not each.load_state_dict(saved):
                 rank_zero_warn(
@@ -348,6 +382,10 @@ class Rounds:
             state[key] = [entry for each in self for entry in each.own_states()]
         if self.settings.compression is not None:
             state["residuals"] = [dict(x.residuals) for each in self for x in each.feedback]
+            if FORMATS[self.settings.compression].is_rotated:
+                state["is_rotated"] = True
+        if self.settings.start_sums:
+            state["lr_sums"] = [each.meter.read() for each in self]
         if self.corrections:
             state["drift_correction"] = [each.state_dict() for each in self.corrections]
         return state
@@ -360,7 +398,12 @@ class Rounds:
         feedback, saved = [x for each in self for x in each.feedback], state.get("residuals", [])
         if len(saved) == len(feedback):  # else of other fragments
             for errors, residuals in zip(feedback, saved, strict=True):
-                errors.residuals = {name: x.clone() for name, x in residuals.items()}
+                is_same = errors.wire.is_rotated == state.get("is_rotated", False)
+                errors.residuals = {
+                    k: x.clone() if is_same else rotate(x) for k, x in residuals.items()
+                }
+        for each, sums in zip(self, state.get("lr_sums", ()), strict=False):
+            each.meter.sums = list(sums)
         saved = state.get("drift_correction", [{}] * len(self.corrections))
         for correction, variates in zip(self.corrections, saved, strict=False):
             correction.load_state_dict(variates)

@@ -352,7 +352,10 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
                 self.before_step(replica)
             return result
 
-        output = super().optimizer_step(optimizer, closure_then_exchange, model, **kwargs)
+        try:
+            output = super().optimizer_step(optimizer, closure_then_exchange, model, **kwargs)
+        finally:
+            replica.scaled_step.restore()
         if is_empty:
             self._after_empty_step(replica)
         else:

@@ -377,7 +377,7 @@ class Collectives:
     def start_numbers(self, number: int, step: int) -> PendingNumbers:
         """Start to send an integer to every other rank, in one hop; a few bytes, which are not counted."""
         with self.timed(Purpose.STATE, step):
-            pending = self._send_to_all(number, step, tag=2)
+            pending = self._send_to_all([int(number)], step, tag=2)
         self._in_flight.append(pending)
         return pending
 
@@ -390,11 +390,27 @@ class Collectives:
 
     def largest(self, number: int) -> int:
         """Return the maximum over the ranks. Messages are matched by tag, so a second thread may call this."""
-        (pending := self._send_to_all(number, 0, tag=1)).wait()  # checkpoints use tag 0
+        (pending := self._send_to_all([int(number)], 0, tag=1)).wait()  # checkpoints use tag 0
         return int(pending.numbers.max())
 
-    def _send_to_all(self, number: int, step: int, tag: int) -> PendingNumbers:
-        numbers = torch.full((self.num_ranks, 1), int(number), device="cpu")
+    def start_sums(self, values: list[float], step: int) -> Callable[[], tuple[list[float], int]]:
+        """Start to sum numbers in one hop, and return what waits for the sums and adds the number of replicas."""
+        with self.timed(Purpose.ROUND, step):
+            pending = self._send_to_all(values, step, tag=3, dtype=torch.float64)
+        self._in_flight.append(pending)
+        size = self.num_ranks // self.peers.num_ranks
+        self._count(*send_traffic(8 * len(values), self.num_ranks - size))
+
+        def wait() -> tuple[list[float], int]:
+            found, count = self.wait_numbers(pending), len(values)
+            return [sum(found[i::count]) for i in range(count)], self.peers.num_ranks
+
+        return wait
+
+    def _send_to_all(
+        self, values: Sequence[float], step: int, tag: int, dtype: torch.dtype = torch.int64
+    ) -> PendingNumbers:
+        numbers = torch.tensor([values] * self.num_ranks, dtype=dtype, device="cpu")
         pending, group = PendingNumbers(step=step, numbers=numbers), self.messages
         others, own = [x for x in range(self.num_ranks) if x != self.rank], numbers[self.rank]
         pending.works += [group.recv([numbers[peer]], peer, tag) for peer in others]

@@ -100,7 +100,7 @@ class PendingAny(InFlight):
 
 @dataclass(eq=False, kw_only=True)
 class PendingNumbers(InFlight):
-    """One integer from each rank, in the rows of ``numbers``."""
+    """A few numbers from each rank, in the rows of ``numbers``."""
 
     numbers: Tensor
 

@@ -8,8 +8,8 @@ from typing import Protocol
 
 from torch import Tensor
 
-from lightning_sgd._tensors.devices import to_host, upload
-from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers
+from lightning_sgd._tensors.devices import chunks, to_host, upload
+from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers, runs, subtract
 from lightning_sgd.functional.distributed.quantization import BLOCK, ErrorFeedback
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.finite_means import FiniteMeans
@@ -74,6 +74,7 @@ class PackedMean(Mean):
     Args:
         origin: The weights of ``flat`` at the start of the round, identical in all replicas.
         is_delayed: Whether to let go of ``flat``, and read the mean into new buffers.
+        keeps: Whether the contents of ``flat`` must stay.
     """
 
     def __init__(
@@ -86,7 +87,13 @@ class PackedMean(Mean):
         *,
         is_delayed: bool,
         is_finite: bool,
+        keeps: bool,
     ) -> None:
+        self._wire, self._origin, self._tensors = feedback.wire, origin, flat.tensors
+        self._scratch, self._is_finite = None if is_delayed else flat, is_finite
+        self._is_offset = self._wire.is_rotated and any(x.itemsize < 4 for x in flat.tensors)
+        if self._is_offset:
+            self._offset(flat := flat.clone() if keeps else flat, 1)
         pending, slices = [], peers.slices
         for i, (now, begin) in enumerate(zip(flat.buffers, origin.buffers, strict=True)):
             mine = slices.take(now), slices.take(begin), slices.length(now)
@@ -94,9 +101,15 @@ class PackedMean(Mean):
             combine = partial(feedback.combine, i, now.dtype)
             pending.append(peers.start_packed(packed, combine, Purpose.ROUND, step))
         super().__init__(origin, partial(self._collect, peers, pending, step))
-        self._wire, self._origin, self._tensors = feedback.wire, origin, flat.tensors
-        self._scratch = None if is_delayed else flat
         self._packed: list[Tensor] = []
+
+    def _offset(self, flat: FlatBuffers, sign: int) -> None:
+        """Add what parameters of 16 bits lack of the origin. Sent in few bits, it would drown small displacements."""
+        for dtype, run in runs(self._tensors, self._origin.views, flat.views):
+            for begin, weights in chunks(*run) if dtype.itemsize < 4 else ():
+                weights.add_(
+                    subtract(begin, begin.to(dtype), is_finite=self._is_finite), alpha=sign
+                )
 
     def _collect(self, peers: PackedPeers, pending: list[PendingPacked], step: int) -> None:
         for buffer, each in zip(self._origin.buffers, pending, strict=True):
@@ -112,6 +125,8 @@ class PackedMean(Mean):
         """Decode the mean."""
         self.write(out := self._scratch or self._origin.clone())
         out.tensors = self._tensors  # in which the check looks for the source of a NaN
+        if self._is_offset:
+            self._offset(out, -1)
         return out
 
     def write(self, out: FlatBuffers) -> None:

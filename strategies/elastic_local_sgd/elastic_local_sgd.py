@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias
@@ -84,6 +85,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
     ``comm/bytes_per_step``            bytes sent to other replicas per step, recoveries included
     ``comm/messages_per_step``         messages sent to other replicas per step
     ``comm/blocked_seconds_per_step``  seconds spent waiting for quorums and exchanges per step
+    ``comm/lr_factor``                 measured factor of ``lr_compensation``
     ``elastic/replicas``               replicas in the last committed round
     ``elastic/failed_attempts``        exchanges that were interrupted since this replica started
     ``elastic/committed_fraction``     fraction of the steps of all ``num_replicas`` that rounds committed
@@ -101,8 +103,8 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         outer_lr: Learning rate of ``nesterov`` or ``adam``; null for 0.7 and 0.01.
         fragments: Number of fragments to split the weights into. Each is averaged every ``period`` steps, staggered
             so that a step sends at most one.
-        compression: Send each round's displacement as ``bf16``, or as ``int8`` or ``int4`` in blocks of 256, with
-            error feedback. Null sends 32 bits per weight.
+        compression: Send each round's displacement as ``bf16``, or as ``int8``, ``int4``, ``int2`` or ``int1`` in
+            blocks of 256, with error feedback. Null sends 32 bits per weight.
         buffers: Whether to ``average`` floating-point buffers, such as batch norm statistics, or keep them ``local``.
         timeout: How long a replica tries to commit a round before it saves a checkpoint and raises an error. It must
             exceed the duration of a round, for which a joining replica waits.
@@ -116,6 +118,9 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         start_method: How this replica's processes are started; ``popen`` for scripts, ``fork`` for notebooks.
         save_distributed_checkpoint: Save a folder in which each rank of this replica writes its own part, instead of
             gathering one file on its rank 0.
+        lr_compensation: Keep a learning rate that was tuned for DDP: lengthen the steps of an optimizer that normalizes
+            them, such as Adam, by as much as averaging shortens them, at most √n times for n replicas. Schedulers,
+            loggers and decoupled weight decay are not affected.
 
     Raises:
         ValueError: If an argument is out of range, or arguments contradict each other.
@@ -131,6 +136,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
 
     metric_keys: ClassVar[tuple[str, ...]] = (
         *ParameterAveragingStrategy.metric_keys,
+        "comm/lr_factor",
         "elastic/replicas",
         "elastic/failed_attempts",
         "elastic/committed_fraction",
@@ -158,6 +164,8 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         process_group_backend: str | None = None,
         start_method: StartMethod = "popen",
         save_distributed_checkpoint: bool = False,
+        *,
+        lr_compensation: bool = False,
     ) -> None:
         expect_one_of(buffers, ElasticBuffers, "buffers", "The default is 'average'.")
         super().__init__(
@@ -174,6 +182,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         remedy = "Replicas join and recover in rounds."
         expect(period is not None, "period", "a number of steps", period, remedy)
         self._set_rounds(period, outer_optimizer, outer_lr, fragments, compression)
+        self._set_lr_compensation(lr_compensation, has_outer=self.make_outer is not None)
         self.period, self.outer_optimizer = period, outer_optimizer
         self._given: dict[str, Any] = {
             "lighthouse": lighthouse,
@@ -255,12 +264,14 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         """Create the rounds and the link to the other replicas, which connects after the first step."""
         settings.check_module(self._trainer, self.optimizers)
         traffic = Traffic() if self.exchange is None else self.exchange.traffic
+        link = Link(self._layout.inside, self._layout.is_sharded, traffic)
+        start_sums = link.start_sums if self._is_compensating else None
         return CommittedModel(
             self.exchange,
-            Link(self._layout.inside, self._layout.is_sharded, traffic),
+            link,
             self._module,
             self.optimizers[0],
-            self._round_settings(),
+            replace(self._round_settings(), start_sums=start_sums),
             self.buffer_policy,
         )
 
@@ -285,6 +296,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
             "outer_optimizer": "average",
             "fragments": self.fragments,
             "compression": self.compression,
+            "lr_compensation": self.lr_compensation,
             "buffers": self.buffer_policy,
         } | settings.describe_run(self._trainer, self.optimizers[0])
         if self.make_outer is not None:
@@ -320,6 +332,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         what = f"replica {self.replica_id} of {self.num_replicas}{ranks}, " + detail(
             f"{size} of parameters, "
         )
+        what = self._describe_compensation() + what
         return (
             what + self.describe() + detail(f"; logs {self.logs} ({logger_names(self._trainer)})")
         )
@@ -478,7 +491,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
             "elastic/replicas": float(len(self._running.events.members) or 1),
             "elastic/failed_attempts": float(self._running.num_failures),
             "elastic/committed_fraction": self._running.committed.fraction,
-        }
+        } | self._compensation_metrics()
 
     def _conclusion(self) -> str:
         coordinator, traffic = self._running, self._committed.link.traffic
@@ -487,7 +500,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
             f"{self._num_steps} steps, {coordinator.num_commits} rounds, replicas lost: {num_lost}; "
             f"{coordinator.committed.fraction:.0%} of all replicas' steps were committed; replica {self.replica_id} "
             f"sent {format_bytes(traffic.num_bytes)} and waited {traffic.seconds:.2f} s."
-        )
+        ) + self._advise_compensation()
 
     def on_exception(self, exception: BaseException) -> None:
         """Exit with 143 on SIGTERM also in a replica of one rank, so that a restart loop does not take it for done."""

@@ -59,6 +59,8 @@ class Link:
         self.group, self.rank, self.num_ranks = "", 0, 1
         self.contributors, self.error, self.seconds, self.active_until = [0], "", 0.0, 0.0
         self._group: Any = None
+        self._terms: list[float] = []
+        self._sums: list[float] = []
 
     def connect(
         self,
@@ -99,7 +101,7 @@ class Link:
 
     def close(self) -> None:
         """Drop the process group, which closes its connections."""
-        self.group, self._group = "", None
+        self.group, self._group, self._terms = "", None, []
 
     def all_reduce_mean(self, flat: FlatBuffers, purpose: Purpose, step: int) -> None:
         """Replace packed buffers, which are equal on the ranks of a replica unless sharded, by their mean."""
@@ -166,7 +168,10 @@ class Link:
         """Return the maximum of each number over all ranks of all replicas; not counted."""
         # One hop, where a ring all-reduce takes two per replica.
         rows = torch.tensor([0, *numbers]).expand(self.num_ranks, -1)
-        values = self._all_to_all(rows).amax(dim=0)
+        return self._agree(self._all_to_all(rows).amax(dim=0))
+
+    def _agree(self, values: Tensor) -> list[int]:
+        """Take the maximum inside the replica, with the first value for an error."""
         values[0] = bool(self.error)
         if self.inside is not None:
             dist.all_reduce(values, dist.ReduceOp.MAX, self.inside.objects)
@@ -177,7 +182,15 @@ class Link:
 
     def vote(self) -> None:
         """Raise :class:`LinkError` unless all ranks of all replicas have completed every operation."""
-        self.largest([])
+        terms, self._terms = torch.tensor([0, *self._terms], dtype=torch.float64), []
+        rows = self._all_to_all(terms.expand(self.num_ranks, -1))
+        self._agree(torch.tensor([0]))
+        self._sums = [sum(column) for column in rows.T[1:].tolist()]
+
+    def start_sums(self, values: list[float], step: int) -> Callable[[], tuple[list[float], int]]:
+        """Let the next vote sum numbers over all ranks; return what reads the sums and the number of contributors."""
+        self._terms = values if self.inside is None else self.inside.start_sums(values, step)()[0]
+        return lambda: (self._sums, len(self.contributors))
 
     def _run(self, operation: str, *calls: tuple[Any, ...]) -> None:
         if self._group is not None:

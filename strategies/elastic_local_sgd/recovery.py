@@ -251,6 +251,7 @@ class Recovery:
             "replica": replica.state_dict(),
             "fragments": {k: self.model.origin.fragment_state(k) for k in fragments},
             "buffers": self.model.committed_buffers,
+            "lr_factor": self.model.round.meter.factor,
             "position": self._positions.get(replica.num_steps),
             "loader": self.data.state_dict(),
             "extra": dict(extra),
@@ -285,6 +286,7 @@ class Recovery:
         )
         self.model.replica.load_state_dict(ours["replica"])
         self.model.load_fragments(ours["fragments"], ours["buffers"])
+        self.model.round.meter.reset(ours["lr_factor"])
         if ours.get("is_prefetched"):
             self.model.put_shared(self.model.replica.tensors)
         self._positions = {self.model.replica.num_steps: ours["position"]}

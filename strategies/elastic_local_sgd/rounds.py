@@ -106,6 +106,8 @@ class CommittedModel(MeanModel):
 
         def commit() -> None:
             commit_weights()
+            if self.link.rank not in self.link.contributors:
+                self.round.meter.discard()  # its displacement is not part of the mean
             if self.num_fragments == 1:
                 self.replica.share()
             copy_all_(list(map(elements, means)), list(means.values()))

@@ -74,6 +74,7 @@ class DelayedRound(Round):
         if self.num_fragments > 1:
             self.distances()  # the next boundary of the travelling fragment is yet to come
         tensors, begun = self.tensors, self._commit()
+        self._start_meter()
         parts = self._parts(tensors, fragment)
         if begun is None or not begun.holds(parts):
             del begun  # before the next is allocated
@@ -90,6 +91,7 @@ class DelayedRound(Round):
         """Wait for the pending mean, if there is one; weights stay as they are until the next boundary."""
         if self.travelling is not None:
             self.travelling.mean.wait()
+            self.meter.wait()
 
     def _commit(self) -> FlatBuffers | None:
         """Continue from the mean that has travelled, and return the buffers that are free now."""
@@ -97,7 +99,8 @@ class DelayedRound(Round):
         arrived, self.travelling = self.travelling, None
         if arrived is None:
             return None
-        self._move_origin(arrived.tensors, arrived.mean, arrived.fragment)
+        with self._measuring(arrived.tensors, arrived.begun.views, arrived.fragment):
+            self._move_origin(arrived.tensors, arrived.mean, arrived.fragment)
         weights = self.origin.fragment(arrived.tensors, arrived.fragment)
         parts = self._parts(arrived.tensors, arrived.fragment)
         shift_(parts, arrived.begun.views, weights, is_finite=self._is_finite)

@@ -11,14 +11,13 @@ from typing import Any, ClassVar, Literal, TypeAlias
 
 from lightning.pytorch import Trainer
 from torch import Tensor
-from torch.optim import SGD
+from torch.optim import SGD, Optimizer
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import (
     expect,
     expect_one_of,
     expect_whole,
-    warn_no_effect,
 )
 from lightning_sgd._run._message import detail, returns_str
 from lightning_sgd.functional.distributed.outer_optimizer import (
@@ -37,6 +36,7 @@ from lightning_sgd.strategies._base.parameter_averaging import (
 )
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.replica_layout import RanksPerReplica
+from lightning_sgd.strategies._base.requirements import replica_of
 from lightning_sgd.strategies._base.rounds import Rounds
 from lightning_sgd.strategies.overlap_local_sgd.anchor import AnchorRound
 from lightning_sgd.strategies.overlap_local_sgd.delayed_rounds import DelayedRound
@@ -85,6 +85,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
     ``comm/messages_per_step``         messages sent to other ranks per step
     ``comm/blocked_seconds_per_step``  seconds spent waiting for communication per step
     ``comm/peak_bytes``                largest number of bytes sent in one step of the logging interval
+    ``comm/lr_factor``                 measured factor of ``lr_compensation``, the largest of all optimizers
     ``overlap/anchor_distance``        distance of this rank's model from the anchor, or the shared weights, at the
                                        last boundary
     =================================  ==================================================================
@@ -93,8 +94,8 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         period: Optimizer steps per round [τ].
         pullback: Fraction of the distance to the anchor by which a model is pulled back [α], in (0, 1).
         anchor_momentum: Momentum of the anchor [β], in [0, 1).
-        lr_compensation: Scale steps by (1 − αβ)/(1 − α), 1.45 by default. The learning rate that schedulers
-            and loggers see stays as it is.
+        lr_compensation: Scale steps by (1 − αβ)/(1 − α), 1.45 by default; with ``delayed_average``, by the measured
+            factor of ``LocalSGDStrategy``. The learning rate that schedulers and loggers see stays as it is.
         scale_velocity_with_lr: Keep the velocity of the anchor in proportion to the learning rate (that of the first
             parameter group), so that a drop of the learning rate slows the anchor too.
         warmup_steps: Number of initial steps that average gradients, as in DDP. The anchor starts from the
@@ -120,8 +121,8 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
             staggered so that a step sends at most one.
         ranks_per_replica: Number of consecutive ranks that form a replica, or ``node`` for all of a machine. They
             average gradients in every step, or shard the model with FSDP2, and the method runs between replicas.
-        compression: Send each round's displacement as ``bf16``, or as ``int8`` or ``int4`` in blocks of 256, with
-            error feedback. Null sends 32 bits per weight.
+        compression: Send each round's displacement as ``bf16``, or as ``int8``, ``int4``, ``int2`` or ``int1`` in
+            blocks of 256, with error feedback. Null sends 32 bits per weight.
         save_distributed_checkpoint: Save a folder in which each rank writes its own part, instead of gathering one
             file on rank 0. Requires a file system that all ranks share.
 
@@ -145,6 +146,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         "comm/messages_per_step",
         "comm/blocked_seconds_per_step",
         "comm/peak_bytes",
+        "comm/lr_factor",
         "overlap/anchor_distance",
     )
 
@@ -204,10 +206,12 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         self.outer_optimizer = outer_optimizer
         if self.make_outer is not None:
             self._expect_no_anchor()
+            self._set_lr_compensation(
+                bool(lr_compensation), has_outer=outer_optimizer != "delayed_average"
+            )
         # Anchors of other fragments are those of another strategy, from whose mean all ranks start.
         anchors = "anchors" if fragments == 1 else f"anchors of {fragments} fragments"
         self.own_keys = (anchors if self.make_outer is None else "delayed",)
-        self._scheduled_lrs: dict[int, list[Any]] = {}
 
     def _expect_no_anchor(self) -> None:
         # Models that are pulled towards an anchor hold it back: it cannot go further than they went.
@@ -216,12 +220,6 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
             given = getattr(self, name)
             expected = "unset with an outer optimizer"
             expect(given == default, name, expected, given, remedy)
-        if self.lr_compensation:
-            warn_no_effect(
-                "`lr_compensation` has no effect with an outer optimizer, which does not reduce the effective "
-                "learning rate."
-            )
-            self.lr_compensation = False
 
     @property
     def _validates_common_model(self) -> bool:
@@ -258,11 +256,6 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         is_idle = self._peers is None and self.make_outer is None
         return 0 if is_idle else self.warmup_steps + self.period // self.fragments, "period"
 
-    def begin(self) -> None:
-        """Reset everything for a new run."""
-        super().begin()
-        self._scheduled_lrs = {}
-
     def _make_rounds(self) -> Rounds:
         settings = self._round_settings()
         if self.make_outer is not None:
@@ -280,23 +273,16 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         )
         return Rounds(self.replicas, settings, anchored)
 
-    def before_step(self, replica: Replica) -> None:
-        """Average gradients during the warm-up; after it, enlarge the step."""
-        super().before_step(replica)
+    def before_update(self, optimizer: Optimizer) -> None:
+        """After the warm-up, enlarge the step by as much as the pullback takes away."""
+        super().before_update(optimizer)
+        replica = replica_of(optimizer, self.replicas)
         is_pulled = replica.num_steps >= self.warmup_steps and self._peers is not None
-        if is_pulled and self.lr_compensation and replica.index not in self._scheduled_lrs:
-            groups = replica.optimizer.param_groups
-            self._scheduled_lrs[replica.index] = [group["lr"] for group in groups]
-            factor = 1 / effective_step(self.pullback, self.anchor_momentum)
-            for group in groups:
-                group["lr"] = group["lr"] * factor
+        if is_pulled and self.lr_compensation and self.make_outer is None:
+            replica.scaled_step.scale(1 / effective_step(self.pullback, self.anchor_momentum))
 
     def after_step(self, replica: Replica) -> None:
-        """Restore the learning rate; at a boundary, pull the model back and start the next average."""
-        lrs = self._scheduled_lrs.pop(replica.index, None)
-        if lrs is not None:
-            for group, lr in zip(replica.optimizer.param_groups, lrs, strict=True):
-                group["lr"] = lr
+        """At a boundary, pull the model back and start the next average."""
         if replica.num_steps <= self.warmup_steps:
             replica.share()
         elif (fragment := self._due_fragment(replica)) is not None:
@@ -328,7 +314,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         """Return the peak of the traffic, and how far this rank's model was from the anchor at the last boundary."""
         moved = [x for each in self._rounds for x in each.distances()]
         distance = {"overlap/anchor_distance": self._norm(moved)} if moved else {}
-        return self._peak_bytes.take() | distance
+        return self._peak_bytes.take() | distance | self._compensation_metrics()
 
     def own_state(self) -> dict[str, Any]:
         """Finish pending averages, and return anchors with their velocities."""

@@ -5,6 +5,10 @@ r"""Blockwise quantization into bytes, with error feedback.
 per byte for ``int4``, followed by the scale m / L in float32. A block with a non-finite number decodes to non-finite
 numbers.
 
+``int2`` and ``int1`` round to ±0.5 and ±1.5, or to ±1, times the block's root mean square, and store a bfloat16 scale.
+These levels suit Gaussian numbers: a steady outlier would fall 10 to 15 rounds behind. Rounds therefore rotate each 64
+numbers by a Hadamard matrix first, which spreads an outlier over all of them, and rotate the mean back.
+
 Error feedback adds what rounding lost to the next input, so that the sum of all outputs stays within one rounding error
 of the sum of all inputs.
 """
@@ -12,14 +16,16 @@ of the sum of all inputs.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
+from functools import cache, reduce
 from typing import Literal, TypeAlias
 
 import torch
 from torch import Tensor
 
-from lightning_sgd._tensors.devices import chunks
+from lightning_sgd._tensors.devices import chunks, upload
 from lightning_sgd.functional.distributed.flat_buffers import subtract
+from lightning_sgd.functional.distributed.lr_compensation import SAMPLE_SIZE, sample_stride
 from lightning_sgd.functional.precision import accumulation_dtype
 
 BLOCK = 256
@@ -28,14 +34,24 @@ BLOCK = 256
 _SMALLEST_SCALE = 1e-30
 """Keeps the feedback of unused weights from shrinking to subnormal numbers, which are slow."""
 
+_SMALLEST_RMS = 1e-15
+"""The same for formats that square the numbers."""
+
+_GROUP = 64
+"""Numbers that are rotated together; a whole block would take four times the arithmetic."""
+
 
 class WireFormat(ABC):
     """How blocks of shape (m, 256) are stored in bytes of shape (m, ``block_bytes``).
 
     A subclass implements the abstract methods on one chunk, and has an entry in ``FORMATS``.
+
+    Attributes:
+        is_rotated: Whether :meth:`feed_` rotates a vector into the blocks, and :meth:`add` rotates it back.
     """
 
     block_bytes: int
+    is_rotated = False
 
     @abstractmethod
     def encode_(self, blocks: Tensor, out: Tensor) -> None:
@@ -69,15 +85,28 @@ class WireFormat(ABC):
             self.encode_(blocks, out)
         return packed
 
+    def feed_(self, residual: Tensor, now: Tensor, origin: Tensor, *, is_finite: bool) -> None:
+        """Add the displacement of a vector to the first of some blocks."""
+        for end, begin, error in chunks(now, origin, residual.view(-1)[: len(now)]):
+            error.add_(subtract(end, begin, is_finite=is_finite))
+
     def add(self, values: Tensor, packed: Tensor, out: Tensor) -> None:
         """Write the sum of a vector and the stored numbers to ``out``; those beyond its end are padding."""
-        num_whole, rest = divmod(len(values), BLOCK)
-        whole = (x[: num_whole * BLOCK].view(num_whole, BLOCK) for x in (values, out))
+        for blocks, into, part in _by_blocks(values, out, packed):
+            self._add(blocks, part, into)
+
+    def _add(self, blocks: Tensor, packed: Tensor, out: Tensor) -> None:
         # Not by `accumulate_`, whose fused multiply-add may round differently on other hardware.
-        for blocks, into, part in chunks(*whole, packed[:num_whole]):
-            torch.add(blocks, self.decode(part), out=into)
-        if rest:
-            torch.add(values[-rest:], self.decode(packed[num_whole])[:rest], out=out[-rest:])
+        torch.add(blocks, self.decode(packed)[:, : blocks.shape[1]], out=out)
+
+
+def _by_blocks(first: Tensor, second: Tensor, rows: Tensor) -> Iterator[tuple[Tensor, ...]]:
+    """Yield chunks of two vectors as blocks, with one row for each; an incomplete last block comes by itself."""
+    num_whole, rest = divmod(len(first), BLOCK)
+    whole = (x[: num_whole * BLOCK].view(num_whole, BLOCK) for x in (first, second))
+    yield from chunks(*whole, rows[:num_whole])
+    if rest:
+        yield first[None, -rest:], second[None, -rest:], rows[num_whole, None]
 
 
 class _BFloat16(WireFormat):
@@ -142,6 +171,89 @@ class _Int4(_Int8):
         return levels.sub_(self.most).view(torch.int8)
 
 
+class _FewBits(WireFormat):
+    """Odd levels, counted from the lowest, followed by the scale. The first elements of a block have the low bits.
+
+    The product of a bfloat16 scale and a sum of 64 levels is exact, so that all hardware decodes the same numbers.
+    """
+
+    is_rotated = True
+
+    def __init__(self, bits: Literal[1, 2]) -> None:
+        self.bits, self.most, self.block_bytes = bits, 2**bits - 1, BLOCK * bits // 8 + 2
+
+    def encode_(self, blocks: Tensor, out: Tensor) -> None:
+        norms, scales = torch.linalg.vector_norm(blocks, dim=1, keepdim=True), self._scales(out)
+        torch.threshold_(norms, _SMALLEST_RMS * BLOCK**0.5, 0)
+        torch.div(norms, self.bits * BLOCK**0.5, out=scales)
+        if self.bits == 1:
+            codes = (blocks >= 0).view(torch.uint8)
+        else:  # no number exceeds 16 times the root mean square
+            middle = _constant((2,), blocks.dtype, blocks.device)
+            codes = middle.addcdiv(blocks, scales, value=0.5).to(torch.int8).clamp_(0, 3)
+            codes = codes.view(torch.uint8)
+        blocks.addcmul_(self._to_levels(codes), scales, value=-1)
+        for shift in (4, 2, 1)[: 4 - self.bits]:
+            low, high = codes.chunk(2, dim=1)
+            codes = torch.add(
+                low, high, alpha=2**shift, out=out[:, :-2] if shift == self.bits else low
+            )
+
+    def decode(self, packed: Tensor) -> Tensor:
+        return self._levels(packed) * self._scales(packed).float()
+
+    def probe(self, packed: Tensor) -> Tensor:
+        return self._scales(packed).sum()
+
+    def accumulate_(self, total: Tensor, packed: Tensor, factor: float) -> None:
+        total.addcmul_(self._levels(packed), self._scales(packed), value=factor)
+
+    def feed_(self, residual: Tensor, now: Tensor, origin: Tensor, *, is_finite: bool) -> None:
+        for end, begin, errors in _by_blocks(now, origin, residual):
+            moved = subtract(end, begin, is_finite=is_finite)
+            if missing := BLOCK - moved.shape[1]:
+                moved = torch.constant_pad_nd(moved, [0, missing])
+            errors.view(-1, _GROUP).addmm_(moved.view(-1, _GROUP), _rotation(now.dtype, now.device))
+            del moved  # before the next is allocated
+
+    def _add(self, blocks: Tensor, packed: Tensor, out: Tensor) -> None:
+        levels = rotate(self._levels(packed, torch.float32))[:, : blocks.shape[1]]
+        torch.addcmul(blocks, levels, self._scales(packed), out=out)
+
+    def _levels(self, packed: Tensor, dtype: torch.dtype = torch.int8) -> Tensor:
+        shifts = _constant(tuple(range(0, 8, self.bits)), torch.uint8, packed.device)
+        codes = (packed[..., None, :-2] >> shifts[:, None]).bitwise_and_(self.most)
+        return self._to_levels(codes.flatten(-2), dtype)
+
+    def _to_levels(self, codes: Tensor, dtype: torch.dtype = torch.int8) -> Tensor:
+        lowest, out = (
+            _constant((-self.most,), torch.int8, codes.device),
+            torch.empty_like(codes, dtype=dtype),
+        )
+        return torch.add(lowest, codes.view(torch.int8), alpha=2, out=out)
+
+    def _scales(self, packed: Tensor) -> Tensor:
+        return packed[..., -2:].view(torch.bfloat16)
+
+
+def rotate(blocks: Tensor) -> Tensor:
+    """Multiply each 64 numbers by an orthogonal Hadamard matrix, which is its own inverse."""
+    groups, rotation = blocks.view(-1, _GROUP), _rotation(blocks.dtype, blocks.device)
+    # `out` is exempt from autocast.
+    return torch.mm(groups, rotation, out=torch.empty_like(groups)).view_as(blocks)
+
+
+@cache
+def _rotation(dtype: torch.dtype, device: torch.device) -> Tensor:
+    # A regular Hadamard matrix keeps a constant vector, of which Sylvester's would make an outlier.
+    return upload(reduce(torch.kron, [0.5 - torch.eye(4, dtype=dtype, device="cpu")] * 3), device)
+
+
+@cache
+def _constant(values: tuple[int, ...], dtype: torch.dtype, device: torch.device) -> Tensor:
+    return upload(torch.tensor(values, dtype=dtype, device="cpu"), device)
+
+
 def _scales(packed: Tensor) -> Tensor:
     # A clone is aligned for float32.
     return packed[..., -4:].clone(memory_format=torch.contiguous_format).view(torch.float32)
@@ -154,9 +266,15 @@ def _add_product_(total: Tensor, levels: Tensor, scales: Tensor, factor: float) 
         total.add_(levels * scales, alpha=factor)
 
 
-Compression: TypeAlias = Literal["bf16", "int8", "int4"]
+Compression: TypeAlias = Literal["bf16", "int8", "int4", "int2", "int1"]
 
-FORMATS: Mapping[str, WireFormat] = {"bf16": _BFloat16(), "int8": _Int8(), "int4": _Int4()}
+FORMATS: Mapping[str, WireFormat] = {
+    "bf16": _BFloat16(),
+    "int8": _Int8(),
+    "int4": _Int4(),
+    "int2": _FewBits(2),
+    "int1": _FewBits(1),
+}
 """By value of ``compression``, most exact first."""
 
 BLOCK_BYTES = {name: wire.block_bytes for name, wire in FORMATS.items()}
@@ -171,11 +289,13 @@ class ErrorFeedback:
 
     Attributes:
         residuals: Rounding errors by direction and index of the vector, such as ``sent 0``.
+        on_pack: If set, it is called with some blocks of each displacement, and with what was sent for them.
     """
 
     def __init__(self, wire: WireFormat) -> None:
         self.wire = wire
         self.residuals: dict[str, Tensor] = {}
+        self.on_pack: Callable[[Tensor, Tensor], None] | None = None
 
     def pack(
         self, index: int, now: Tensor, origin: Tensor, length: int, n: int, *, is_finite: bool
@@ -183,9 +303,14 @@ class ErrorFeedback:
         """Return the displacement of a vector, padded to at least ``length``, as bytes of shape (n, m, …)."""
         per_rank = -(-length // (n * BLOCK))
         residual = self._residual(f"sent {index}", n * per_rank, now, now.dtype)
-        for end, begin, error in chunks(now, origin, residual.view(-1)[: len(now)]):
-            error.add_(subtract(end, begin, is_finite=is_finite))
-        return self.wire.pack_(residual).view(n, per_rank, self.wire.block_bytes)
+        some = residual[:: sample_stride(len(residual), SAMPLE_SIZE // BLOCK)]
+        before = some.clone() if self.on_pack else some
+        self.wire.feed_(residual, now, origin, is_finite=is_finite)
+        fed = some.clone() if self.on_pack else some
+        packed = self.wire.pack_(residual)
+        if self.on_pack:
+            self.on_pack(fed - before, fed - some)
+        return packed.view(n, per_rank, self.wire.block_bytes)
 
     def combine(self, index: int, dtype: torch.dtype, rows: Tensor) -> Tensor:
         """Return the packed mean of the rows that this rank has received."""

@@ -1,0 +1,77 @@
+r"""How much shorter the mean of n displacements is than each of them.
+
+An optimizer such as Adam takes steps of the same length whatever the noise of its gradients. Under DDP the model moves
+by that length. The mean :math:`\bar d` of the replicas' displacements :math:`d_i` is shorter by
+
+.. math::
+    r = \sqrt{\sum_i \|d_i\|^2 \Big/ \sum_i \langle d_i, \bar d \rangle},
+
+which is 1 if they agree, and :math:`\sqrt n` if they are independent. The denominator equals :math:`n \|\bar d\|^2`,
+but the noise of a quantized mean cancels in it. A quantizer also passes only a fraction g of a displacement in the same
+round, and the rest later. A round has two of them, so the measured r is multiplied by g.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from lightning_sgd.functional.distributed.flat_buffers import elements
+from lightning_sgd.functional.precision import accumulation_dtype
+
+SAMPLE_SIZE = 2**14
+"""Most weights from which a rank estimates its sums."""
+
+
+def sample_stride(length: int, size: int) -> int:
+    """Return a stride that selects at most ``size`` elements: 1, or a prime, which visits all columns of a matrix.
+
+    Example:
+        >>> sample_stride(100, 100), sample_stride(76_800, 100)
+        (1, 769)
+    """
+    stride = max(1, -(-length // size))
+    while any(stride % divisor == 0 for divisor in range(2, math.isqrt(stride) + 1)):
+        stride += 1
+    return stride
+
+
+@torch.no_grad()
+def sample(values: Sequence[Tensor], params: Sequence[Tensor]) -> list[tuple[torch.dtype, Tensor]]:
+    """Copy evenly spaced elements of one tensor per parameter, into one vector per parameter dtype and device."""
+    values = list(map(elements, values))
+    stride, first = sample_stride(sum(x.numel() for x in values), SAMPLE_SIZE), 0
+    groups: dict[tuple[torch.dtype, torch.device], list[Tensor]] = {}
+    for tensor, param in zip(values, params, strict=True):
+        part = tensor.flatten()[first::stride]
+        first = (first - tensor.numel()) % stride
+        group = groups.setdefault((param.dtype.to_real(), tensor.device), [])
+        group.append(part if tensor.is_contiguous() else part.clone())  # frees the flattened copy
+    return [(dtype, torch.cat(x).to(accumulation_dtype(dtype))) for (dtype, _), x in groups.items()]
+
+
+def products(own: Tensor, other: Tensor) -> Tensor:
+    """Return the inner products of a displacement with itself and with another; infinite weights have not moved."""
+    return torch.stack([own, other]).mul_(own).flatten(1).nansum(dim=1)
+
+
+def shortening(sums: Sequence[float], num_replicas: int) -> float | None:
+    """Return r, limited to the range from 1 to √n; ``None`` if nothing has moved.
+
+    Args:
+        sums: The :func:`products` of displacements with their mean, then those with what the quantizer made of them.
+        num_replicas: Number of displacements in the mean [n].
+
+    Example:
+        >>> shortening([9.0, 4.0, 0.0, 0.0], 4), shortening([9.0, -1.0, 0.0, 0.0], 4)
+        (1.5, 2.0)
+    """
+    own, with_mean, given, passed = sums
+    if not (own > 0 and math.isfinite(sum(sums))):
+        return None
+    gain = min(max(passed / given, 0.5), 1.0) if given > 0 else 1.0
+    ratio = gain * math.sqrt(own / with_mean) if with_mean > 0 else math.inf
+    return min(max(ratio, 1.0), math.sqrt(num_replicas))

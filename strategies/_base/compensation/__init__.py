@@ -1,0 +1,1 @@
+"""Raise the learning rate by as much as averaging shortens the step."""

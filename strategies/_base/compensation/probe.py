@@ -1,0 +1,130 @@
+"""Find out what an optimizer does, from the steps of a small one of the same class and settings."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from copy import deepcopy
+from enum import Enum, auto
+from inspect import signature
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from lightning_sgd._run.random_states import random_states_kept
+
+LR, GRADIENT, DECAY = 1e-3, 1e-3, 0.5
+NUM_STEPS = 8  # RAdam normalizes from the sixth on
+_ON_CPU = {"capturable": False, "fused": False}
+_Settings = dict[str, Any]
+
+
+class Step(Enum):
+    """The kind of step that a parameter group takes."""
+
+    PROPORTIONAL = auto()  # to the gradient
+    NORMALIZED = auto()
+    NORMALIZED_WITH_DECAY = auto()  # which shrinks the weights by `lr * weight_decay`
+
+
+class ProbeError(Exception):
+    """An optimizer cannot be probed, or its step cannot be scaled."""
+
+
+def probe(optimizer: Optimizer) -> list[Step]:
+    """Return the kind of step of each parameter group; the optimizer and the random generators stay as they are."""
+    for inner in vars(optimizer).values():  # of a wrapper such as Lookahead
+        is_other = isinstance(inner, Optimizer) and inner is not optimizer
+        if is_other and inner.param_groups is optimizer.param_groups:
+            optimizer = inner
+    variants: list[dict[str, float]] = [{}, {"scale": 10}, {"factor": 2}, {"decay": DECAY}]
+    # A constructor may take anything, such as a model. It runs only if the step needs it, as Adagrad's does.
+    for build in _copy_attributes, _construct:
+        try:
+            with random_states_kept([]), warnings.catch_warnings(), torch.device("cpu"):
+                warnings.simplefilter("ignore")
+                runs = [_last_steps(optimizer, build, **each) for each in variants]
+            break
+        except Exception as error:  # of foreign code
+            if build is _construct:
+                raise ProbeError(f"a small copy of it raised {error!r}") from error
+    return [_classify(*steps) for steps in zip(*runs, strict=True)]
+
+
+def _classify(plain: Tensor, steeper: Tensor, doubled: Tensor, decayed: Tensor) -> Step:
+    if steeper.norm() > 10**0.5 * plain.norm():
+        return Step.PROPORTIONAL
+    if not (doubled - 2 * plain).norm() < 0.1 * plain.norm():
+        raise ProbeError("its step is not proportional to the `lr` of its parameter groups")
+    decay = LR * DECAY * _pattern(plain.shape, 0)
+    is_decoupled = (plain - decayed - decay).norm() < 0.1 * decay.norm()
+    return Step.NORMALIZED_WITH_DECAY if is_decoupled else Step.NORMALIZED
+
+
+def _last_steps(
+    optimizer: Optimizer,
+    build: Callable[..., Optimizer],
+    scale: float = 1,
+    factor: float = 1,
+    decay: float = 0.0,
+) -> list[Tensor]:
+    """Return each group's last step, with ``scale`` on all gradients and ``factor`` on the last learning rate."""
+    torch.default_generator.manual_seed(0)
+    changes, params, groups = {"lr": LR, "weight_decay": decay, **_ON_CPU}, [], []
+    for group in optimizer.param_groups:
+        num_dims = max((param.dim() for param in group["params"]), default=2)
+        params.append(torch.nn.Parameter(_pattern(torch.Size([4] * max(1, num_dims)), 0)))
+        groups.append(_settings(group, changes) | {"params": params[-1:]})
+        groups[-1].pop("param_names", None)
+    defaults, attributes = (_settings(x, changes) for x in (optimizer.defaults, vars(optimizer)))
+    twin = build(type(optimizer), groups, defaults, attributes)
+
+    def closure() -> Tensor:
+        for param in params:
+            param.grad = (
+                scale * GRADIENT * (_pattern(param.shape, 1) + _pattern(param.shape, step) / 2)
+            )
+        for group in twin.param_groups if step == NUM_STEPS else ():
+            group["lr"] = group["lr"] * factor  # in the closure, as in training
+        return torch.ones(())
+
+    for step in range(1, NUM_STEPS + 1):  # noqa: B007  # the closure reads it
+        before = [param.detach().clone() for param in params]
+        twin.step(closure)  # type: ignore[arg-type]  # a loss may be a tensor
+    if any(group["lr"] != LR * factor for group in twin.param_groups):
+        raise ValueError("The optimizer sets its own learning rate.")
+    return [param.detach() - old for param, old in zip(params, before, strict=True)]
+
+
+def _copy_attributes(
+    cls: type[Optimizer], groups: list[_Settings], defaults: _Settings, attributes: _Settings
+) -> Optimizer:
+    twin = object.__new__(cls)
+    vars(twin).update(attributes)
+    Optimizer.__init__(twin, groups, defaults)
+    return twin
+
+
+def _construct(
+    cls: type[Optimizer], groups: list[_Settings], defaults: _Settings, attributes: _Settings
+) -> Optimizer:
+    known, (_, *names) = attributes | defaults, signature(cls).parameters
+    return cls(groups, **{name: known[name] for name in names if name in known})
+
+
+def _settings(given: _Settings, changes: _Settings) -> _Settings:
+    given = given | {key: x for key, x in changes.items() if given.get(key) is not None}
+    return {key: deepcopy(x) for key, x in given.items() if _is_setting(x)}
+
+
+def _is_setting(value: object) -> bool:
+    """Tell a hyperparameter from weights, state and other objects that the twin must not share."""
+    if isinstance(value, tuple | list):
+        return all(map(_is_setting, value))
+    return value is None or isinstance(value, int | float | str | Enum | torch.dtype)
+
+
+def _pattern(shape: torch.Size, seed: int) -> Tensor:
+    return torch.randn(shape, generator=torch.Generator().manual_seed(seed), dtype=torch.float32)
