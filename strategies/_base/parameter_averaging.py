@@ -441,10 +441,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             # Nobody has asked to run a foreign optimizer, which may communicate or have other side effects.
             is_safe = type(step.optimizer).__module__.startswith(("torch.optim.", "lightning_sgd."))
             if factor and factor >= 1.2 and is_safe and step.normalizes(warns=False):
-                found = f" Averaging made the steps about {factor:.1f} times shorter"
-                return action(
-                    f"{found}: if the learning rate was tuned for DDP, try `lr_compensation=True`."
-                )
+                found = f" Averaging shortened the steps by about {factor:.1f}×"
+                return action(f"{found}: with DDP's learning rate, try `lr_compensation=True`.")
         return ""
 
     def _conclusion(self) -> str:

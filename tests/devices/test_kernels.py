@@ -32,3 +32,16 @@ def test_an_int4_round_costs_less_than_the_limits(
     assert 2 < found.on_device <= 10
     assert found.on_host == pytest.approx(num_host_passes * PACKED / 4, abs=0.005)
     assert found.peak < peak + 0.01  # blocks are padded
+
+
+def test_fewer_bits_with_compensation_cost_no_more_than_int4(root, tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(str(root))
+    benchmark = import_module("benchmarks.strategy_kernels")
+    int4, *others = (
+        benchmark.count(benchmark.SETTINGS[f"Local SGD, period 4, {name}"], tmp_path)
+        for name in ("int4", "int2, compensated", "int1, compensated")
+    )
+    for found in others:
+        assert 100 < found.launches <= int4.launches
+        assert found.on_device <= 1.05 * int4.on_device  # the rotation is one more pass
+        assert found.peak < int4.peak + 0.01  # its matrix, beside a model of 4 MB

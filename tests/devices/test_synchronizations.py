@@ -32,6 +32,7 @@ LIMITS = {
     "BatchSizeDoubling": (0, 1),  # doubles, and logs that
     "LocalSGDStrategy": (0, 3),  # averages weights, and compares and averages buffers
     "LocalSGDStrategy-drift": (0, 6),  # also checks the mean, and exchanges the corrections
+    "LocalSGDStrategy-int2": (0, 4),  # reads the samples, the sums, the exchange and its check
     "OverlapLocalSGDStrategy": (0, 2),  # ends a round
     "GossipPGAStrategy": (1, 3),  # as Local SGD
     "ElasticLocalSGDStrategy": (1, 5),  # two ranks average gradients; a round also checks for NaN
@@ -79,6 +80,14 @@ def watch(case, folder, batch_norm=True):
 CASES = [param(name, quiet_case(name)) for name in KINDS if name not in TABLE["cpu_only"]]
 DRIFT = quiet_case("LocalSGDStrategy", drift_correction=True, period=3)
 CASES.append(param("LocalSGDStrategy-drift", DRIFT))
+INT2 = quiet_case(
+    "LocalSGDStrategy",
+    compression="int2",
+    lr_compensation=True,
+    period={0: 1, 1: 3},
+    buffers="local",
+)
+CASES.append(param("LocalSGDStrategy-int2", INT2))
 
 
 @pytest.mark.parametrize(("name", "case"), CASES)

@@ -135,7 +135,7 @@ def test_bytes_are_packed_in_both_directions(tmp_path, monkeypatch):
         return exchange(operations)
 
     monkeypatch.setattr(torch.distributed, "batch_isend_irecv", checked)
-    sizes = {"bf16": 2, "int8": 260 / 256, "int4": 132 / 256}
+    sizes = {"bf16": 2, "int8": 260 / 256, "int4": 132 / 256, "int2": 66 / 256, "int1": 34 / 256}
     runs = [(partial(LocalSGDStrategy, period=7, compression=kind), Wide) for kind in sizes]
     found = train_each(tmp_path, 2, runs, max_epochs=1, limit_val_batches=0)
     for per_weight, ranks in zip(sizes.values(), found, strict=True):
@@ -213,7 +213,7 @@ def test_a_rank_in_another_round_is_named(tmp_path, kind):
 @pytest.mark.parametrize("strategy", [LocalSGDStrategy, OverlapLocalSGDStrategy])
 def test_the_format_is_checked(strategy):
     with pytest.raises(ValueError, match=r"compression.*int4"):
-        strategy(compression="int2")
+        strategy(compression="int3")
 
 
 def test_compression_needs_rounds():

@@ -99,8 +99,10 @@ def message(place, ranks="rank 1"):
             "round after step 4",
         ),
         (partial(GossipPGAStrategy, period=4), torch.nan, "round after step 4"),
+        (partial(local, compression="int2", lr_compensation=True), torch.nan, "round after step 4"),
+        (partial(OverlapLocalSGDStrategy, compression="int1"), torch.inf, "round after step 4"),
     ],
-    ids=["plain", "fragments", "int4", "final", "anchor", "delayed", "gossip"],
+    ids=["plain", "fragments", "int4", "final", "anchor", "delayed", "gossip", "int2", "int1"],
 )
 def test_all_ranks_stop_at_the_first_average(tmp_path, strategy, value, place):
     errors, finite = stop(tmp_path, strategy, [poison(value=value)])

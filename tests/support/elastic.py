@@ -85,6 +85,11 @@ class Net(LightningModule):
         return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
 
+class AdamNet(Net):
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters(), 0.01)
+
+
 class Sharded(Net):
     def configure_model(self):
         for part in (self.layers[0], self.layers):

@@ -1,4 +1,5 @@
-# Loss against bytes on four ranks, on the language model. Learning rates were tuned in a simulation of these runs.
+# Loss against bytes on four ranks, on the language model. Learning rates were tuned in a simulation of these runs;
+# int2 and int1 take DDP's.
 config: ../workloads/text.yaml
 validation_metric: val/loss
 test_metric: test/loss
@@ -31,3 +32,18 @@ methods:
       trainer.strategy:
         class_path: OverlapLocalSGDStrategy
         init_args: {outer_optimizer: delayed_average, period: 4, fragments: 4, compression: int4, start_method: fork}
+  Local SGD, int2:
+    control: DDP
+    overrides:
+      trainer.strategy:
+        class_path: LocalSGDStrategy
+        init_args: {period: 4, compression: int2, start_method: fork}
+  Local SGD, int2, compensated:
+    control: DDP
+    overrides: {trainer.strategy: local_sgd_int2_fork}
+  Local SGD, int1, compensated:
+    control: DDP
+    overrides:
+      trainer.strategy:
+        class_path: LocalSGDStrategy
+        init_args: {period: 4, compression: int1, lr_compensation: true, start_method: fork}

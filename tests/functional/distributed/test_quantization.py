@@ -19,6 +19,7 @@ from lightning_sgd.functional.distributed.quantization import (
 )
 
 KINDS = ["bf16", "int8", "int4"]
+ALL = [*KINDS, "int2", "int1"]
 
 
 def blocks(num_blocks, seed=0):
@@ -46,7 +47,7 @@ def test_size_and_error(kind, size, error):
     assert error / 2 < relative.max() <= error * 1.001
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ALL)
 def test_zeros_stay_zeros_and_nonfinite_numbers_are_not_hidden(kind):
     values = torch.zeros(4, 256)
     values[1, 3], values[2, 5], values[3, 7] = torch.nan, -torch.inf, 1e-45
@@ -76,7 +77,7 @@ def rounded(values, kind):
 
 
 def test_the_argument_offers_every_format():
-    assert list(get_args(Compression)) == list(FORMATS) == KINDS
+    assert list(get_args(Compression)) == list(FORMATS) == ALL
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -93,7 +94,7 @@ def test_a_vector_of_any_length_is_rounded_as_numpy_does(kind, length, monkeypat
     assert (lost <= 2**-23 * values.abs().amax(1)).all()
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ALL)
 @pytest.mark.parametrize("value", [1.0, torch.nan, torch.inf, -torch.inf])
 def test_the_probe_finds_what_is_not_finite(kind, value):
     values = blocks(3)

@@ -12,6 +12,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from support.elastic import (
     MARKS,
+    AdamNet,
     At,
     Net,
     assert_identical,
@@ -371,3 +372,12 @@ def test_all_are_lost_and_resume_from_the_last_checkpoint_of_any(job):
     assert_identical(first, second)
     assert (min(first["read"]), sorted(second["read"])[:2], first["step"]) == (12, [0, 13], 45)
     assert (job.folder / "saved/epoch=0-step=12-replica1.ckpt").exists()
+
+
+def test_a_replica_that_returns_has_the_factor_of_the_others(job):
+    job.settings |= {"compression": "int2", "lr_compensation": True}
+    fault = {"prepare": partial(before_call, Link, "vote", die, 4)}
+    results = with_restart(job, 0, 17, fault, model=AdamNet)
+    assert_identical(*results)
+    (factor,) = {each["metrics"]["comm/lr_factor"] for each in results}
+    assert 1.03 < factor < 3**0.5

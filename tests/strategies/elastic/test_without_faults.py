@@ -10,6 +10,7 @@ from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint, WeightAveraging
 from support.elastic import (
     MARKS,
+    AdamNet,
     At,
     Net,
     assert_identical,
@@ -51,10 +52,13 @@ def test_matches_a_plain_loop_and_validates_the_last_round(job):
         (3, 1, {"outer_optimizer": "nesterov", "fragments": 2, "compression": "int8"}),
         (2, 2, {"compression": "int4"}),
         (2, 2, {"outer_optimizer": "adam"}),
+        (3, 1, {"compression": "int1", "fragments": 2, "lr_compensation": True}),
+        (2, 2, {"compression": "int2", "lr_compensation": True}),
     ],
 )
 def test_weights_are_bitwise_those_of_local_sgd(job, num_replicas, size, settings):
-    settings, model = {"period": 4} | settings, partial(Net, batch_norm=True)
+    model = partial(AdamNet if "lr_compensation" in settings else Net, batch_norm=True)
+    settings = {"period": 4} | settings
     job.settings |= settings | {"num_replicas": num_replicas}
     job.lighthouse()
     replicas = [job.replica(index, model=model, devices=size) for index in range(num_replicas)]

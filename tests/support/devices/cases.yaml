@@ -98,12 +98,14 @@ variants:
     - {period: 3, drift_correction: true, trainer: {precision: 16-mixed, gradient_clip_val: 0.5}}
     - {period: null, average: tail, initial_weights: verify}
     - {period: 3, ranks_per_replica: 2, compression: int4, trainer: &replicas {devices: 4}}
+    - {period: 2, compression: int2, lr_compensation: true, config: *adam}
     - {trainer: &averaging {callbacks: [{class_path: lightning.pytorch.callbacks.EMAWeightAveraging}]}}
     - {trainer: {callbacks: [{class_path: lightning.pytorch.callbacks.EMAWeightAveraging, init_args: {device: cpu}}]}}
   OverlapLocalSGDStrategy:
     - {period: 3, outer_optimizer: adam, fragments: 2, eval_model: anchor}
     - {period: 3, fragments: 2, eval_model: anchor, trainer: *half}
     - {period: 3, outer_optimizer: nesterov, compression: int8}
+    - {outer_optimizer: delayed_average, compression: int1, lr_compensation: true, config: *adam}
     - {period: 3, outer_optimizer: delayed_average, compression: int4, ranks_per_replica: 2, trainer: *replicas}
     - {period: 3, ranks_per_replica: 2, trainer: *replicas}
     - {period: 3, outer_optimizer: nesterov, ranks_per_replica: 2, trainer: *replicas, config: {model: {class_path: support.devices.training.ShardedClassifier, init_args: {hidden_sizes: [8]}}}}

@@ -1,0 +1,106 @@
+"""int2 and int1 against hand-computed bytes and NumPy, and their error feedback over thousands of rounds."""
+
+import numpy as np
+import pytest
+import torch
+from support import few_bits
+
+from lightning_sgd._tensors import devices
+from lightning_sgd.functional.distributed.quantization import (
+    FORMATS,
+    ErrorFeedback,
+    pack_blocks,
+    unpack_blocks,
+)
+
+each_format = pytest.mark.parametrize("kind", ["int2", "int1"])
+
+
+def test_the_bytes_of_a_block():
+    block = torch.tensor([-7.0, 1.0, 7.0, -1.0]).repeat_interleave(64)[None]
+    # The root mean square is 5, which is 0x40A0 in bfloat16. Half of it is 0x4020.
+    assert pack_blocks(block, "int2").tolist() == [[0b01_11_10_00] * 64 + [0x20, 0x40]]
+    assert pack_blocks(block, "int1").tolist() == [[0b00_11_11_00] * 32 + [0xA0, 0x40]]
+    decoded = unpack_blocks(pack_blocks(block, "int2"), "int2")
+    assert decoded[0, ::64].tolist() == [-7.5, 2.5, 7.5, -2.5]
+
+
+def average(ranks, moves, origin):
+    pairs, size = zip(ranks, origin + moves, strict=True), (len(origin), len(ranks))
+    sent = torch.stack([x.pack(0, now, origin, *size, is_finite=True) for x, now in pairs])
+    means = [x.combine(0, origin.dtype, sent[:, i]) for i, x in enumerate(ranks)]
+    ranks[0].wire.add(origin, torch.cat(means), out=origin)
+
+
+@each_format
+@pytest.mark.parametrize("length", [5, 256, 1300])
+def test_rounds_of_any_length_are_those_of_numpy(kind, length, monkeypatch):
+    monkeypatch.setattr(devices, "CPU_CHUNK", 512)
+    ranks, exchange = [ErrorFeedback(FORMATS[kind]) for _ in range(4)], few_bits.Exchange(kind)
+    origin, expected = torch.zeros(length, dtype=torch.float64), np.zeros(length)
+    for moves in np.random.default_rng(0).normal(size=(10, 4, length)) * np.logspace(-6, 6, length):
+        average(ranks, torch.from_numpy(moves), origin)
+        expected += exchange(moves)[0]
+        np.testing.assert_array_equal(origin, expected)
+
+
+@each_format
+def test_decoding_is_exact_under_autocast_and_with_fast_matrix_products(kind):
+    values = torch.randn(40, 256, generator=torch.Generator().manual_seed(0))
+    packed, out = pack_blocks(values, kind), torch.zeros(values.numel())
+    torch.set_float32_matmul_precision("medium")
+    try:
+        with torch.autocast("cpu"):
+            FORMATS[kind].add(out, packed, out=out)
+    finally:
+        torch.set_float32_matmul_precision("highest")
+    expected = few_bits.rotated(few_bits.rounded(values.double().numpy(), kind))
+    np.testing.assert_array_equal(out, expected)
+
+
+LAGS = {
+    "Gaussian": (0.5, 1.1),
+    "heavy tails": (0.6, 1.3),
+    "rarely used rows": (1.0, 1.3),
+    "one steady outlier": (0.8, 1.7),
+    "five steady outliers": (1.5, 2.2),
+    "all steady": (3.0, 3.0),
+    "all equal": (1.0, 1.0),
+    "padded": (0.8, 1.1),
+}
+"""Limits for int2 and int1 on how far the mean is behind, in displacements of one round."""
+
+
+@each_format
+def test_the_feedback_stays_bounded(kind):
+    rng, num_rounds = np.random.default_rng(0), 3000
+    moves = rng.normal(size=(num_rounds, 2, len(LAGS), 256))
+    moves[:, :, 1] = rng.standard_t(2, (num_rounds, 2, 256))
+    moves[:, :, 2] *= (rng.random((num_rounds, 2, 1)) < 0.05) * (np.arange(256) < 64)
+    moves[:, :, 3, 5], moves[:, :, 4, :200:40] = 100, 100 * rng.normal(size=5)
+    moves[:, :, 5], moves[:, :, 6] = rng.normal(size=256), 1
+    moves = torch.from_numpy(moves).flatten(2)[..., :-200]
+    ranks, lag = [ErrorFeedback(FORMATS[kind]) for _ in range(2)], torch.zeros_like(moves[0, 0])
+    lags = []
+    for each in moves:
+        average(ranks, each, lag)
+        lags.append(lag.sub_(each.mean(dim=0)).clone())
+    late = (x[-1000:].square().split(256, dim=-1) for x in (torch.stack(lags), moves))
+    found = {
+        name: float(a.mean() / b.mean()) ** 0.5 for name, a, b in zip(LAGS, *late, strict=True)
+    }
+    assert all(found[name] < limits[kind == "int1"] for name, limits in LAGS.items()), found
+
+
+@each_format
+def test_unused_blocks_stay_and_used_ones_come_to_rest_without_subnormal_numbers(kind):
+    ranks, origin = [ErrorFeedback(FORMATS[kind]) for _ in range(2)], torch.zeros(4 * 256)
+    moves = torch.randn(2, 4 * 256, generator=torch.Generator().manual_seed(0))
+    moves[:, :511] = 0
+    for index in range(500):
+        average(ranks, moves * (index == 0), origin)
+        assert not origin[:256].any()
+    torch.testing.assert_close(origin, moves.mean(dim=0))
+    for residual in ranks[0].residuals.values():
+        assert not unpack_blocks(pack_blocks(residual, kind), kind).any()
+        assert residual[residual != 0].square().median() > torch.finfo().tiny

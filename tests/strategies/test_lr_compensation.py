@@ -1,0 +1,261 @@
+"""The compensation of the learning rate, and rounds of few bits, against a loop in plain PyTorch and NumPy."""
+
+import re
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+from lightning.pytorch import Callback, Trainer
+from support import few_bits, replica_checkpoints
+from support.replica_training import (
+    EXACT,
+    Sharded,
+    Whole,
+    assert_same_run,
+    batches,
+    on_ranks,
+    train_each,
+)
+from support.training import loss_of, trainer
+from support.waiting import HANG_TIMEOUT
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
+
+from lightning_sgd import ElasticLocalSGDStrategy, LocalSGDStrategy, OverlapLocalSGDStrategy
+
+LR, DECAY = 0.02, 0.3
+LOCAL = partial(LocalSGDStrategy, period=2, lr_compensation=True)
+DELAYED = partial(OverlapLocalSGDStrategy, outer_optimizer="delayed_average", lr_compensation=True)
+
+
+class Scheduled(Whole):
+    """Checks that its hooks see the settings of the user."""
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.AdamW(self.parameters(), LR, eps=1e-5, weight_decay=DECAY)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+    def on_before_optimizer_step(self, optimizer):
+        (group,) = optimizer.param_groups
+        assert group["lr"] == pytest.approx(LR * 0.9**self.global_step)
+        assert group["weight_decay"] == DECAY
+
+
+class ShardedScheduled(Scheduled, Sharded):
+    pass
+
+
+def by_hand(num_ranks, kind, *, is_delayed, weight=0.1):
+    """Return the weights of each rank after each step of two epochs with period 2, and the last factor."""
+    modules = [Whole() for _ in range(num_ranks)]
+    optimizers = [torch.optim.Adam(each.parameters(), 1.0, eps=1e-5) for each in modules]
+    z = parameters_to_vector(modules[0].parameters()).detach().numpy()
+    x, exchange = np.stack([z] * num_ranks), few_bits.Exchange(kind)
+    factor, last_ratio, begun, trace = 1.0, 1.0, None, []
+    for step in range(14):
+        for rank, (module, optimizer) in enumerate(zip(modules, optimizers, strict=True)):
+            vector_to_parameters(torch.tensor(x[rank]), module.parameters())
+            optimizer.zero_grad()
+            loss_of(module.net, batches(rank, num_ranks)[step % 7]).backward()
+            optimizer.step()
+            direction = parameters_to_vector(module.parameters()).detach().numpy() - x[rank]
+            x[rank] += LR * 0.9**step * (factor * direction - DECAY * x[rank])
+        if step % 2:
+            if (ends := begun if is_delayed else x) is not None:
+                mean, gain = exchange(moves := ends - z)
+                z, x = z + mean, x - moves + mean
+                factor += weight * (last_ratio - factor)
+                ratio = min(gain, 1) * np.sqrt((moves**2).sum() / (moves @ mean).sum())
+                last_ratio = np.clip(ratio, 1, num_ranks**0.5)
+            begun = x.copy()
+        trace.append(x.copy())
+    return torch.tensor(np.stack(trace, axis=1)), factor
+
+
+@pytest.mark.ranks
+@pytest.mark.parametrize("strategy", [LOCAL, DELAYED], ids=["blocking", "delayed"])
+def test_every_step_is_that_of_the_plain_loop(tmp_path, strategy):
+    cases = [(None, True), ("int2", True), ("int1", True), ("int2", False), ("int1", False)]
+    runs = [(partial(strategy, compression=x, lr_compensation=on), Scheduled) for x, on in cases]
+    for (kind, is_on), ranks in zip(cases, train_each(tmp_path, 4, runs), strict=True):
+        trace, factor = by_hand(4, kind, is_delayed=strategy is DELAYED, weight=0.1 * is_on)
+        torch.testing.assert_close(torch.stack([x["trace"] for x in ranks]), trace, **EXACT)
+        (logged,) = {x["metrics"].get("comm/lr_factor") for x in ranks}
+        assert logged == (pytest.approx(factor) if is_on else None)
+        assert (factor > 1.1) == is_on
+
+
+@pytest.mark.ranks
+def test_replicas_of_two_ranks_train_as_single_ones(tmp_path):
+    strategies = [
+        partial(LOCAL, fragments=2, compression="int2"),
+        partial(DELAYED, fragments=2, compression="int1", warmup_steps=1),
+        partial(LOCAL, fragments=2),
+    ]
+    expected = train_each(tmp_path, 2, [(each, Scheduled) for each in strategies])
+    pairs = [partial(each, ranks_per_replica=2) for each in strategies]
+    runs = list(zip([*pairs, pairs[0]], [Scheduled] * 2 + [ShardedScheduled] * 2, strict=True))
+    *found, sharded = train_each(tmp_path, 4, runs)
+    for actual, single in zip(found, expected, strict=True):
+        assert_same_run(actual, single)
+    # Shards have other blocks, and so other rounding errors.
+    exact = expected[-1][0]
+    assert (sharded[0]["final"] - exact["final"]).norm() < 0.3 * (
+        exact["final"] - exact["trace"][0]
+    ).norm()
+    assert len({each["metrics"]["comm/lr_factor"] for each in sharded}) == 1
+
+
+class WithSGD(Whole):
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), LR, momentum=0.5)
+
+
+@pytest.mark.ranks
+def test_sgd_trains_as_without_it(tmp_path):
+    runs = [(partial(LOCAL, lr_compensation=is_on), WithSGD) for is_on in (True, False)]
+    (on, _), (off, _) = train_each(tmp_path, 2, runs)
+    assert torch.equal(on["trace"], off["trace"])
+    assert on["metrics"]["comm/lr_factor"] == 1
+
+
+class Signs(Whole):
+    """Takes sign steps, of which a known fraction is the same on all ranks. It has more weights than are sampled."""
+
+    validation_step = None
+
+    def __init__(self, agreeing, dtype=torch.float32, lr=0.01):
+        super().__init__()
+        torch.manual_seed(0)
+        self.net = torch.nn.Embedding(160, 256, dtype=dtype)
+        self.num_shared, self.lr = int(160 * agreeing), lr
+
+    def training_step(self, batch, batch_idx):
+        rngs = (np.random.default_rng([batch_idx, x]) for x in (0, 1 + self.global_rank))
+        shared, own = (torch.tensor(rng.normal(size=(160, 256))) for rng in rngs)
+        own[: self.num_shared] = shared[: self.num_shared]
+        return (self.net.weight * own).sum()
+
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.parameters(), self.lr, betas=(0.0, 0.0))
+
+
+class Messages(Callback):
+    def on_train_end(self, trainer, _):
+        self.end, self.start = (
+            str(trainer.strategy._conclusion()),
+            str(trainer.strategy._introduction()),
+        )
+
+
+def run_signs(folder, num_ranks, strategy, module):
+    said, settings = Messages(), {"max_epochs": 1, "limit_val_batches": 0, "log_every_n_steps": 1}
+    strategy = strategy(period=1, timeout=HANG_TIMEOUT)
+    run = trainer(folder, devices=num_ranks, strategy=strategy, callbacks=[said], **settings)
+    run.fit(module, range(50))
+    return float(run.callback_metrics.get("comm/lr_factor", 0)), said.start, said.end
+
+
+@pytest.mark.ranks
+@pytest.mark.parametrize("kind", [None, "int1"])
+def test_the_factor_is_that_of_the_closed_form(tmp_path, kind):
+    fractions, strategy = (1.0, 0.95, 0.3, 0.0), partial(LOCAL, compression=kind)
+
+    def work(rank):
+        on = [run_signs(tmp_path, 3, strategy, Signs(x)) for x in fractions]
+        off = partial(strategy, lr_compensation=False)
+        return on, [run_signs(tmp_path, 3, off, Signs(x))[2] for x in (0.95, 0.0)]
+
+    on, (agreeing, independent) = on_ranks(tmp_path, 3, work)[0]
+    for fraction, (factor, start, end) in zip(fractions, on, strict=True):
+        # Where replicas agree, the second quantizer of int1 passes more than the first, whose gain is measured.
+        assert factor == pytest.approx(
+            (fraction + (1 - fraction) / 3) ** -0.5, rel=0.08 if kind else 0.02
+        )
+        assert start.startswith("learning rate compensated for Adam; 3 ranks")
+        assert "lr_compensation" not in end + agreeing
+    assert re.search(r"about 1\.7×.*`lr_compensation=True`", independent), independent
+
+
+@pytest.mark.ranks
+def test_bfloat16_weights_come_to_rest(tmp_path):
+    class Stopping(Signs):
+        def on_train_batch_start(self, batch, batch_idx):
+            self.optimizers().optimizer.param_groups[0]["lr"] = self.lr * (batch_idx < 4)
+
+    def work(rank):
+        found = []
+        for strategy in LOCAL, DELAYED:
+            module = Stopping(0.0, torch.bfloat16)
+            run_signs(tmp_path, 2, partial(strategy, compression="int1"), module)
+            (residuals,) = module.trainer.strategy.own_state()["residuals"]
+            found.append(max(float(x.abs().max()) for x in residuals.values()))
+        return found
+
+    # The weights are up to 1e-2 from their origin, which must not count as a displacement in every round.
+    assert max(on_ranks(tmp_path, 2, work)[0]) < 1e-6
+
+
+class Tied(replica_checkpoints.Tied):
+    configure_optimizers = Scheduled.configure_optimizers
+
+
+class ShardedTied(Tied, replica_checkpoints.ShardedTied):
+    pass
+
+
+@pytest.mark.ranks
+@pytest.mark.parametrize(("module", "is_folder"), [(Tied, False), (ShardedTied, True)])
+def test_a_run_resumes_bitwise(tmp_path, module, is_folder):
+    strategies = [
+        partial(LOCAL, period=3, fragments=3),
+        partial(LOCAL, period=1, compression="int1"),
+        partial(DELAYED, period=1, compression="int2"),
+    ]
+
+    def work(rank):
+        for index, each in enumerate(strategies):
+            strategy = partial(each, ranks_per_replica=2, save_distributed_checkpoint=is_folder)
+            run = partial(replica_checkpoints.fit, tmp_path / str(index), rank, 4, strategy, module)
+            assert torch.equal(run()[0], run(resume=tmp_path / f"{index}/4.ckpt")[0]), index
+
+    on_ranks(tmp_path, 4, work)
+
+
+@pytest.mark.ranks
+def test_the_feedback_of_another_format_is_rotated(tmp_path):
+    class Feedback(Callback):
+        def on_train_start(self, trainer, _):
+            self.found = trainer.strategy.own_state()["residuals"][0]["sent 0"].flatten().clone()
+
+    def work(rank):
+        run = partial(replica_checkpoints.fit, tmp_path, rank, 2, module=Tied)
+        run(partial(LOCAL, compression="int4", lr_compensation=False))
+        seen = {"int4": Feedback(), "int2": Feedback()}
+        for kind, each in seen.items():
+            run(partial(LOCAL, compression=kind), resume=tmp_path / "4.ckpt", callbacks=[each])
+        return [each.found for each in seen.values()]
+
+    for plain, rotated in on_ranks(tmp_path, 2, work):
+        assert plain.any()
+        np.testing.assert_allclose(rotated, few_bits.rotated(plain.numpy()), atol=1e-15)
+
+
+@pytest.mark.parametrize(
+    "strategy", [LocalSGDStrategy, OverlapLocalSGDStrategy, ElasticLocalSGDStrategy]
+)
+def test_it_is_off_by_default_and_with_an_outer_optimizer(strategy):
+    assert not strategy().lr_compensation
+    with pytest.warns(UserWarning, match="no effect with an outer optimizer"):
+        assert not strategy(outer_optimizer="nesterov", lr_compensation=True).lr_compensation
+
+
+def test_it_needs_rounds():
+    with pytest.raises(ValueError, match="false without a period"):
+        LOCAL(period=None)
+
+
+def test_one_name_selects_the_setting():
+    strategy = Trainer(strategy="local_sgd_int2", accelerator="cpu", logger=False).strategy
+    assert (strategy.period, strategy.compression, strategy.lr_compensation) == (4, "int2", True)
