@@ -24,6 +24,7 @@ STRATEGIES = {
     "Stochastic-Sign with feedback": "stochastic_sign",
 }
 TEXT_STRATEGIES = {
+    "Local SGD, int2, compensated": "[`local_sgd_int2`](methods/local_sgd.md#language-models), untuned",
     "Local SGD": "[Local SGD, period 4, int4](methods/local_sgd.md#language-models)",
     "Overlap-Local-SGD": "[Overlap-Local-SGD, delayed average, int4](methods/overlap_local_sgd.md)",
     "DDP with PowerSGD": "[torch's PowerSGD hook, rank 4](evidence.md#strategies-on-text)",

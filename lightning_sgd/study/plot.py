@@ -28,8 +28,9 @@ def plot_traffic(study: Study, runs: Sequence[Row], file: Path) -> None:
         if fmean(values(runs, name, "bytes_per_step")) > 0:
             groups.setdefault(name if name in controls else method.control or "", []).append(name)
     with rc_context(STYLE):  # type: ignore[arg-type]  # keys are typed as literals
-        figure = Figure(figsize=(4.8 * len(groups), 4), layout="constrained")
-        panels = figure.subplots(1, len(groups), sharex=True, sharey=True, squeeze=False)[0]
+        height, width = (1, len(groups)) if len(groups) % 2 else (len(groups) // 2, 2)
+        figure = Figure(figsize=(4.8 * width, 5 * height), layout="constrained")
+        panels = figure.subplots(height, width, sharex=True, sharey=True, squeeze=False).flatten()
         for axes, (control, names) in zip(panels, groups.items(), strict=True):
             for i, name in enumerate(names):
                 test = values(runs, name, "test", math.nan)
@@ -42,6 +43,7 @@ def plot_traffic(study: Study, runs: Sequence[Row], file: Path) -> None:
             axes.set(xscale="log", xlabel="kB sent per step and rank")
             axes.xaxis.set_major_formatter("{x:g}")
             axes.xaxis.set_minor_formatter("")
-            axes.legend(fontsize=8)
-        panels[0].set_ylabel(study.test_metric)
+            axes.legend(fontsize=8, loc="upper center", bbox_to_anchor=(0.5, -0.2))
+        for axes in panels[::width]:
+            axes.set_ylabel(study.test_metric)
         figure.savefig(file, metadata={"Date": None})

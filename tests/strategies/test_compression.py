@@ -7,6 +7,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from lightning.pytorch import Callback
+from support import few_bits
 from support.rank_processes import run_as_torchrun
 from support.replica_training import (
     EXACT,
@@ -49,7 +50,11 @@ def by_hand(kind, num_ranks, method):
         errors[sender] += vector - sent
         return sent
 
+    exchange = few_bits.Exchange(kind)
+
     def mean_displacement(x):
+        if kind in few_bits.LEVELS:
+            return torch.from_numpy(exchange((x - z).numpy())[0])
         return send(sum(send(each - z, rank) for rank, each in enumerate(x)) / num_ranks, -1)
 
     trace, pending = [], None
@@ -99,6 +104,15 @@ def test_every_step_is_that_of_the_plain_loop(tmp_path):
         if method == "average":
             assert (trace[:, 1::2] == trace[0, 1::2]).all()
     assert torch.equal(blocking[1]["trace"], found[-1][1]["trace"])
+
+
+@pytest.mark.ranks
+def test_few_bits_move_an_anchor_and_an_outer_optimizer_as_in_the_plain_loop(tmp_path):
+    cases = [("anchor", "int1"), ("delayed", "int2")]
+    runs = [(partial(METHODS[method], compression=kind), Whole) for method, kind in cases]
+    for (method, kind), ranks in zip(cases, train_each(tmp_path, 2, runs), strict=True):
+        trace = torch.stack([each["trace"] for each in ranks])
+        torch.testing.assert_close(trace, by_hand(kind, 2, method), **EXACT)
 
 
 @pytest.mark.ranks

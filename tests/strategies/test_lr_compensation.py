@@ -107,6 +107,15 @@ def test_replicas_of_two_ranks_train_as_single_ones(tmp_path):
     assert len({each["metrics"]["comm/lr_factor"] for each in sharded}) == 1
 
 
+@pytest.mark.ranks
+def test_hooks_see_the_users_learning_rate_under_the_anchor_too(tmp_path):
+    anchor = partial(OverlapLocalSGDStrategy, compression="int2")
+    runs = [(partial(anchor, lr_compensation=is_on), Scheduled) for is_on in (True, False)]
+    start = parameters_to_vector(Whole().parameters()).detach()
+    on, off = (ranks[0]["trace"][0] - start for ranks in train_each(tmp_path, 2, runs))
+    torch.testing.assert_close(on, 1.45 * off, **EXACT)
+
+
 class WithSGD(Whole):
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), LR, momentum=0.5)
@@ -188,7 +197,7 @@ def test_bfloat16_weights_come_to_rest(tmp_path):
         found = []
         for strategy in LOCAL, DELAYED:
             module = Stopping(0.0, torch.bfloat16)
-            run_signs(tmp_path, 2, partial(strategy, compression="int1"), module)
+            run_signs(tmp_path, 2, partial(strategy, compression="int2"), module)
             (residuals,) = module.trainer.strategy.own_state()["residuals"]
             found.append(max(float(x.abs().max()) for x in residuals.values()))
         return found

@@ -72,6 +72,7 @@ def shortening(sums: Sequence[float], num_replicas: int) -> float | None:
     own, with_mean, given, passed = sums
     if not (own > 0 and math.isfinite(sum(sums))):
         return None
+    # Beyond these limits the feedback outweighs the displacement, as after a drop of the learning rate.
     gain = min(max(passed / given, 0.5), 1.0) if given > 0 else 1.0
     ratio = gain * math.sqrt(own / with_mean) if with_mean > 0 else math.inf
     return min(max(ratio, 1.0), math.sqrt(num_replicas))

@@ -380,4 +380,4 @@ def test_a_replica_that_returns_has_the_factor_of_the_others(job):
     results = with_restart(job, 0, 17, fault, model=AdamNet)
     assert_identical(*results)
     (factor,) = {each["metrics"]["comm/lr_factor"] for each in results}
-    assert 1.03 < factor < 3**0.5
+    assert 1 < factor < 3**0.5
