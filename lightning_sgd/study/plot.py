@@ -43,6 +43,7 @@ def plot_traffic(study: Study, runs: Sequence[Row], file: Path) -> None:
             axes.set(xscale="log", xlabel="kB sent per step and rank")
             axes.xaxis.set_major_formatter("{x:g}")
             axes.xaxis.set_minor_formatter("")
+            axes.tick_params(labelbottom=True)
             axes.legend(fontsize=8, loc="upper center", bbox_to_anchor=(0.5, -0.2))
         for axes in panels[::width]:
             axes.set_ylabel(study.test_metric)

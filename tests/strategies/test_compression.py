@@ -1,6 +1,7 @@
 """Compressed rounds against a loop in plain PyTorch and NumPy."""
 
 from functools import partial
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -25,6 +26,8 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from lightning_sgd import LocalSGDStrategy, OverlapLocalSGDStrategy
 from lightning_sgd.functional.distributed.traffic import Traffic
+from lightning_sgd.strategies._base.replica import Replica
+from lightning_sgd.strategies._base.rounds import Round, RoundSettings
 from lightning_sgd.strategies._comm import replica_groups
 
 
@@ -38,19 +41,19 @@ def rounded(vector, kind):
     return torch.from_numpy(np.concatenate(result)).double()
 
 
+def with_feedback(errors, kind, vector, sender):
+    sent = rounded(errors[sender] + vector, kind)
+    errors[sender] += vector - sent
+    return sent
+
+
 def by_hand(kind, num_ranks, method):
     """Return the weights of each rank after each step of two epochs with period 2."""
     modules = [Whole() for _ in range(num_ranks)]
     optimizers = [module.configure_optimizers() for module in modules]
     z = parameters_to_vector(modules[0].parameters()).detach()
     errors, momentum = torch.zeros(num_ranks + 1, len(z), dtype=z.dtype), torch.zeros_like(z)
-
-    def send(vector, sender):
-        sent = rounded(errors[sender] + vector, kind)
-        errors[sender] += vector - sent
-        return sent
-
-    exchange = few_bits.Exchange(kind)
+    send, exchange = partial(with_feedback, errors, kind), few_bits.Exchange(kind)
 
     def mean_displacement(x):
         if kind in few_bits.LEVELS:
@@ -154,6 +157,32 @@ def test_bytes_are_packed_in_both_directions(tmp_path, monkeypatch):
     found = train_each(tmp_path, 2, runs, max_epochs=1, limit_val_batches=0)
     for per_weight, ranks in zip(sizes.values(), found, strict=True):
         assert ranks[0]["num_bytes"] == pytest.approx(per_weight * size, rel=0.01)
+
+
+@pytest.mark.parametrize("kind", ["int2", "int1"])
+def test_bfloat16_weights_lose_no_displacement_in_thousands_of_rounds(kind):
+    torch.manual_seed(0)
+    # The displacements are far smaller than the spacing of the large weights, which they do not move.
+    weight = torch.nn.Parameter(
+        (torch.randn(700) * torch.logspace(-3, 1, 7).repeat(100)).bfloat16()
+    )
+    alone = SimpleNamespace(
+        num_ranks=1,
+        slices=replica_groups.Slices(None),
+        means_are_finite=True,
+        start_packed=lambda packed, combine, *_: combine(packed)[None],
+        wait_packed=lambda result: result,
+    )
+    ours = Round(
+        Replica(0, torch.optim.SGD([weight])), RoundSettings(peers=alone, compression=kind)
+    )
+    ours.begin_step()
+    expected = weight.detach().double()
+    for move in 1e-4 * torch.randn(2000, 700):
+        expected -= weight.detach()
+        expected += weight.detach().add_(move)
+        ours.synchronize(0)
+    assert (ours.origin.whole([weight])[0] - expected).square().mean().sqrt() < 1e-4
 
 
 COMPRESSED = {

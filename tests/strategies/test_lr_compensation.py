@@ -158,11 +158,11 @@ class Messages(Callback):
         )
 
 
-def run_signs(folder, num_ranks, strategy, module):
+def run_signs(folder, num_ranks, strategy, module, num_steps=50):
     said, settings = Messages(), {"max_epochs": 1, "limit_val_batches": 0, "log_every_n_steps": 1}
     strategy = strategy(period=1, timeout=HANG_TIMEOUT)
     run = trainer(folder, devices=num_ranks, strategy=strategy, callbacks=[said], **settings)
-    run.fit(module, range(50))
+    run.fit(module, range(num_steps))
     return float(run.callback_metrics.get("comm/lr_factor", 0)), said.start, said.end
 
 
@@ -197,7 +197,7 @@ def test_bfloat16_weights_come_to_rest(tmp_path):
         found = []
         for strategy in LOCAL, DELAYED:
             module = Stopping(0.0, torch.bfloat16)
-            run_signs(tmp_path, 2, partial(strategy, compression="int2"), module)
+            run_signs(tmp_path, 2, partial(strategy, compression="int2"), module, 130)
             (residuals,) = module.trainer.strategy.own_state()["residuals"]
             found.append(max(float(x.abs().max()) for x in residuals.values()))
         return found

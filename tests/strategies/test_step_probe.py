@@ -1,4 +1,4 @@
-"""What the probe finds in optimizers whose rules are known, and the step that is scaled accordingly."""
+"""What the probe finds in optimizers whose rules are known, and the step that LocalSGDStrategy scales accordingly."""
 
 import copy
 from functools import partial
