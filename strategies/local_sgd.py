@@ -245,7 +245,8 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         is_plain = self.fragments == 1 and self._rounds[replica.index].origin is None
         # With a period of one, the next optimizer must find equal weights, as under DDP.
         if is_plain and (replica.num_since == 1 or not self._rounds.has_joint(replica)):
-            with self._rounds[replica.index].meter.averaging(replica.tensors):
+            meter = self._rounds[replica.index].meter
+            with meter.averaging(replica.tensors if self._peers else []):
                 self.average(replica)  # which subclasses may override
         else:
             self._rounds.synchronize(replica, fragment)

@@ -36,7 +36,8 @@ def print_plan(run_folder: str | None, as_json: bool, **given: Any) -> None:
         if run_folder is not None:
             remedy = (
                 "the run did not log them. Pass them, or repeat it with LocalSGDStrategy and CommunicationMonitor "
-                "for more than `log_every_n_steps` steps, without `compression` or `ranks_per_replica`"
+                "for more than `log_every_n_steps` steps, without `lr_compensation`, `compression` or "
+                "`ranks_per_replica`"
             )
         raise UsageError(f"missing options: {', '.join(missing)}; {remedy}")
     training = Training(**known)

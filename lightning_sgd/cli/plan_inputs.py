@@ -53,7 +53,8 @@ def read_training(run_folder: str, latency: float) -> dict[str, Any]:
     # The counters of other runs cover a compressed slice of the model, on a link that ranks may share.
     settings = _at(log.config, "trainer", "strategy", "init_args")
     is_plain = not _at(settings, "compression") and _at(settings, "ranks_per_replica") in (None, 1)
-    is_plain = is_plain and not is_elastic
+    # The compensation adds messages, and `local_sgd_int2` has no settings in the config.
+    is_plain = is_plain and not is_elastic and "comm/lr_factor" not in log.metrics
     if ranks > 1 and is_plain:
         # One average sends the whole model, whatever the period is.
         per_parameter = all_reduce_traffic(NUM_BYTES, ranks)[0]

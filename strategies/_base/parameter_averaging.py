@@ -395,8 +395,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         expect_switch(is_on, "lr_compensation")
         if is_on and has_outer:
             warn_no_effect(
-                "`lr_compensation` has no effect with an outer optimizer, whose own learning rate sets the length "
-                "of the step. Remove one of the two."
+                "`lr_compensation` has no effect with an outer optimizer, which does not reduce the effective "
+                "learning rate."
             )
         self.lr_compensation = self._compensates = is_on and not has_outer
 

@@ -209,7 +209,9 @@ def test_a_replica_must_have_the_memory_to_save(planned):
 def test_an_unknown_format_is_rejected(command, capsys):
     with pytest.raises(SystemExit, match="2"):
         command("plan", *CLUSTER, "--compression", "int3")
-    assert "auto, none, bf16, int8, int4, got 'int3'" in " ".join(capsys.readouterr().err.split())
+    assert "auto, none, bf16, int8, int4, int2, int1, got 'int3'" in " ".join(
+        capsys.readouterr().err.split()
+    )
 
 
 def test_a_model_that_fits_nowhere_warns(command, planned, capsys):
@@ -249,6 +251,9 @@ def test_the_counters_of_a_compressed_run_are_not_taken_for_the_model(complaint,
     (tmp_path / "metrics.csv").write_text("step,comm/peak_bytes\n9,1000")
     (tmp_path / "findings.json").write_text('{"run": {"ranks": 4}}')
     (tmp_path / "config.yaml").write_text("trainer: {strategy: {init_args: {compression: int4}}}")
+    assert "missing options: --parameters," in complaint("plan", tmp_path, "--samples", "1M")
+    (tmp_path / "metrics.csv").write_text("step,comm/peak_bytes,comm/lr_factor\n9,1000,1")
+    (tmp_path / "config.yaml").write_text("trainer: {strategy: local_sgd_int2}")
     assert "missing options: --parameters," in complaint("plan", tmp_path, "--samples", "1M")
 
 

@@ -114,4 +114,5 @@ class ShorteningMeter:
 
     def _add(self, first: int, own: Tensor, other: Tensor) -> None:
         for index, product in enumerate(products(own, other), start=first):
-            self.sums[index] = self.sums[index] + product
+            old = self.sums[index]
+            self.sums[index] = product + (old.to(product) if isinstance(old, Tensor) else old)
