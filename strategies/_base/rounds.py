@@ -200,6 +200,7 @@ class Round:
         assert origin is not None
         # An origin that the round uses keeps what parameters of 16 bits cannot hold.
         is_rounded = self._uses_origin and any(x.dtype.to_real().itemsize < 4 for x in tensors)
+        is_rounded &= not mean.is_offset
         if origin.make is None and not is_rounded and same_tensors(tensors, list(origin.weights)):
             mean.write(origin.flats[fragment])
         else:

@@ -45,7 +45,12 @@ class Mean:
 
     Args:
         receive: Waits for the exchange; ``None`` if it has ended.
+
+    Attributes:
+        is_offset: Whether :meth:`write` keeps what parameters of 16 bits lack of the origin.
     """
+
+    is_offset = False
 
     def __init__(self, flat: FlatBuffers, receive: Callable[[], None] | None = None) -> None:
         self._flat, self._receive = flat, receive
@@ -91,8 +96,8 @@ class PackedMean(Mean):
     ) -> None:
         self._wire, self._origin, self._tensors = feedback.wire, origin, flat.tensors
         self._scratch, self._is_finite = None if is_delayed else flat, is_finite
-        self._is_offset = self._wire.is_rotated and any(x.itemsize < 4 for x in flat.tensors)
-        if self._is_offset:
+        self.is_offset = self._wire.is_rotated and any(x.itemsize < 4 for x in flat.tensors)
+        if self.is_offset:
             self._offset(flat := flat.clone() if keeps else flat, 1)
         pending, slices = [], peers.slices
         for i, (now, begin) in enumerate(zip(flat.buffers, origin.buffers, strict=True)):
@@ -125,7 +130,7 @@ class PackedMean(Mean):
         """Decode the mean."""
         self.write(out := self._scratch or self._origin.clone())
         out.tensors = self._tensors  # in which the check looks for the source of a NaN
-        if self._is_offset:
+        if self.is_offset:
             self._offset(out, -1)
         return out
 

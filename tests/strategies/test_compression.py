@@ -159,8 +159,10 @@ def test_bytes_are_packed_in_both_directions(tmp_path, monkeypatch):
         assert ranks[0]["num_bytes"] == pytest.approx(per_weight * size, rel=0.01)
 
 
-@pytest.mark.parametrize("kind", ["int2", "int1"])
-def test_bfloat16_weights_lose_no_displacement_in_thousands_of_rounds(kind):
+@pytest.mark.parametrize(
+    ("kind", "outer"), [("int2", None), ("int1", None), ("int2", partial(torch.optim.SGD, lr=1.0))]
+)
+def test_bfloat16_weights_lose_no_displacement_in_thousands_of_rounds(kind, outer):
     torch.manual_seed(0)
     # The displacements are far smaller than the spacing of the large weights, which they do not move.
     weight = torch.nn.Parameter(
@@ -174,7 +176,8 @@ def test_bfloat16_weights_lose_no_displacement_in_thousands_of_rounds(kind):
         wait_packed=lambda result: result,
     )
     ours = Round(
-        Replica(0, torch.optim.SGD([weight])), RoundSettings(peers=alone, compression=kind)
+        Replica(0, torch.optim.SGD([weight])),
+        RoundSettings(peers=alone, make_outer=outer, compression=kind),
     )
     ours.begin_step()
     expected = weight.detach().double()
