@@ -45,7 +45,8 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
 
     Cost per rank: 2(n − 1)/n times the bytes of the parameters (32 bits or more) per average, for n ranks; one copy of
     the parameters in memory, as DDP has, and one more for ``average="tail"``. An outer optimizer keeps one more copy
-    and its state, and compression 1 + 1/n copies of error feedback. Saving between rounds adds two or three.
+    and its state, and compression 1 + 1/n copies of error feedback. Without an outer optimizer, compression and
+    ``lr_compensation`` share one more copy. Saving between rounds adds two or three.
 
     Logged every ``log_every_n_steps`` steps, where a step is a batch that ends with an optimizer update:
 

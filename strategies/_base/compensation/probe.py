@@ -6,6 +6,7 @@ import warnings
 from collections.abc import Callable
 from copy import deepcopy
 from enum import Enum, auto
+from functools import partial
 from inspect import signature
 from typing import Any
 
@@ -81,7 +82,7 @@ def _last_steps(
     defaults, attributes = (_settings(x, changes) for x in (optimizer.defaults, vars(optimizer)))
     twin = build(type(optimizer), groups, defaults, attributes)
 
-    def closure() -> Tensor:
+    def closure(step: int) -> Any:
         for param in params:
             param.grad = (
                 scale * GRADIENT * (_pattern(param.shape, 1) + _pattern(param.shape, step) / 2)
@@ -90,9 +91,9 @@ def _last_steps(
             group["lr"] = group["lr"] * factor  # in the closure, as in training
         return torch.ones(())
 
-    for step in range(1, NUM_STEPS + 1):  # noqa: B007  # the closure reads it
+    for step in range(1, NUM_STEPS + 1):
         before = [param.detach().clone() for param in params]
-        twin.step(closure)  # type: ignore[arg-type]  # a loss may be a tensor
+        twin.step(partial(closure, step))
     if any(group["lr"] != LR * factor for group in twin.param_groups):
         raise ValueError("The optimizer sets its own learning rate.")
     return [param.detach() - old for param, old in zip(params, before, strict=True)]
@@ -102,7 +103,7 @@ def _copy_attributes(
     cls: type[Optimizer], groups: list[_Settings], defaults: _Settings, attributes: _Settings
 ) -> Optimizer:
     twin = object.__new__(cls)
-    vars(twin).update(attributes)
+    Optimizer.__setstate__(twin, attributes | {"defaults": {}})  # as `copy.copy` fills a new one
     Optimizer.__init__(twin, groups, defaults)
     return twin
 
