@@ -1,0 +1,37 @@
+# The period against the number of replicas, at the global batch size and learning rate of `text_strategies`.
+config: ../../lightning_sgd/study/workloads/text.yaml
+validation_metric: val/loss
+test_metric: test/loss
+num_seeds: 1
+overrides:
+  optimizer.lr: 0.02
+  trainer.devices: 4
+  trainer.max_steps: 1024
+  trainer.val_check_interval: 1024
+  lr_scheduler.num_steps: 1024
+methods:
+  # Four ranks suffice: DDP's gradient does not depend on how the batch is split.
+  DDP:
+    overrides: {trainer.strategy: ddp_fork}
+  4 replicas, period 4:
+    control: DDP
+    overrides:
+      trainer.strategy:
+        class_path: LocalSGDStrategy
+        init_args: {period: 4, compression: int2, lr_compensation: true, start_method: fork}
+  4 replicas, period 8:
+    control: DDP
+    like: 4 replicas, period 4
+    overrides: {trainer.strategy.period: 8}
+  4 replicas, period 16:
+    control: DDP
+    like: 4 replicas, period 4
+    overrides: {trainer.strategy.period: 16}
+  16 replicas, period 2:
+    control: DDP
+    like: 4 replicas, period 4
+    overrides: {trainer.strategy.period: 2, trainer.devices: 16, data.batch_size: 4}
+  16 replicas, period 4:
+    control: DDP
+    like: 16 replicas, period 2
+    overrides: {trainer.strategy.period: 4}
