@@ -18,7 +18,7 @@ from lightning_sgd._system.terminal import speak_to_any_terminal
 from . import launch, report
 from .losses import NEAR, summaries
 from .network import Network, running, why_not
-from .strategies import LINES, QUICK
+from .strategies import DEFAULT, LINES, QUICK
 from .training import BATCH_SIZE, COMPUTE, SNAPSHOT_EVERY, Net
 
 UNSHAPED = "unshaped"
@@ -91,7 +91,7 @@ def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="benchmarks.netlab", description=__doc__)
     parser.add_argument("--hosts", type=int, default=4)
     parser.add_argument("--rates", nargs="+", default=["100mbit", "200mbit", "1gbit", UNSHAPED])
-    parser.add_argument("--strategies", nargs="+", default=list(LINES), choices=LINES)
+    parser.add_argument("--strategies", nargs="+", default=DEFAULT, choices=LINES)
     parser.add_argument("--stragglers", type=int, nargs="+", default=[0, 1], choices=[0, 1])
     parser.add_argument("--steps", type=int, default=80, help="a multiple of all periods")
     parser.add_argument("--warm-up", type=int, default=16, help="steps; a multiple of all periods")

@@ -34,12 +34,14 @@ class Network:
         burst: Kilobytes that an idle link passes at once. A sender passes on half as much in one piece: `tbf` cuts
             what exceeds the bucket into packets of 1500 bytes, and waking up the receiver for each of them takes ten
             times the work of the exchange itself.
+        mtu: Bytes per packet on links with latency. The delay line copies each packet, so fast links need large ones.
     """
 
     prefix: str
     num_hosts: int
     latency: float = 0.0
     burst: int = 64
+    mtu: int = 1500
 
     @property
     def switch(self) -> str:
@@ -76,6 +78,8 @@ class Network:
             taps = [
                 f"ip -n {self.switch} tuntap add {port} mode tap",
                 f"ip -n {host} tuntap add {INTERFACE} mode tap",
+                f"ip -n {self.switch} link set {port} mtu {self.mtu}",
+                f"ip -n {host} link set {INTERFACE} mtu {self.mtu}",
             ]
             made += [
                 f"ip netns add {host}",

@@ -69,4 +69,6 @@ LINES: dict[str, Callable[[], Strategy]] = {
         )
     },
 }
+DEFAULT = [label for label in LINES if not label.startswith("DiLoCo")]
+"""DiLoCo's period does not divide the default number of steps."""
 QUICK = ("DDP", "Local SGD, H = 4")

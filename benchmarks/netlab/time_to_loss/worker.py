@@ -1,0 +1,150 @@
+"""Time the link and every contender on one rank: ``worker FILE NUM_STEPS``, under `torchrun` on both hosts."""
+
+import json
+import os
+import sys
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from lightning.pytorch import Callback, LightningModule, Trainer
+from lightning.pytorch.strategies import DDPStrategy, Strategy, StrategyRegistry
+from torch._C._distributed_c10d import GradBucket
+from torch.futures import Future
+from torch.nn.parallel import DistributedDataParallel
+
+from benchmarks.netlab.counters import read
+from benchmarks.netlab.network import INTERFACE
+from benchmarks.studies.distilgpt2 import FrozenFeatures, UpperBlocks
+from lightning_sgd import LocalSGDStrategy
+from lightning_sgd.study._power_sgd import _PowerSGD
+from lightning_sgd.study.models import WarmupCosine
+
+from .report import ALONE, NUM_HOSTS
+
+BATCH_SIZE, LR = 4, 0.0012
+FIRST_STEPS = 4
+"""These allocate buffers and include PowerSGD's dense steps, so they count once and not toward the step time."""
+BUCKETS: dict[str, Any] = {"bucket_cap_mb": 8, "gradient_as_bucket_view": True}
+
+
+def _bfloat16_hook(_: None, bucket: GradBucket) -> Future[torch.Tensor]:
+    """Average in bfloat16; torch's own hook requires NCCL."""
+    gradients = bucket.buffer()
+    work = dist.all_reduce(gradients.bfloat16().div_(NUM_HOSTS), async_op=True)
+    reduced: Future[list[torch.Tensor]] = work.get_future()
+    return reduced.then(lambda future: gradients.copy_(future.value()[0]))
+
+
+class BFloat16(DDPStrategy):
+    """DDP with bfloat16 gradients."""
+
+    def configure_ddp(self) -> None:
+        """Wrap the module, and register the hook."""
+        super().configure_ddp()
+        assert isinstance(self.model, DistributedDataParallel)
+        self.model.register_comm_hook(None, _bfloat16_hook)
+
+
+CONTENDERS: dict[str, Callable[[], Strategy]] = {
+    ALONE: partial(LocalSGDStrategy, period=None),
+    "DDP": partial(DDPStrategy, **BUCKETS),
+    "DDP with bfloat16 gradients": partial(BFloat16, **BUCKETS),
+    "DDP with PowerSGD, rank 4": partial(_PowerSGD, rank=4),
+    "DDP with PowerSGD, rank 16": partial(_PowerSGD, rank=16),
+    "Local SGD, int2, compensated": partial(StrategyRegistry.get, "local_sgd_int2"),
+}
+
+
+class Model(UpperBlocks):
+    """The study's model, with its optimizer."""
+
+    def configure_optimizers(self) -> Any:
+        """Return AdamW and the cosine schedule."""
+        optimizer = torch.optim.AdamW(self.parameters(), LR, fused=True)
+        schedule = WarmupCosine(optimizer, self.trainer.max_steps)
+        return [optimizer], [{"scheduler": schedule, "interval": "step"}]
+
+
+class Clock(Callback):
+    """Reads the wall time, the CPU time and the bytes sent."""
+
+    def __init__(self) -> None:
+        self.readings: list[tuple[float, float, int]] = []
+
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Read after the initial broadcast has arrived."""
+        dist.barrier()
+        self._read()
+
+    def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
+        """Read after each step and its exchange."""
+        self._read()
+
+    def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Read after the strategy's final average."""
+        self._read()
+
+    def _read(self) -> None:
+        self.readings.append((time.perf_counter(), time.process_time(), read(INTERFACE).num_bytes))
+
+
+def time_steps(strategy: Strategy, num_steps: int) -> dict[str, float]:
+    """Train on this rank, and return the means over the ranks."""
+    trainer = Trainer(
+        accelerator="cpu",
+        devices=1,
+        num_nodes=NUM_HOSTS,
+        strategy=strategy,
+        max_steps=FIRST_STEPS + num_steps,
+        gradient_clip_val=1.0,
+        limit_val_batches=0,
+        callbacks=[clock := Clock()],
+        barebones=True,
+    )
+    trainer.fit(Model(), datamodule=FrozenFeatures(BATCH_SIZE))
+    readings = torch.tensor(clock.readings, dtype=torch.float64)
+    dist.all_reduce(readings)
+    readings /= NUM_HOSTS
+    seconds, cpu_seconds, num_bytes = ((readings[-2] - readings[FIRST_STEPS]) / num_steps).tolist()
+    total = float(readings[-1, 0] - readings[0, 0])
+    return {
+        "step_seconds": round(seconds, 4),
+        "step_cpu_seconds": round(cpu_seconds, 4),
+        "step_bytes": round(num_bytes),
+        "fixed_seconds": round(total - seconds * trainer.global_step, 2),
+    }
+
+
+def bandwidth(megabytes: int = 64) -> int:
+    """Measure the Mbit/s that the emulated link delivers while both hosts send."""
+    sent, received = torch.zeros(2, megabytes * 10**6, dtype=torch.uint8)
+    peer = 1 - dist.get_rank()
+    arrival = dist.irecv(received, peer)
+    assert arrival is not None
+    dist.barrier()
+    start = time.perf_counter()
+    dist.send(sent, peer)
+    arrival.wait()
+    seconds = time.perf_counter() - start
+    dist.barrier()
+    return round(8 * megabytes / seconds)
+
+
+def main(file: Path, num_steps: int) -> None:
+    """Write the measurements to a file."""
+    torch.set_flush_denormal(True)  # as in the study
+    rank = int(os.environ["RANK"])
+    os.sched_setaffinity(0, [sorted(os.sched_getaffinity(0))[rank]])
+    timings = {name: time_steps(make(), num_steps) for name, make in CONTENDERS.items()}
+    results = {"mbit_per_second": bandwidth(), "timings": timings}
+    if rank == 0:
+        file.write_text(json.dumps(results), encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), int(sys.argv[2]))
