@@ -79,7 +79,7 @@ def note(args: argparse.Namespace) -> str:
         f"{1e3 * COMPUTE:.0f} ms of sleep. With stragglers, one step in four takes four times as long, chosen "
         "independently per rank. Blocked: step time minus the rank's own sleep, so it includes real work on shared "
         "cores. The sleep precedes the forward pass, so DDP can barely overlap communication with backward. "
-        "For DDP and Lightning's post-local SGD, only gradients are counted. Interface bytes are reported by "
+        "For Lightning's strategies, only gradients are counted. Interface bytes are reported by "
         "the kernel, excluding headers. Single run: compare ratios. Loss: the averaged model on all samples, every "
         f"{SNAPSHOT_EVERY} steps; equal time is when the fastest strategy on that link finishes; DDP's loss is "
         f"reached within {NEAR - 1:.0%} of its final value. `no exchange`: independent ranks, which shows how long "
@@ -90,10 +90,10 @@ def note(args: argparse.Namespace) -> str:
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="benchmarks.netlab", description=__doc__)
     parser.add_argument("--hosts", type=int, default=4)
-    parser.add_argument("--rates", nargs="+", default=["100mbit", "200mbit", "1gbit", UNSHAPED])
+    parser.add_argument("--rates", nargs="+", default=["100mbit", "200mbit", "1gbit"])
     parser.add_argument("--strategies", nargs="+", default=DEFAULT, choices=LINES)
     parser.add_argument("--stragglers", type=int, nargs="+", default=[0, 1], choices=[0, 1])
-    parser.add_argument("--steps", type=int, default=80, help="a multiple of all periods")
+    parser.add_argument("--steps", type=int, default=48, help="a multiple of all periods")
     parser.add_argument("--warm-up", type=int, default=16, help="steps; a multiple of all periods")
     parser.add_argument("--time-limit", type=float, default=600.0, help="seconds for each rate")
     parser.add_argument("--output", type=Path, default=Path("docs/results"))

@@ -69,6 +69,7 @@ LINES: dict[str, Callable[[], Strategy]] = {
         )
     },
 }
-DEFAULT = [label for label in LINES if not label.startswith("DiLoCo")]
-"""DiLoCo's period does not divide the default number of steps."""
+ON_REQUEST = ("post-local", "Byzantine", "stochastic", "DiLoCo")
+DEFAULT = [label for label in LINES if not label.startswith(ON_REQUEST)]
+"""The lines of the published table."""
 QUICK = ("DDP", "Local SGD, H = 4")

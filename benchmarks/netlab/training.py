@@ -85,7 +85,7 @@ class Meter(Callback):
         self.source.after_backward()
 
     def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, *_: Any) -> None:
-        """Start the clock after the warm-up, and copy the weights, in a tenth of a millisecond."""
+        """Start and stop the clock, and copy the weights, in a tenth of a millisecond."""
         assert self.source is not None
         sent = self.source.read().num_bytes
         if trainer.global_step > self.warm_up:
@@ -96,9 +96,11 @@ class Meter(Callback):
         if trainer.global_step % SNAPSHOT_EVERY == 0:
             weights = parameters_to_vector(pl_module.parameters()).detach()
             self.snapshots[trainer.global_step] = (time.perf_counter() - self.start, weights)
+        # By `on_train_end`, the strategy has averaged the models once more.
+        if trainer.global_step == trainer.max_steps:
+            self._stop(trainer, pl_module)
 
-    def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Stop the clock, before the strategy averages the models for the last time."""
+    def _stop(self, trainer: Trainer, pl_module: LightningModule) -> None:
         seconds, slept, traffic, sent = self._now(pl_module)
         steps = trainer.global_step - self.warm_up
         counted, on_wire = traffic - self.begin[2], sent - self.begin[3]
