@@ -173,11 +173,13 @@ bench: $(VENV)/.dev ## Benchmark every method beside its peers; those on Fashion
 		for name in compression gradient_clipping priority_workloads; do $(BIN)/python benchmarks/$$name.py || exit 1; done; \
 		$(BIN)/python benchmarks/wrong_labels.py --parts overhead published large && $(BIN)/python -m benchmarks.backdoors; fi
 
-netlab: $(VENV)/.dev ## Compare strategies on hosts with slow links, in network namespaces (Linux, root), half an hour
+netlab: $(VENV)/.dev ## Compare strategies on hosts with slow links, in network namespaces (Linux, root), 12 minutes
 	$(BIN)/python -m benchmarks.netlab
 	$(BIN)/python -m benchmarks.netlab.model
 
-netlab-text: $(VENV)/.dev ## Measure a language model's time to DDP's loss on 2 hosts with slow links (Linux, root), a quarter of an hour
+netlab-text: $(VENV)/.dev ## Measure distilgpt2's time to DDP's loss on 2 hosts with slow links (Linux, root), half an hour
+	$(BIN)/lightning-sgd study benchmarks/studies/distilgpt2_schedules.yaml
+	cp $(addprefix runs/study/study_distilgpt2_schedules,.json .md) docs/results
 	$(BIN)/python -m benchmarks.netlab.time_to_loss
 
 netlab-transformer: $(VENV)/.dev ## Train a transformer on 2 hosts of 2 ranks at 100 Mbit/s (Linux, root), a quarter of an hour

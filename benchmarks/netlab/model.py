@@ -94,7 +94,8 @@ def compared(results: Row, model: LinkModel) -> str:
         if row["label"] not in PATTERNS:
             continue
         alone = own[row["rate"], row["straggles"]]
-        work = (alone["ms"] - alone["compute_ms"]) / 1e3
+        # Even without exchanges, a rank waits before it gets far ahead of a straggler.
+        work = (alone["ms"] - alone["compute_ms"] - alone["counted_blocked_ms"]) / 1e3
         times = results["compute"] * np.where(slow & row["straggles"], SLOWER, 1) + work
         costs = model.at(SPEEDS[row["rate"]]).costs(num_hosts, 4 * results["num_parameters"])
         told = 1e3 * mean_step(PATTERNS[row["label"]], times, costs, warm_up)

@@ -38,7 +38,9 @@ def pretrained() -> Any:
 def sequences() -> Tensor:
     """Return the text in non-overlapping rows of ``LENGTH + 1`` tokens."""
     # Topics repeat each other's paragraphs, which would leak into the test set.
-    paragraphs = (" ".join(x.split()) for name in sorted(topics) for x in topics[name].split("\n\n"))
+    paragraphs = (
+        " ".join(x.split()) for name in sorted(topics) for x in topics[name].split("\n\n")
+    )
     text = "\n\n".join(dict.fromkeys(paragraphs))
     tokens = AutoTokenizer.from_pretrained(NAME)(text, verbose=False).input_ids
     return torch.tensor(tokens).unfold(0, LENGTH + 1, LENGTH + 1)

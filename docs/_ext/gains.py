@@ -25,7 +25,7 @@ STRATEGIES = {
 }
 TEXT_STRATEGIES = {
     "Local SGD, int2, compensated": "[`local_sgd_int2`](methods/local_sgd.md#language-models), untuned",
-    "Local SGD": "[Local SGD, period 4, int4](methods/local_sgd.md#language-models)",
+    "Local SGD": "[Local SGD, period 4, int4](evidence.md#strategies-on-text)",
     "Overlap-Local-SGD": "[Overlap-Local-SGD, delayed average, int4](methods/overlap_local_sgd.md)",
     "DDP with PowerSGD": "[torch's PowerSGD hook, rank 4](evidence.md#strategies-on-text)",
 }
@@ -50,11 +50,11 @@ class Results:
         control = next((run["control"] for run in runs if run["method"] == method), None)
         return "–" if control is None else _signed(self(study, gain(method, control)))
 
-    def on_text(self, method: str) -> tuple[str, str]:
-        """Format a strategy's bytes and test loss on the language model, relative to DDP."""
+    def on_text(self, method: str, study: str = "text_strategies") -> tuple[str, str]:
+        """Format a strategy's bytes and test loss on a language model, relative to DDP."""
         fewer = of_study("DDP", "bytes_per_step") / of_study(method, "bytes_per_step")
-        excess = self("text_strategies", gain(method, "DDP") / of_study("DDP"))
-        return f"{self('text_strategies', fewer):.0f}× fewer bytes", f"{excess:.1%} higher loss"
+        excess = self(study, gain(method, "DDP") / of_study("DDP"))
+        return f"{self(study, fewer):.0f}× fewer bytes", f"{excess:.1%} higher loss"
 
     def step_time(self, study: str, method: str, control: str) -> str:
         """Format the time of a step relative to the control."""

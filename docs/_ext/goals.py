@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
@@ -97,22 +96,26 @@ def _network(folder: Path, results: Results) -> Iterator[list[str]]:
     def loses(method: str) -> str:
         return results.points("strategies", method).removeprefix("−")
 
-    def sooner(rate: str, peer: str) -> str:
-        return f"{seconds[peer, rate] / seconds['Local SGD', rate]:.1f}×"
+    def sooner(link: str, peer: str) -> str:
+        theirs, own = (
+            float(column(folder / "netlab_text.md", link, name)[0].split()[0])
+            for name in (peer, ours)
+        )
+        return f"{theirs / own:.1f}×"
 
-    runs = json.loads((folder / "netlab_text.json").read_text(encoding="utf-8"))["runs"]
-    seconds = {(x["contender"], x["rate"]): x["seconds"] for x in runs if x.get("is_final")}
-    hooks = sooner("100mbit", "DDP with PowerSGD")
-    bytes_saved, loss = results.on_text("Local SGD")
+    ours, slow = "Local SGD, int2, compensated", "100 Mbit/s, 20 ms"
+    bytes_saved, loss = results.on_text(ours, "distilgpt2")
     yield [
         NETWORK,
-        "[`LocalSGDStrategy`](methods/local_sgd.md#language-models), period 4, int4",
+        "[`local_sgd_int2`](methods/local_sgd.md#language-models)",
         (
-            f"A small transformer reaches DDP's loss [{sooner('100mbit', 'DDP')} sooner](network_lab.md) on two "
-            f"hosts at 100 Mbit/s ({sooner('1gbit', 'DDP')} at 1 Gbit/s), and {hooks} sooner than with PowerSGD; "
-            f"{bytes_saved}"
+            "Fine-tuning 21M weights of distilgpt2 (cached lower blocks, reduced vocabulary) on two CPU hosts "
+            "reaches DDP's loss "
+            f"[{sooner(slow, 'DDP')} sooner](network_lab.md#time-to-ddps-loss) at 100 Mbit/s and 20 ms, and "
+            f"{sooner(slow, 'DDP with PowerSGD, rank 16')} sooner than PowerSGD; "
+            f"{sooner('1 Gbit/s, 1 ms', 'DDP')} sooner than DDP at 1 Gbit/s (from step times; two seeds)"
         ),
-        f"{loss} at equal steps, on four ranks",
+        f"[{loss}](evidence.md#strategies-on-distilgpt2) at equal steps, for {bytes_saved} (four ranks, two seeds)",
     ]
     yield [
         "The same, for an MLP",

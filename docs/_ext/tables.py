@@ -30,6 +30,7 @@ sys.path.insert(0, str(Path(__file__).parent))  # the tests load this file by it
 import gains
 import goals
 import papers
+import plan_validation
 
 DOCS = Path(__file__).resolve().parents[1]
 INCLUDE = re.compile(r"^(<!-- include: (\S+) -->\n).*?^(<!-- /include -->)", re.M | re.S)
@@ -304,6 +305,9 @@ GENERATED: Mapping[str, Callable[[], str]] = {
     "metric_keys": metric_keys,
     "overview": overview,
     "papers": lambda: verdicts(DOCS / "results"),
+    "plan_validation": lambda: table(
+        plan_validation.HEADER, plan_validation.rows(DOCS / "results")
+    ),
     "sharding": lambda: by_plugin(_tested(), SHARDING),
     "strategies": lambda: by_plugin(_tested(), PAIRS),
     **{f"source/{method.key}": partial(source_links, method) for method in CATALOGUE},

@@ -213,6 +213,18 @@ def test_real_links_are_as_slow_as_asked_for_and_nothing_stays_behind():
     assert not set(lab.namespaces) & set(network.existing())
 
 
+@pytest.mark.ranks
+@pytest.mark.full_matrix
+def test_the_final_average_is_not_measured(root, tmp_path):
+    sandbox()
+    command = [sys.executable, "-m", "benchmarks.netlab", "--strategies", "Local SGD, H = 4"]
+    options = ["--hosts=2", "--rates=1gbit", "--stragglers=0", "--steps=8", "--warm-up=4"]
+    subprocess.run([*command, *options, f"--output={tmp_path}"], cwd=root, check=True)
+    lab = json.loads((tmp_path / "netlab.json").read_text())
+    # Each of two hosts sends four bytes per weight in every fourth step.
+    assert 1e6 * lab["rows"][0]["interface_mb"] == pytest.approx(lab["num_parameters"], rel=0.05)
+
+
 @pytest.mark.drill
 @pytest.mark.ranks
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])

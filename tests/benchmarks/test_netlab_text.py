@@ -1,4 +1,4 @@
-"""The lab's time to DDP's loss: its search, its table, and a short run."""
+"""The lab's time to DDP's loss: its interpolation, its tables, and a short run."""
 
 from __future__ import annotations
 
@@ -13,46 +13,68 @@ MODULE = "benchmarks.netlab.time_to_loss"
 
 
 @pytest.fixture
-def lab(monkeypatch, root):
+def report(monkeypatch, root):
     monkeypatch.syspath_prepend(str(root))
-    return importlib.import_module(MODULE)
+    return importlib.import_module(f"{MODULE}.report")
 
 
-@pytest.mark.parametrize(
-    ("target", "expected"),
-    # Halfway between 2,560 and 3,200 on a logarithmic scale is 2,862.2.
-    [(4.5, 2048), (3.0, 2560), (2.5, 2864), (0.5, None)],
-)
-def test_the_schedule_is_interpolated_between_complete_ones(lab, target, expected):
-    losses = {2048: 4.0, 2560: 3.0, 3200: 2.0, 4000: 1.0}
-    assert lab.steps_to(target, 2048, losses.__getitem__) == expected
+@pytest.mark.parametrize(("target", "expected"), [(4.5, 50), (3.0, 100), (2.5, 200)])
+def test_the_schedule_is_interpolated_between_complete_ones(report, target, expected):
+    assert report.steps_to(target, {400: 2.0, 50: 4.0, 100: 3.0}) == pytest.approx(expected)
 
 
-def test_the_table_has_only_final_runs(lab):
-    common = {"rate": "100mbit", "loss": 1.5, "cpu_seconds": 20.0, "is_final": True}
-    local = common | {"contender": "Local SGD", "bytes": 2.5e7, "blocked_seconds": 5.0}
+def test_the_schedule_is_not_extrapolated(report):
+    with pytest.raises(ValueError, match="add a longer one"):
+        report.steps_to(1.0, {100: 3.0, 400: 2.0})
+
+
+def test_the_table_by_hand(report):
+    losses = {("DDP", 100): (2.5, 3.0), ("Ours", 100): (3.0, 4.0), ("Ours", 400): (2.0, 3.0)}
     runs = [
-        common | {"contender": "DDP", "steps": 1000, "seconds": 60.0, "bytes": 5e8},
-        local | {"steps": 1250, "seconds": 24.0},
-        local | {"steps": 1000, "seconds": 19.0, "is_final": False},
+        {"method": f"{name}; {steps} steps", "steps": steps, "seed": seed, "test": loss}
+        for (name, steps), by_seed in losses.items()
+        for seed, loss in enumerate(by_seed)
     ]
-    assert lab.table(runs).splitlines()[2:6] == [
-        "| DDP | 1,000 | 1.500 | 60.0 (1.00×) | 500.0 | 20.0 | – |",
-        "| DDP with bfloat16 gradients | not reached | – | – | – | – | – |",
-        "| DDP with PowerSGD | not reached | – | – | – | – | – |",
-        "| Local SGD | 1,250 | 1.500 | 24.0 (2.50×) | 20.0 | 16.0 | 4.0 |",
+    costs = {report.ALONE: (0, 0.1), "DDP": (0, 8), "Ours": (20, 1), "Timed": (200, 2)}
+    timings = {name: {"fixed_seconds": a, "step_seconds": b} for name, (a, b) in costs.items()}
+    table = report.time_table({"slow": {"timings": timings}}, report.steps_by_seed(runs))
+    assert table.splitlines()[2:] == [
+        "| DDP | 100, 100 | 800.0 s (1.00×) |",
+        "| Ours | 200, 400 | 320.0 s (2.50×) |",
+        "| Timed | DDP's, assumed | 400.0 s (2.00×) |",
     ]
+
+
+def check_bytes(link):
+    """Compare with closed forms: a block has four matrices whose sides sum to 16 widths, and 13 vectors."""
+    width = 768
+    vectors = (3 * 13 + 2) * width
+    weights = 3 * 12 * width**2 + vectors
+    factors = [4 * (3 * 16 * width * rank + vectors) for rank in (4, 16)]
+    _, *sent = (timing["step_bytes"] for timing in link["timings"].values())
+    expected = [4 * weights, 2 * weights, *factors, weights * 66 / 256 / 4]
+    assert sent == pytest.approx(expected, rel=0.04)  # headers and acknowledgements
+
+
+def test_the_published_tables_follow_from_the_measurements(report, root):
+    def read(name):
+        return (root / "docs/results" / name).read_text("utf-8")
+
+    links = json.loads(read("netlab_text.json"))
+    steps = report.steps_by_seed(json.loads(read("study_distilgpt2_schedules.json"))["runs"])
+    assert report.time_table(links, steps) == read("netlab_text.md")
+    assert read("netlab_text_steps.md").startswith(report.step_table(links))
+    for link in links.values():
+        check_bytes(link)
 
 
 @pytest.mark.ranks
 @pytest.mark.full_matrix
-def test_every_hook_is_active_on_a_cpu(lab, root, tmp_path):
-    if reason := lab.why_not():
+@pytest.mark.timeout(600)  # downloads distilgpt2, and computes its features
+@pytest.mark.usefixtures("report")
+def test_every_hook_is_active_on_a_cpu(root, tmp_path):
+    if reason := importlib.import_module("benchmarks.netlab.network").why_not():
         pytest.skip(reason)  # network namespaces need Linux, root and iproute2
-    options = ["--steps", "32", "--rates", "100mbit", "--output", str(tmp_path)]
+    options = ["--rounds", "1", "--links", "1 Gbit/s, 1 ms", "--output", str(tmp_path)]
     subprocess.run([sys.executable, "-m", MODULE, *options], cwd=root, check=True)
-    runs = json.loads((tmp_path / "netlab_text.json").read_text())["runs"]
-    # In gradients per step, by the kernel's count. PowerSGD sends two whole ones first, and overlap one at the end.
-    sent = {x["contender"]: x["bytes"] / 32 / (4 * 135168) for x in runs if x["steps"] == 32}
-    expected = [1, 1 / 2, (2 + 30 / 10.2) / 32, 1 / 31, 1 / 31 + 1 / 32]
-    assert list(sent.values()) == pytest.approx(expected, rel=0.15)
+    check_bytes(*json.loads((tmp_path / "netlab_text.json").read_text()).values())

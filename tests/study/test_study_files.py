@@ -130,9 +130,19 @@ def test_steps_and_seconds_to_a_target(curve, sign, expected):
 @pytest.mark.parametrize("name", sorted(built_in().keys() - SMOKE_TESTS))
 def test_published_results_belong_to_the_current_study_files(name, root):
     study = read_study(built_in()[name])
+    assert study.num_seeds >= 3
+    check_published_results(study, root)
+
+
+@pytest.mark.parametrize("name", ["distilgpt2", "distilgpt2_schedules", "replicas"])
+def test_published_results_belong_to_the_studies_of_the_benchmarks(name, root):
+    check_published_results(read_study(root / f"benchmarks/studies/{name}.yaml"), root)
+
+
+def check_published_results(study, root):
+    name = study.name
     results = json.loads((root / f"docs/results/study_{name}.json").read_text("utf-8"))
     runs = results["runs"]
-    assert study.num_seeds >= 3
     assert [(run["method"], run["seed"]) for run in runs] == [
         (method, seed) for method in study.methods for seed in range(study.num_seeds)
     ]

@@ -30,7 +30,7 @@ def main() -> None:
     """Measure, and print the table."""
     args = _arguments()
     settings = replace(QUICK if args.quick else Settings(), rate=args.rate)
-    output = (args.output or Path("runs/netlab" if args.quick else "docs/results")).resolve()
+    output = (args.output or Path("runs/netlab" if args.quick else "runs/transformer")).resolve()
     if args.contenders:
         measure(settings, output, args)
     results = Results(output, settings)
@@ -72,7 +72,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--target-loss", type=float, default=TARGET_LOSS, help="nats per byte")
     parser.add_argument("--rate", default=Settings.rate, help="between hosts, as `tc` spells it")
     parser.add_argument("--time-limit", type=float, default=1000.0, help="seconds for all rows")
-    parser.add_argument("--output", type=Path, help="a folder; docs/results by default")
+    parser.add_argument("--output", type=Path, help="a folder; runs/transformer by default")
     parser.add_argument("--quick", action="store_true", help="a smoke run; writes to runs/netlab")
     return parser.parse_args()
 

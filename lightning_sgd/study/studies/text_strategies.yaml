@@ -1,5 +1,5 @@
-# Loss against bytes on four ranks, on the language model. Learning rates were tuned in a simulation of these runs;
-# int2 and int1 take DDP's.
+# Loss against bytes on four ranks, on the language model. The learning rates are fixed, and
+# all but that of Local SGD with int4 are DDP's.
 config: ../workloads/text.yaml
 validation_metric: val/loss
 test_metric: test/loss
