@@ -14,7 +14,11 @@ class _PowerSGD(DDPStrategy):
     """DDP with torch's PowerSGD hook, which Lightning would register on GPUs only."""
 
     def __init__(
-        self, start_method: Literal["popen", "fork"] = "popen", *, rank: int = 4, dense_steps: int = 2
+        self,
+        start_method: Literal["popen", "fork"] = "popen",
+        *,
+        rank: int = 4,
+        dense_steps: int = 2,
     ) -> None:
         # One bucket: the hook chains collectives in callbacks, whose order across buckets can differ between ranks.
         super().__init__(start_method=start_method, bucket_cap_mb=1024)
