@@ -21,6 +21,9 @@ Command = list[str]
 
 INTERFACE = "eth0"
 TOOLS = ("ip", "tc")
+BURST = 64
+"""Kilobytes that an idle link passes at once. A sender passes on half as much in one piece: `tbf` cuts what exceeds the
+bucket into packets of 1500 bytes, and waking up the receiver for each takes ten times the work of the exchange."""
 
 
 @dataclass(frozen=True)
@@ -31,16 +34,12 @@ class Network:
         prefix: What the names of the namespaces begin with.
         num_hosts: Number of hosts.
         latency: Seconds that a packet takes from one host to another, one way.
-        burst: Kilobytes that an idle link passes at once. A sender passes on half as much in one piece: `tbf` cuts
-            what exceeds the bucket into packets of 1500 bytes, and waking up the receiver for each of them takes ten
-            times the work of the exchange itself.
         mtu: Bytes per packet on links with latency. The delay line copies each packet, so fast links need large ones.
     """
 
     prefix: str
     num_hosts: int
     latency: float = 0.0
-    burst: int = 64
     mtu: int = 1500
 
     @property
@@ -87,7 +86,7 @@ class Network:
                 f"ip -n {self.switch} link set {port} master bridge up",
                 f"ip -n {host} address add {self.address(index)}/24 dev {INTERFACE}",
                 f"ip -n {host} link set lo up",
-                f"ip -n {host} link set {INTERFACE} up gso_max_size {512 * self.burst}",
+                f"ip -n {host} link set {INTERFACE} up gso_max_size {512 * BURST}",
             ]
         return [line.split() for line in made]
 
@@ -95,7 +94,7 @@ class Network:
         """Return the commands that limit the rate of every host; none for ``None``."""
         if rate is None:
             return []
-        shape = f"root tbf rate {rate} burst {self.burst}kb latency 200ms"
+        shape = f"root tbf rate {rate} burst {BURST}kb latency 200ms"
         return [
             f"tc -n {host} qdisc replace dev {INTERFACE} {shape}".split() for host in self.hosts
         ]

@@ -5,6 +5,8 @@ from itertools import pairwise
 from statistics import fmean
 from typing import Any
 
+from lightning_sgd.study.summary import as_markdown
+
 Row = dict[str, Any]
 NUM_HOSTS = 2
 ALONE = "No communication"
@@ -52,7 +54,7 @@ def time_table(links: dict[str, Row], steps: dict[str, list[float]]) -> str:
             needed = ", ".join(f"{each:.0f}" for each in steps.get(name, [])) or "DDP's, assumed"
             times = [(seconds(link, name), seconds(link, "DDP")) for link in links.values()]
             rows.append([name, needed, *(f"{own:.1f} s ({ddp / own:.2f}×)" for own, ddp in times)])
-    return _markdown(rows)
+    return as_markdown(rows)
 
 
 def step_table(links: dict[str, Row]) -> str:
@@ -63,14 +65,8 @@ def step_table(links: dict[str, Row]) -> str:
         cells = (f"{1e3 * each['step_seconds']:,.0f} ms" for each in timings)
         rows.append([name, f"{timings[0]['step_bytes'] / 1e6:.2f}", *cells])
     delivered = (f"{link['mbit_per_second']:,} Mbit/s" for link in links.values())
-    return _markdown([*rows, ["Measured bandwidth", "–", *delivered]])
+    return as_markdown([*rows, ["Measured bandwidth", "–", *delivered]])
 
 
 def _names(links: dict[str, Row]) -> list[str]:
     return list(dict.fromkeys(name for link in links.values() for name in link["timings"]))
-
-
-def _markdown(rows: list[list[str]]) -> str:
-    header, *body = rows
-    rule = ["---", *["---:"] * (len(header) - 1)]
-    return "".join(f"| {' | '.join(row)} |\n" for row in (header, rule, *body))
