@@ -35,3 +35,35 @@ methods:
     control: DDP
     like: 16 replicas, period 2
     overrides: {trainer.strategy.period: 4}
+  # The other settings that `lightning-sgd plan` chooses from.
+  4 replicas, period 4, int1:
+    control: DDP
+    like: 4 replicas, period 4
+    overrides: {trainer.strategy.compression: int1}
+  4 replicas, period 8, int1:
+    control: DDP
+    like: 4 replicas, period 8
+    overrides: {trainer.strategy.compression: int1}
+  4 replicas, period 4, overlap:
+    control: DDP
+    overrides:
+      trainer.strategy:
+        class_path: OverlapLocalSGDStrategy
+        init_args:
+          {period: 4, fragments: 4, outer_optimizer: delayed_average, compression: int2, lr_compensation: true, start_method: fork}
+  4 replicas, period 8, overlap:
+    control: DDP
+    like: 4 replicas, period 4, overlap
+    overrides: {trainer.strategy.period: 8}
+  4 replicas, period 4, overlap, int1:
+    control: DDP
+    like: 4 replicas, period 4, overlap
+    overrides: {trainer.strategy.compression: int1}
+  4 replicas, period 8, overlap, int1:
+    control: DDP
+    like: 4 replicas, period 8, overlap
+    overrides: {trainer.strategy.compression: int1}
+  16 replicas, period 2, overlap:
+    control: DDP
+    like: 4 replicas, period 4, overlap
+    overrides: {trainer.strategy.period: 2, trainer.strategy.fragments: 2, trainer.devices: 16, data.batch_size: 4}
