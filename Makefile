@@ -16,7 +16,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr $(CORES) + 1)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo elastic finetune tables check test test-rest test-all test-cpu test-devices test-standalone test-gpu matrix fuzz fuzz-noise fuzz-strategies lint docs oldest ecosystem bench netlab netlab-text netlab-transformer bench-elastic examples defaults study reproduce build installs clean
+.PHONY: help demo elastic finetune tables check test test-rest test-all test-cpu test-devices test-standalone test-gpu matrix fuzz fuzz-noise fuzz-strategies lint docs oldest ecosystem bench netlab netlab-advice netlab-text netlab-transformer bench-elastic examples defaults study reproduce build installs clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -176,6 +176,9 @@ bench: $(VENV)/.dev ## Benchmark every method beside its peers; those on Fashion
 netlab: $(VENV)/.dev ## Compare strategies on hosts with slow links, in network namespaces (Linux, root), 12 minutes
 	$(BIN)/python -m benchmarks.netlab
 	$(BIN)/python -m benchmarks.netlab.model
+
+netlab-advice: $(VENV)/.dev ## Follow CommunicationMonitor's advice on 2 hosts at three rates (Linux, root), 20 minutes
+	$(BIN)/python -m benchmarks.netlab.advice
 
 netlab-text: $(VENV)/.dev ## Measure distilgpt2's time to DDP's loss on 2 hosts with slow links (Linux, root), half an hour
 	$(BIN)/lightning-sgd study benchmarks/studies/distilgpt2_schedules.yaml

@@ -11,15 +11,16 @@ from textwrap import fill
 
 from rich.filesize import decimal
 
+from lightning_sgd._planning.plans import Training, choose_plan
+from lightning_sgd._planning.round_costs import MAX_REPLICAS
 from lightning_sgd._system.terminal import speak_to_any_terminal
-from lightning_sgd.cli.plan_model import Training, choose_plan
 
 GPUS_PER_NODE, GPU_MEMORY, FLOPS = 8, 80e9, 150e12
 BANDWIDTH, INTRA_NODE_BANDWIDTH = 10e9, 1600e9
 CONTEXT, BATCH_SIZE, TOKENS_PER_PARAMETER = 2048, 4, 20
 TITLES = (
     *("parameters", "GPUs", "strategy", "period", "compression", "FSDP2", "distributed checkpoint"),
-    *("memory per GPU", "traffic per node and step", "time computing"),
+    *("memory per GPU", "traffic per node and step", "time computing", "nearest measured loss"),
     "baseline: traffic, time computing",
 )
 
@@ -39,6 +40,7 @@ def row(parameters: float, ranks: int) -> list[str]:
         backend="nccl",
     )
     plan, baseline = choose_plan(training, training.samples_per_step)
+    loss = "–" if plan.is_exact else f"{plan.loss_gap:+.1%}"
     return [
         *(f"{parameters / 1e9:g}B", str(ranks), plan.method.name.removesuffix("Strategy")),
         *(str(plan.choice.period), plan.compression or "–"),
@@ -48,6 +50,7 @@ def row(parameters: float, ranks: int) -> list[str]:
             decimal(round(plan.traffic)),
             f"{training.compute / plan.step:.0%}",
         ),
+        loss if training.num_nodes <= MAX_REPLICAS else "too many replicas",
         f"{baseline.method.name}: {decimal(round(baseline.traffic))}, {training.compute / baseline.step:.0%}",
     ]
 
@@ -61,7 +64,8 @@ def page() -> str:
         f"{BANDWIDTH / 1e9:g} Gbit/s per node, {INTRA_NODE_BANDWIDTH / 1e9:g} Gbit/s per GPU inside a node, NCCL, "
         f"{BATCH_SIZE} sequences of {CONTEXT} tokens per GPU and step, {TOKENS_PER_PARAMETER} training tokens per "
         f"parameter, and 6 FLOPs per parameter and token at {FLOPS / 1e12:g} TFLOP/s. Weights, gradients and Adam's "
-        "state are float32; activations are not counted. The averaging strategies use `ranks_per_replica: node`."
+        "state are float32; activations are not counted. The averaging strategies use `ranks_per_replica: node` and "
+        "`lr_compensation`, and overlap uses `delayed_average`. The loss is that of a far smaller model."
     )
     table = "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
     return f"{fill(assumptions, 120)}\n\n{table}\n"

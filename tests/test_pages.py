@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import ast
+import json
+import os
 import re
 import runpy
 import shlex
+import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -15,6 +19,7 @@ import torch
 import yaml
 from lightning.pytorch.cli import LightningCLI
 from lightning.pytorch.demos.boring_classes import BoringModel
+from support.rank_processes import reserved_port
 
 import lightning_sgd
 from lightning_sgd.catalogue import CATALOGUE
@@ -162,3 +167,37 @@ def test_the_tutorials_run_as_they_are_written(folder, monkeypatch):
             assert all((folder / run / "metrics.csv").is_file() for run in words[1:])
     sys.modules.pop("digits")
     assert sum(program == "python" for program, *_ in commands) == 3
+
+
+@pytest.mark.ranks
+def test_the_guide_to_a_slow_network_runs_on_two_nodes_as_it_is_written(folder, capsys):
+    page, printed = "docs/slow_network.md", []
+    for name, code in (files("docs/start.md") | files(page)).items():
+        (folder / name).write_text(code)
+    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
+    for command in re.findall(r"^\$ (.+)$", PAGES[page], re.MULTILINE):
+        if command.startswith("lightning-sgd"):
+            main(command.split()[1:])
+            printed.append(capsys.readouterr().out)
+            continue
+        with reserved_port() as port, ThreadPoolExecutor(2) as pool:
+            env = os.environ | {"PATH": path, "HEAD": f"127.0.0.1:{port}", "OMP_NUM_THREADS": "1"}
+            start = partial(subprocess.run, capture_output=True, text=True, timeout=300)
+            nodes = [
+                pool.submit(start, ["bash", "-c", command], env=env | {"NODE": x}) for x in "01"
+            ]
+        ends = [node.result() for node in nodes]
+        assert [end.returncode for end in ends] == [0, 0], ends[0].stderr + ends[1].stderr
+        printed.append(ends[0].stderr)
+    measured, planned, trained = printed
+    assert measured.count("CommunicationMonitor: ") == 2
+    assert "\n  strategy: " in planned
+    assert re.search(r"LocalSGDStrategy: 240 steps at \S+ ms per step, \d+% of it waiting", trained)
+
+
+def test_the_guide_is_found_and_shows_what_the_lab_printed(capsys):
+    main(["explain", "ethernet"])
+    assert "My network is slow" in capsys.readouterr().out
+    lab = json.loads((ROOT / "docs/results/netlab_advice.json").read_text())["300 Mbit/s"]
+    printed = [run["printed"][0] + "\n" for run in (lab["measured"], lab["others"][0])]
+    assert blocks("docs/slow_network.md", "text") == printed

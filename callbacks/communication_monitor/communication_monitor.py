@@ -6,6 +6,7 @@ import math
 import socket
 import time
 from collections.abc import Mapping
+from functools import partial
 from typing import Any, ClassVar
 
 from lightning.pytorch import LightningModule, Trainer
@@ -19,11 +20,13 @@ from lightning_sgd._run._message import action, detail, path
 from lightning_sgd._run.log import log_folder, reporting, save_file
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._system.terminal import printable
+from lightning_sgd._tensors.batches import batch_size_of
 from lightning_sgd._tensors.distributed import gather_numbers, gather_texts
 from lightning_sgd._tensors.shards import free_gathered_weights
 from lightning_sgd.callbacks._monitoring.gradient_collector import holds_whole_model
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.callbacks._monitoring.replicas import own_weights
+from lightning_sgd.callbacks.communication_monitor.advice import assess
 from lightning_sgd.callbacks.communication_monitor.distance import (
     distance_between_models,
     ranks_with_same_shards,
@@ -48,6 +51,7 @@ from lightning_sgd.callbacks.communication_monitor.traffic_source import (
 from lightning_sgd.callbacks.communication_monitor.waits import Waits
 from lightning_sgd.functional.distributed.lateness import late_ranks
 from lightning_sgd.functional.distributed.traffic import Traffic
+from lightning_sgd.strategies._comm.step_clock import StepClock
 
 COUNTS = "bytes_per_step", "messages_per_step", "blocked_seconds_per_step"
 """What strategies of this package log themselves."""
@@ -83,6 +87,10 @@ class CommunicationMonitor(Monitor):
     optimizers. This package's strategies log the first three keys themselves, every ``log_every_n_steps``. With other
     strategies the monitor times the waits, using CUDA events on a GPU. For DDP it also reports the bytes of gradients
     and buffers, as torch's 16-bit and PowerSGD hooks compress them. Unavailable values are NaN.
+
+    **Advice.** The closing message gives the step time and the fraction of it spent waiting. After DDP it names the
+    ``strategy:`` to try, or says that DDP is fine; after a strategy of this package, it estimates DDP's step time. For
+    that it times messages of up to 17 MB at the end of training, and stores what ``lightning-sgd plan`` needs.
 
     **Stragglers.** Under DDP or FSDP all ranks have the same step time, because they wait for the slowest. A rank is
     reported, with its host, if its own work exceeds that of most ranks by both 10% of the time and 0.1 s in two
@@ -161,6 +169,7 @@ class CommunicationMonitor(Monitor):
         self._latecomers = Latecomers([])
         self._waits: Waits | None = None
         self._watch: StandstillWatch | None = None
+        self._step_clock: StepClock | None = None  # unless the strategy has one
         self.reset()
 
     def reset(self) -> None:
@@ -173,6 +182,7 @@ class CommunicationMonitor(Monitor):
         self._steps_at_look = 0  # optimizer steps at the last look
         self._new_steps = 0  # batches with a step since then
         self._last_step = 0  # optimizer steps so far
+        self._batch_sizes: list[int] = []  # of the first batches; 0 if unknown
 
     def identity(self) -> dict[str, Any]:
         """Return the intervals of the measurements and of the consensus distance."""
@@ -183,6 +193,7 @@ class CommunicationMonitor(Monitor):
         self.source = find_source(trainer)
         if trainer.world_size > 1 and not isinstance(self.source, CountedTraffic):
             self._waits = Waits(trainer, self._guard.attempt)
+            self._step_clock = StepClock(trainer, partial(self._read, waits=False))
         self._mark, self._clock = self._read(), time.perf_counter()
         self._last_step = trainer.global_step
         if not self._restored:
@@ -202,6 +213,19 @@ class CommunicationMonitor(Monitor):
             self._watch = watch_progress(
                 trainer, self.hosts, self.hang_seconds, self._waits, lambda: self.num_steps
             )
+
+    def on_train_batch_start(
+        self, trainer: Trainer, pl_module: LightningModule, batch: Any, *args: Any, **kwargs: Any
+    ) -> None:
+        """Time the batch."""
+        if self._step_clock is not None:
+            self._step_clock.begin_batch()
+        if len(self._batch_sizes) < 2:  # a resumed run may start with an incomplete one
+            self._batch_sizes.append(batch_size_of(batch, trainer.train_dataloader) or 0)
+
+    def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Leave the validation out of the step time."""
+        self._pause_clock(trainer)
 
     def on_before_backward(
         self, trainer: Trainer, pl_module: LightningModule, loss: Tensor
@@ -238,7 +262,7 @@ class CommunicationMonitor(Monitor):
 
     def _let_go(self) -> None:
         waits, self._waits = self._waits, None
-        watch, self._watch = self._watch, None
+        watch, self._watch, self._step_clock = self._watch, None, None
         if waits is not None:
             waits.remove()
         if watch is not None:
@@ -286,7 +310,8 @@ class CommunicationMonitor(Monitor):
         return "" if trainer.world_size > 1 else "one rank does not communicate; raise `devices`."
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return the means per step, and how far apart the models were."""
+        """Return the step time, what to do about it, and how far apart the models were."""
+        clock = self._pause_clock(trainer)
         if self._new_steps:
             # Where the last look was not affordable: counts need no look, and cost a gather of four numbers.
             self._traffic_of_all(trainer)
@@ -302,10 +327,13 @@ class CommunicationMonitor(Monitor):
         )
         work, seconds = work_of(self.ranks)
         late = late_ranks(work, seconds)
-        advice = action(
-            " Check the straggler's data loading and the load on its host." if late else ""
-        )
+        pace, advice = "", ""
+        if clock is not None:
+            pace, advice = assess(trainer, clock, max(self._batch_sizes, default=0))
+        if pace:
+            found = pace + detail(f"; {found}")
         if late:
+            advice = action(" Check the straggler's data loading and the load on its host.")
             found = describe_late(late, self.hosts, work, self.num_steps) + detail(f"; {found}")
         if math.isnan(self.distance):
             return found + "." + advice
@@ -344,6 +372,9 @@ class CommunicationMonitor(Monitor):
 
     def state_dict(self) -> dict[str, Any]:
         """Return what was sent and waited so far, and the state of the schedule."""
+        pending = self._pending()
+        if self._step_clock is not None:  # a checkpoint follows
+            self._step_clock.pause()
         return {
             **super().state_dict(),
             "ranks": [list(row) for row in self.ranks],
@@ -351,7 +382,7 @@ class CommunicationMonitor(Monitor):
             "num_steps": self.num_steps,
             "distance": self.distance,
             "largest_distance": self.largest_distance,
-            "pending": self._pending()[:2],
+            "pending": pending[:2],
             "steps_at_look": self._steps_at_look,
         }
 
@@ -373,6 +404,7 @@ class CommunicationMonitor(Monitor):
 
     def _traffic_of_all(self, trainer: Trainer) -> dict[str, float]:
         assert self.source is not None
+        self._pause_clock(trainer)
         steps, self._new_steps = self._new_steps, 0
         gathered = gather_numbers(trainer, self._pending())
         self.ranks = [
@@ -398,12 +430,20 @@ class CommunicationMonitor(Monitor):
             **{f"work_seconds_per_step/rank_{rank}": x / steps for rank, x in enumerate(own)},
         }
 
-    def _read(self) -> Traffic:
+    def _pause_clock(self, trainer: Trainer) -> StepClock | None:
+        """Stop timing steps until the next batch, and return the clock."""
+        if self._waits is not None:
+            self._waits.read()  # the wait of the last batch may still be queued on the device
+        if clock := self._step_clock or getattr(trainer.strategy, "step_clock", None):
+            clock.pause()
+        return clock
+
+    def _read(self, *, waits: bool = True) -> Traffic:
         """Return the counts of this rank since the start, with its waits where the strategy does not count them."""
         assert self.source is not None
         traffic = self.source.read()
         if self._waits is not None:
-            traffic.seconds = self._waits.read()
+            traffic.seconds = self._waits.read() if waits else self._waits.poll()
         return traffic
 
     def _pending(self) -> list[float]:

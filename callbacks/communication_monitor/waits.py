@@ -56,6 +56,10 @@ class Waits:
         """Return the seconds for which this rank has waited so far."""
         return self._watch.read()
 
+    def poll(self) -> float:
+        """Return :meth:`read` as far as the device has come, without waiting for it."""
+        return self._watch.poll()
+
     def before_backward(self, loss: Tensor) -> None:
         """Prepare to time the wait for gradients at the end of the backward pass of a loss."""
         if loss.requires_grad:

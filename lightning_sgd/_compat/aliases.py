@@ -14,6 +14,7 @@ MODULES = {
     "callbacks.priority_sampling.loss_listener": "_capture.loss_listener",
     "callbacks.priority_sampling.transfer": "_capture.transfer",
     "callbacks.rank_monitor": "callbacks.rank_monitor.rank_monitor",
+    "cli.plan_model": "_planning.plans",
     "functional.attacks": "functional.robust.attacks",
     "functional.batch_selection": "functional.sampling.batch_selection",
     "functional.biased_sgd": "functional.step_size.biased_sgd",

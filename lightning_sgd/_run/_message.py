@@ -16,6 +16,7 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from functools import wraps
+from itertools import takewhile
 from typing import NamedTuple, ParamSpec
 
 LOGGER = logging.getLogger("lightning_sgd")
@@ -29,6 +30,7 @@ _Arguments = ParamSpec("_Arguments")
 class _Part(NamedTuple):
     printed: str
     is_action: bool = False
+    is_verbatim: bool = False
 
 
 class Message(str):
@@ -76,6 +78,11 @@ def path(label: str, file: str) -> Message:
     return detail(f" {label}: {file}", f" {label}:" + f" {file}".replace(" ", _PATH_SPACE))
 
 
+def verbatim(text: str) -> Message:
+    """Mark a line to paste. It is never broken, and nothing is printed after it."""
+    return _message(f" `{text}`.", _Part(text, is_verbatim=True))
+
+
 def is_verbose() -> bool:
     """Return whether the user has asked for full messages."""
     return LOGGER.isEnabledFor(logging.DEBUG)
@@ -83,7 +90,8 @@ def is_verbose() -> bool:
 
 def terminal_lines(name: str, message: str, is_start: bool = False) -> list[str]:
     """Lay out the printed parts. A start message is cut to one line; a finding never loses a word."""
-    parts = _parts_of(message)
+    pasted = [f"  {part.printed}" for part in _parts_of(message) if part.is_verbatim]
+    parts = list(takewhile(lambda part: not part.is_verbatim, _parts_of(message)))
     first = next((part for part in parts if part.is_action), None)
     words = "".join(x.printed for x in parts if not x.is_action or x is first).split()
     lines = _wrap([f"{name}:", *words]) if words else []
@@ -93,7 +101,7 @@ def terminal_lines(name: str, message: str, is_start: bool = False) -> list[str]
         ends = (place for place, word in enumerate(words, start=1) if word.endswith("."))
         splits = (_wrap([f"{name}:", *words[:end]]) + _wrap([" ", *words[end:]]) for end in ends)
         lines = next((split for split in splits if len(split) == 2), lines)
-    return [line.replace(_PATH_SPACE, " ") for line in lines]
+    return [line.replace(_PATH_SPACE, " ") for line in lines] + pasted
 
 
 def _wrap(words: list[str], width: int = WIDTH) -> list[str]:

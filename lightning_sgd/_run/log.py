@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import platform
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -145,6 +146,12 @@ def record_events(trainer: Trainer, events: Sequence[Mapping[str, Any]]) -> None
     _write(trainer, record)
 
 
+def record_measurements(trainer: Trainer, source: str, values: Mapping[str, float]) -> None:
+    """Keep inputs of ``lightning-sgd plan``, which are stored with the next message."""
+    known = {f"{source}/{key}": x for key, x in values.items() if math.isfinite(x)}
+    _record(trainer)["run"] |= known
+
+
 def _record(trainer: Trainer) -> dict[str, Any]:
     """Return the record of this trainer; what another one left in the folder is no longer true."""
     if trainer not in _RECORDS:
@@ -154,7 +161,8 @@ def _record(trainer: Trainer) -> dict[str, Any]:
                 "ranks": trainer.world_size,
                 "device": str(trainer.strategy.root_device),
                 "precision": str(trainer.precision),
-                "frozen_parameters": _num_frozen(trainer.lightning_module),
+                "parameters": _num_parameters(trainer.lightning_module, trainable=True),
+                "frozen_parameters": _num_parameters(trainer.lightning_module, trainable=False),
             },
             "plugins": {},
             "figures": {},
@@ -162,9 +170,9 @@ def _record(trainer: Trainer) -> dict[str, Any]:
     return _RECORDS[trainer]
 
 
-def _num_frozen(module: torch.nn.Module | None) -> int:
+def _num_parameters(module: torch.nn.Module | None, *, trainable: bool) -> int:
     parameters = () if module is None else module.parameters()
-    return sum(p.numel() for p in parameters if not p.requires_grad and not is_lazy(p))
+    return sum(p.numel() for p in parameters if p.requires_grad == trainable and not is_lazy(p))
 
 
 @cache

@@ -26,6 +26,7 @@ UNLIMITED = 10_000
 _GUIDES = {
     "HardSampleMonitor": "hard_samples",
     "CommunicationMonitor": "communication_monitor",
+    **dict.fromkeys(("ethernet", "slow network", "bandwidth", "local_sgd_int2"), "slow_network"),
     "param_groups": "parameter_groups",
     **dict.fromkeys(("RandomStates", "ResumableDataLoader", "export_checkpoint"), "checkpoints"),
     **{

@@ -10,11 +10,11 @@ from typing import Any
 from rich.table import Table
 from rich.text import Text
 
+from lightning_sgd._planning.plans import Training, choose_plan
 from lightning_sgd._system.terminal import console, spell
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.plan_inputs import read_training
-from lightning_sgd.cli.plan_model import LATENCY, Training, choose_plan
-from lightning_sgd.cli.plan_text import describe, explain, to_record, to_yaml
+from lightning_sgd.cli.plan_text import describe, explain, list_warnings, to_record, to_yaml
 from lightning_sgd.functional.distributed.quantization import FORMATS
 
 
@@ -27,7 +27,7 @@ def print_plan(run_folder: str | None, as_json: bool, **given: Any) -> None:
         **given: Attributes of :class:`Training`; ``None`` for what is not given.
     """
     known = {name: value for name, value in given.items() if value is not None}
-    run = {} if run_folder is None else read_training(run_folder, known.get("latency", LATENCY))
+    run, warnings = ({}, []) if run_folder is None else read_training(run_folder, known)
     known = run | known
     needed = [field.name for field in fields(Training) if field.default is MISSING]
     missing = [f"--{name.replace('_', '-')}" for name in needed if name not in known]
@@ -35,9 +35,8 @@ def print_plan(run_folder: str | None, as_json: bool, **given: Any) -> None:
         remedy = "pass them or a run folder, see `lightning-sgd plan --help`"
         if run_folder is not None:
             remedy = (
-                "the run did not log them. Pass them, or repeat it with LocalSGDStrategy and CommunicationMonitor "
-                "for more than `log_every_n_steps` steps, without `lr_compensation`, `compression` or "
-                "`ranks_per_replica`"
+                "the run did not log them. Pass them, or let a run with CommunicationMonitor finish on several ranks, "
+                "for example with `max_steps: 50`"
             )
         raise UsageError(f"missing options: {', '.join(missing)}; {remedy}")
     training = Training(**known)
@@ -51,8 +50,9 @@ def print_plan(run_folder: str | None, as_json: bool, **given: Any) -> None:
             "--ranks counts the GPUs of all nodes"
         )
     plan, today = choose_plan(training, Training(**known | run).samples_per_step)
+    warnings += list_warnings(plan)
     if as_json:
-        sys.stdout.write(json.dumps(to_record(plan, today), indent=1) + "\n")
+        sys.stdout.write(json.dumps(to_record(plan, today, warnings), indent=1) + "\n")
         return
     out = console()
     table = Table("Setting", "Value", "Formula", header_style="bold", box=None, pad_edge=False)
@@ -60,5 +60,6 @@ def print_plan(run_folder: str | None, as_json: bool, **given: Any) -> None:
         cells = (setting, value, f"{formula} ({paper})" if paper else formula)
         table.add_row(*(Text(spell(cell, out.encoding), overflow="fold") for cell in cells))
     out.print(table)
-    out.print(spell(describe(plan, today), out.encoding), markup=False, highlight=False)
+    for text in (describe(plan, today), *(f"Warning: {warning}" for warning in warnings)):
+        out.print(spell(text, out.encoding), markup=False, highlight=False)
     out.print(f"\n{to_yaml(plan, today)}", markup=False, highlight=False, soft_wrap=True)

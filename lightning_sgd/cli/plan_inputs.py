@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import math
-import re
+from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from lightning_sgd._planning.plans import LATENCY, NUM_BYTES, measured_inputs
 from lightning_sgd.cli.errors import UsageError
-from lightning_sgd.cli.plan_model import NUM_BYTES
 from lightning_sgd.functional.distributed.step_time import Link
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
 from lightning_sgd.report.files import ReportError
@@ -21,33 +22,67 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 
-def read_training(run_folder: str, latency: float) -> dict[str, Any]:
-    """Read from a run what its monitors have measured, as attributes of :class:`Training`.
+def read_training(run_folder: str, given: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
+    """Return what a run has measured, as attributes of :class:`Training`, and warnings about it.
 
     Args:
         run_folder: The folder, or one above it.
-        latency: Seconds per message; the rest of what ranks waited gives the bandwidth.
+        given: The options of the user, which take precedence.
     """
     try:
         log = read_run(find_runs(Path(run_folder))[0])
         facts = read_findings(log.folder).run
     except ReportError as error:
         raise UsageError(str(error)) from error
-    ranks = int(facts["ranks"]) if re.fullmatch(r"\d{1,6}", facts.get("ranks", "")) else 0
+    run = _numbers(facts, "monitor/") or _numbers(facts, "strategy/")
+    run = run or _from_metrics(log, _numbers(facts, ""), given.get("latency", LATENCY))
+    if not run.get("batch_size"):
+        run["batch_size"] = _whole(log.config, "data", "init_args", "batch_size")
+    is_bound = "bandwidth" not in run
+    run.setdefault("bandwidth", run.get("min_bandwidth", math.nan))
+    found = measured_inputs(run, facts.get("device", "cpu"))
+    # Without an upper bound, the point value may be far too large.
+    estimate = "low" if _values(log, "critical_batch_size/high")[-1] == math.inf else "noise_scale"
+    more = {
+        "noise_scale": float(_values(log, f"critical_batch_size/{estimate}")[-1]),
+        "samples": run.get("batches", 0) * found.get("batch_size", given.get("batch_size", 0)),
+    }
+    found |= {name: x for name, x in more.items() if 1e-12 < x < 1e18}
+    changed = {name for name, value in given.items() if value != found.get(name)}
+    if changed - {"samples", "batch_size", "noise_scale", "compression", "gpu_memory"}:
+        found.pop("ddp_waiting", None)  # that of another cluster or model
+    warnings = []
+    if is_bound:
+        warnings.append(
+            "the bandwidth is a lower bound from the run's own traffic, so DDP may be much faster than stated. "
+            "Measure it with CommunicationMonitor, or pass --bandwidth."
+        )
+    if run.get("nodes") == 1 and changed & {"ranks", "gpus_per_node"}:
+        warnings.append("the bandwidth is that inside one node. For several, pass --bandwidth.")
+    return found, [] if "bandwidth" in given else warnings
+
+
+def _numbers(facts: Mapping[str, str], prefix: str) -> dict[str, float]:
+    """Return the numbers under a prefix."""
+    numbers = {}
+    for key, text in facts.items():
+        if key.startswith(prefix):
+            with suppress(ValueError):
+                numbers[key.removeprefix(prefix)] = float(text)
+    return numbers
+
+
+def _from_metrics(log: RunLog, facts: dict[str, float], latency: float) -> dict[str, float]:
+    """Infer what an unfinished run, or one of 0.4.0 or earlier, has not recorded."""
     # An elastic run knows only the ranks of one replica, and its waits include those for lost peers.
     is_elastic = "elastic/replicas" in log.metrics
+    ranks = 0 if is_elastic else measured_inputs(facts).get("ranks", 0)
     accumulated = _whole(log.config, "trainer", "accumulate_grad_batches") or 1
     blocked = float(_values(log, "comm/blocked_seconds_per_step").mean())
     share = float(_values(log, "comm/blocked_share").mean())
-    frozen = facts.get("frozen_parameters", "")
-    # Without an upper bound, the point value may be far too large.
-    estimate = "low" if _values(log, "critical_batch_size/high")[-1] == math.inf else "noise_scale"
-    found = {
-        "frozen_parameters": int(frozen) if re.fullmatch(r"\d{1,15}", frozen) else 0,
-        "ranks": 0 if is_elastic else ranks,
+    found = facts | {
+        "ranks": ranks,
         "accumulated": accumulated,
-        "batch_size": _whole(log.config, "data", "init_args", "batch_size"),
-        "noise_scale": float(_values(log, f"critical_batch_size/{estimate}")[-1]),
         "step_time": (blocked / share - blocked) / accumulated if share else math.nan,
     }
     # The counters of other runs cover a compressed slice of the model, on a link that ranks may share.
@@ -55,17 +90,16 @@ def read_training(run_folder: str, latency: float) -> dict[str, Any]:
     is_plain = not _at(settings, "compression") and _at(settings, "ranks_per_replica") in (None, 1)
     # The compensation adds messages, and `local_sgd_int2` has no settings in the config.
     is_plain = is_plain and not is_elastic and "comm/lr_factor" not in log.metrics
-    if ranks > 1 and is_plain:
+    if ranks and is_plain and not found.get("parameters"):
         # One average sends the whole model, whatever the period is.
         per_parameter = all_reduce_traffic(NUM_BYTES, ranks)[0]
-        found["parameters"] = float(_values(log, "comm/peak_bytes").max()) / per_parameter
+        found["parameters"] = float(np.rint(_values(log, "comm/peak_bytes").max() / per_parameter))
     # With overlap, ranks wait for only a part of an exchange.
     if is_plain and "overlap/anchor_distance" not in log.metrics:
         sent, messages = (_values(log, f"comm/{x}_per_step").mean() for x in ("bytes", "messages"))
         link = Link.measured(blocked, float(sent), float(messages), latency)
-        found["bandwidth"] = link.rate if link else math.nan
-    backend = "gloo" if facts.get("device", "cpu") == "cpu" else "nccl"
-    return {"backend": backend, **{name: x for name, x in found.items() if 0 < x < math.inf}}
+        found["min_bandwidth"] = link.rate if link else math.nan
+    return found
 
 
 def _values(log: RunLog, metric: str) -> NDArray[np.float64]:

@@ -34,8 +34,8 @@ OPTIONS = (
 def add_options(parser: argparse.ArgumentParser) -> None:
     """Add the options of the command to its parser."""
     run_help = (
-        "folder of a run with LocalSGDStrategy, CommunicationMonitor and CriticalBatchSizeMonitor, "
-        "which provides all required options except --samples"
+        "folder of a finished run with CommunicationMonitor or a strategy of this package, "
+        "which provides the options that are not given"
     )
     parser.add_argument("run_folder", metavar="RUN", type=local, nargs="?", help=run_help)
     for name, units, least, example, text in OPTIONS:
@@ -43,9 +43,11 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         parser.add_argument(f"--{name}", type=read, metavar=example, help=text)
     backend_help = "process group backend: gloo (default) or nccl"
     parser.add_argument("--backend", choices=["gloo", "nccl"], help=backend_help)
+    device_help = "what encodes the rounds: gpu (default) or cpu"
+    parser.add_argument("--device", choices=["gpu", "cpu"], help=device_help)
     format_help = (
         "format of Local SGD's rounds, such as int4, or none; "
-        "auto (default) compresses only to shorten a period that is too long"
+        "auto (default) prefers int2, and int1 to a longer period"
     )
     parser.add_argument("--compression", metavar="FORMAT", help=format_help)
 

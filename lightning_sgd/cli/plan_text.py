@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import math
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, replace
 from typing import NamedTuple
 
 from rich.filesize import decimal
 
-from lightning_sgd.cli.plan_model import FSDP2, MEASURED_RANKS, USABLE_MEMORY, Plan
-from lightning_sgd.functional.distributed.step_time import BYTES_PER_ELEMENT
+from lightning_sgd._planning.plans import FSDP2, USABLE_MEMORY, Plan
+from lightning_sgd._planning.round_costs import MAX_PRODUCT, MAX_REPLICAS, advised_periods
+from lightning_sgd.functional.distributed.step_time import BYTES_PER_ELEMENT, MOST_WAITING
 
 
 class Decision(NamedTuple):
@@ -27,14 +29,13 @@ def explain(plan: Plan, today: Plan) -> list[Decision]:
     method = plan.method
     why = f"ranks wait {method.waiting} = {_time(choice.waiting)} per step"
     if plan.is_exact:
-        why += f": no other strategy {'fits and ' * plan.is_sharded}saves a tenth of the time"
+        why += f": no other strategy {'fits and ' * plan.is_sharded}saves a tenth of the time to its loss"
         period = "exact gradients in every step"
     else:
         why += f", with {today.method.name} {_time(today.choice.waiting)}"
-        period = f"the shortest with a wait of at most c/9 = {_time(training.compute / 9)}"
-    if choice.strategy in ("local_sgd", "overlap_local_sgd"):
-        is_covered = choice.period <= plan.longest
-        period += f", {'within' if is_covered else 'but beyond'} √(T/{_n(plan)}) = {plan.longest}"
+        period = "a longer one would not save a tenth of the time to DDP's loss"
+        if choice.period == advised_periods(training.num_nodes)[1]:
+            period = "the limit for this many replicas, since the loss grows with both"
     size = "unchanged: the noise scale is unknown"
     if scale is not None:
         between = f"from B₀ = {today.training.samples_per_step} towards N = {scale:.6g}"
@@ -45,7 +46,7 @@ def explain(plan: Plan, today: Plan) -> list[Decision]:
     factor = 1 / plan.steps_ratio
     return [
         Decision("strategy", method.name, why, method.paper),
-        Decision("period", f"H = {choice.period}", period, method.paper),
+        Decision("period", f"H = {choice.period}", period),
         Decision("batch size", f"B = {batch}", size, "McCandlish et al. 2018"),
         Decision(
             "learning rate", f"× {factor:.2g}", "(1 + N/B₀)/(1 + N/B)", "McCandlish et al. 2018"
@@ -66,7 +67,9 @@ def _cluster_settings(plan: Plan) -> Iterator[Decision]:
     if not plan.is_exact and plan.ranks_per_replica > 1:
         why = f"a node sends one model per round; its GPUs wait {_time(plan.inside)} per step for each other"
         yield Decision("replica", f"node, k = {run.gpus_per_node}", why)
-    if plan.is_sharded and run.gpu_memory is not None:
+    if plan.is_sharded and run.gpu_memory is None:
+        yield Decision("sharding", f"FSDP2 over {plan.ranks_per_replica}", "the run was sharded")
+    elif plan.is_sharded and run.gpu_memory:
         whole = replace(plan, is_sharded=False).memory
         why = (
             f"unsharded, {decimal(whole)} exceed {USABLE_MEMORY:.0%} of {decimal(round(run.gpu_memory))}; "
@@ -74,43 +77,46 @@ def _cluster_settings(plan: Plan) -> Iterator[Decision]:
         )
         yield Decision("sharding", f"FSDP2 over {plan.ranks_per_replica}", why)
     if plan.compression is not None:
-        reach = "within" if plan.choice.period <= plan.longest else "closest to"
-        why = f"the most exact format with a period {reach} √(T/{_n(plan)})"
-        why = why if run.compression == "auto" else "as requested"
-        size = f"{BYTES_PER_ELEMENT[plan.compression]:.3g} bytes per parameter"
-        yield Decision("compression", plan.compression, f"{why}: {size}")
+        why = f"{BYTES_PER_ELEMENT[plan.compression]:.3g} bytes per parameter"
+        why += f"; encoding takes the {run.device.upper()} {_time(plan.encoding)} per step"
+        yield Decision("compression", plan.compression, why)
+    if plan.overlaps:
+        why = f"of F = {plan.fragments} fragments in turn, each exchanged while training continues"
+        yield Decision("outer step", "delayed average", why)
+    if not plan.is_exact:
+        why = "averaging shortens the steps of Adam and Muon; SGD is left as it is"
+        yield Decision("compensation", "on", why)
     if plan.save_distributed_checkpoint:
         why = f"a single file would take {decimal(plan.checkpoint)}"
         yield Decision("checkpoint", "distributed", why)
 
 
 def _topology(plan: Plan) -> Decision:
-    everybody, one = f"R = {_time(plan.costs.all_reduce)}", f"S = {_time(plan.costs.swap)}"
     n = _n(plan)
     gather = " + all-gather" if n == "m" and not plan.is_sharded else ""
-    if plan.choice.strategy == "gossip_pga":
-        formula = f"l + 8M/r{gather} = {one} per step, {everybody} for an average"
-        return Decision("topology", "one peer in turn", formula, "Ying et al. 2021")
-    if plan.training.backend == "nccl" and plan.compression is None:
-        formula = f"2⌈log₂ {n}⌉·l + 2({n}−1)/{n}·8M/r{gather} = {everybody}"
-        return Decision("topology", "trees", formula, "Sanders et al. 2009")
-    formula = f"2({n}−1)·(l + 8M/{n}r){gather} = {everybody}"
+    rest = f"·l + 2({n}−1)/{n}·8M/r{gather} = R = {_time(plan.costs.all_reduce)}"
     if plan.compression is not None:
-        return Decision("topology", "all-to-all", formula)
-    return Decision("topology", "ring", formula, "Patarasuk, Yuan 2009")
+        return Decision("topology", "all-to-all", (f"({n}+1)" if plan.uses_nccl else "2") + rest)
+    if plan.is_exact and 1 < plan.training.num_nodes < plan.training.ranks:
+        n, rest = "m", rest.replace(" = R", " + hops inside a node = R")
+    if plan.uses_nccl:
+        return Decision("topology", "trees", f"2⌈log₂ {n}⌉{rest}", "Sanders et al. 2009")
+    return Decision("topology", "ring", f"2({n}−1){rest}", "Patarasuk, Yuan 2009")
 
 
 def describe(plan: Plan, today: Plan) -> str:
     """Return time, memory and traffic, and what the letters of the formulas stand for."""
     run, baseline = plan.training, today.method.name
-    checked = f"confirmed with {MEASURED_RANKS} ranks" if plan.is_measured else "not measured"
+    checked = "step times confirmed in the network lab" if plan.is_measured else "not measured"
     before = f", with {baseline} and the current batch size {_time(today.seconds)}"
     nodes = f" on m = {run.num_nodes} node{'s' * (run.num_nodes > 1)}" * (run.gpus_per_node > 1)
     rate = run.bandwidth if run.num_nodes > 1 else run.intra_node_bandwidth
-    size = BYTES_PER_ELEMENT[plan.compression] * run.parameters
-    saving = f" Saving adds {decimal(plan._saving_memory)}." * (not plan.is_exact)
+    size = BYTES_PER_ELEMENT[plan.compression] * run.parameters / plan.fragments
+    size = run.element_size * run.parameters if plan.is_exact else size
+    saving = f" Saving adds {decimal(plan.saving_memory)}." * (not plan.is_exact)
     lines = [
         f"Training time: {_time(plan.seconds)}{before * (plan is not today)} (cost model, {checked}).",
+        *([] if plan.is_exact else [_loss(plan)]),
         (
             f"Memory per rank: {decimal(plan.memory)}, with {baseline} {decimal(today.memory)}, for "
             f"{run.parameters:,.0f} trainable and {run.frozen_parameters:,.0f} frozen parameters "
@@ -123,12 +129,37 @@ def describe(plan: Plan, today: Plan) -> str:
             f"l = {_time(run.latency)}, M = {size / 1e6:.{4 if size < 1e10 else 7}g} MB."
         ),
     ]
-    if not plan.fits:
-        lines.append(
-            f"Warning: even sharded over all ranks, model and state exceed {USABLE_MEMORY:.0%} of --gpu-memory. "
-            "Use more GPUs."
-        )
     return "\n".join(lines)
+
+
+def _loss(plan: Plan) -> str:
+    replicas, period, compression, overlaps = plan.nearest
+    return (
+        f"Loss: {plan.loss_gap:.1%} above DDP's for the nearest measured setting ({replicas} replicas, period "
+        f"{period}, {compression}{', overlap' * overlaps}; a small transformer, one seed). Making up for that would "
+        f"take about {plan.seconds_to_loss / plan.seconds - 1:.0%} more steps, which the choice allows for."
+    )
+
+
+def list_warnings(plan: Plan) -> Iterator[str]:
+    """Yield where the plan exceeds the memory or the evidence."""
+    run = plan.training
+    if not plan.fits:
+        yield f"even sharded over all ranks, model and state exceed {USABLE_MEMORY:.0%} of --gpu-memory. Use more GPUs."
+    if plan.is_exact:
+        return
+    if run.num_nodes > MAX_REPLICAS:
+        yield (
+            f"the loss was measured for up to {MAX_REPLICAS} replicas and periods from 2, and this plan has "
+            f"{run.num_nodes} replicas. Compare it with DDP's before a long run."
+        )
+    period = math.ceil(plan.fragments * plan.costs.all_reduce / ((1 + MOST_WAITING) * run.compute))
+    if period > advised_periods(run.num_nodes)[1]:
+        yield (
+            f"ranks still wait for {plan.choice.waiting / plan.step:.0%} of each step. Hiding that would take a period "
+            f"of {period}, but the loss was 6% above DDP's at period × replicas = {2 * MAX_PRODUCT}, and was not "
+            "measured beyond. Prefer a larger batch, if --noise-scale allows one."
+        )
 
 
 def _time(seconds: float) -> str:
@@ -150,28 +181,10 @@ def to_yaml(plan: Plan, today: Plan) -> str:
         lines += [f"num_nodes: {run.num_nodes}", f"devices: {run.gpus_per_node}"]
     if run.accumulated != today.training.accumulated:
         lines.append(f"accumulate_grad_batches: {run.accumulated}")
-    return "\n  ".join(["trainer:", *lines, *_strategy_yaml(plan)])
+    return "\n  ".join(["trainer:", *lines, plan.strategy_yaml()])
 
 
-def _strategy_yaml(plan: Plan) -> list[str]:
-    if plan.method is FSDP2:
-        path = "lightning.pytorch.strategies.ModelParallelStrategy"
-        settings = [f"data_parallel_size: {plan.training.ranks}", "tensor_parallel_size: 1"]
-    elif plan.is_exact:
-        return ["strategy: ddp"]
-    else:
-        path = f"lightning_sgd.{plan.method.name}"
-        settings = [plan.method.settings.format(plan.choice.period)]
-        if plan.ranks_per_replica > 1:
-            settings.append("ranks_per_replica: node")
-        if plan.compression is not None:
-            settings.append(f"compression: {plan.compression}")
-        if plan.save_distributed_checkpoint:
-            settings.append("save_distributed_checkpoint: true")
-    return ["strategy:", f"  class_path: {path}", f"  init_args: {{{', '.join(settings)}}}"]
-
-
-def to_record(plan: Plan, today: Plan) -> dict[str, object]:
+def to_record(plan: Plan, today: Plan, warnings: Sequence[str] = ()) -> dict[str, object]:
     """Return the plan for ``--json``."""
     return {
         "strategy": "fsdp2" if plan.method is FSDP2 else plan.choice.strategy,
@@ -180,6 +193,10 @@ def to_record(plan: Plan, today: Plan) -> dict[str, object]:
         "lr_factor": 1 / plan.steps_ratio,
         "seconds": plan.seconds,
         "seconds_today": today.seconds,
+        "step_seconds": plan.step,
+        "step_seconds_today": today.step,
+        "loss_gap": plan.loss_gap,
+        "warnings": list(warnings),
         "memory_bytes_per_rank": plan.memory,
         "fits_in_memory": plan.fits,
         "traffic_bytes_per_node_and_step": plan.traffic,

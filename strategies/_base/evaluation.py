@@ -129,6 +129,8 @@ class Evaluation:
 
     @contextmanager
     def _active(self) -> Iterator[None]:
+        if self.method.step_clock is not None:
+            self.method.step_clock.pause()
         self.layout.reshard(self._module)
         self._common._follow_new_buffers()
         self.is_active = True

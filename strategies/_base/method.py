@@ -41,6 +41,7 @@ from lightning_sgd.strategies._base.reloads.watch import ReloadWatch
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.replica_groups import ReplicaGroup
+from lightning_sgd.strategies._comm.step_clock import StepClock
 
 
 class Method(ABC):
@@ -49,6 +50,10 @@ class Method(ABC):
     exchange: Collectives | None = None
     common_model: CommonModel | None = None
     reloads: ReloadWatch | None = None
+    step_clock: StepClock | None = None
+
+    replicas_are_jobs = False
+    """Whether each replica has a Trainer and a process group of its own."""
 
     in_background = False
     """Whether a subclass communicates while it computes, which takes one more process group."""
@@ -89,6 +94,11 @@ class Method(ABC):
     def _set_checkpoint_format(self, is_distributed: bool) -> None:
         expect_switch(is_distributed, "save_distributed_checkpoint")
         self.save_distributed_checkpoint, self._has_checkpoint_formats = is_distributed, True
+
+    @property
+    def overlaps_exchanges(self) -> bool:
+        """Whether bytes travel while this rank computes."""
+        return self.in_background
 
     @property
     def traffic(self) -> Traffic | None:

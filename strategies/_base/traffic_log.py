@@ -9,9 +9,10 @@ from torch.nn.parameter import is_lazy
 
 from lightning_sgd._lightning.loops import num_stepped_batches
 from lightning_sgd._run._message import detail
-from lightning_sgd._run.log import log_metrics, logger_names
+from lightning_sgd._run.log import log_metrics, logger_names, record_measurements
 from lightning_sgd.functional.distributed.traffic import Traffic, all_reduce_traffic
 from lightning_sgd.strategies._base.method import Method
+from lightning_sgd.strategies._comm.step_clock import ENOUGH_STEPS
 
 
 class TrafficLog:
@@ -67,6 +68,30 @@ class TrafficLog:
         self._logged = traffic - Traffic()
         log_metrics(trainer, values, num_uncounted=1)
 
+    def counts(self) -> Traffic:
+        """Return a copy of this rank's traffic."""
+        if self.exchange is not None:
+            self.exchange.count_passed_waits()
+        return (self.method.traffic or Traffic()) - Traffic()
+
+    def record(self, num_replicas: int) -> None:
+        """Store the inputs of ``lightning-sgd plan``, with a lower bound of the bandwidth."""
+        method, clock, trainer = self.method, self.method.step_clock, self.trainer
+        if clock is None or clock.traffic.num_steps < ENOUGH_STEPS:
+            return
+        times, num_ranks, num_nodes = clock.times(), trainer.world_size, trainer.num_nodes
+        if method.replicas_are_jobs:
+            num_ranks, num_nodes = num_replicas * num_ranks, num_replicas
+        run = clock.describe_run(times.compute, num_ranks, num_nodes)
+        if seconds := times.seconds if method.overlaps_exchanges else times.waiting:
+            run["min_bandwidth"] = 8 * self.size * times.num_bytes / seconds
+        record_measurements(trainer, "strategy", run)
+
+    def pace(self) -> str:
+        """Return the step time and the fraction waited, to follow the number of steps."""
+        clock = self.method.step_clock
+        return f" at {clock.times()}" if clock is not None and clock.traffic.num_steps else ""
+
     def conclusion(self) -> str:
         """Return the end message."""
         steps = ", ".join(str(replica.num_steps) for replica in self.method.replicas)
@@ -84,10 +109,11 @@ class TrafficLog:
         where = "" if self.size == 1 else " to other replicas"
         if not self.is_sharded:
             gradients /= self.size
-        sent = f"{steps}, {traffic.num_bytes / 1e6:.3g} MB sent by rank 0{where}"
+        sent = f"{steps}{self.pace()}; {traffic.num_bytes / 1e6:.3g} MB sent"
+        sent += detail(f" by rank 0{where}")
         sent += detail(f" in {traffic.num_messages} messages") + f" ({gradients / 1e6:.3g} MB with "
         sent += detail("a gradient all-reduce in every step, as in ") + "DDP)"
-        return sent + f", waited {traffic.seconds:.2f} s" + detail(" for the other ranks") + "."
+        return sent + detail(f", waited {traffic.seconds:.2f} s for the other ranks") + "."
 
 
 def format_bytes(num_bytes: float) -> str:

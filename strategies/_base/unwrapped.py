@@ -44,6 +44,7 @@ from lightning_sgd.strategies._comm import attempts
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.failures import ExchangeError
 from lightning_sgd.strategies._comm.finite_means import FiniteMeans
+from lightning_sgd.strategies._comm.step_clock import StepClock
 from lightning_sgd.strategies._comm.values import broadcast_value
 
 StartMethod: TypeAlias = Literal["popen", "spawn", "fork", "forkserver"]
@@ -237,6 +238,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         self._local_gradients = None
         if self._replaces_all_reduce and self.is_global_zero:
             self._local_gradients = LocalGradientCheck(self._trainer, self._moves_gradients)
+        if self.traffic is not None:
+            self.step_clock = StepClock(self._trainer, self._traffic_log.counts)
         announce(self._trainer, type(self).__name__, "start", self._introduction() + ".")
 
     def _repeat_initial_weights(self) -> None:
@@ -272,6 +275,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
         """Restore the random generators before the first batch, and expect ranks to differ from now on."""
+        if self.step_clock is not None:
+            self.step_clock.begin_batch()
         self._checkpoints.restore_random_states()
         if len(self.optimizers) != len(self.replicas):
             self._begin_anew()
@@ -412,6 +417,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         if self.shared_stop is not None:
             self.shared_stop.finish()
             self.shared_stop = None
+        self._traffic_log.record(self.num_replicas)
         announce(self._trainer, type(self).__name__, "end", self._conclusion())
 
     def teardown(self) -> None:
@@ -423,6 +429,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
                 self.shared_stop.leave()
 
     def _tear_down(self) -> None:
+        self.step_clock = None
         self._evaluation.detach()
         self._grace_period.remove()
         if isinstance(self.launcher, ProgressLauncher):

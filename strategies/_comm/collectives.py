@@ -516,6 +516,11 @@ class Collectives:
                 watch.stop()
                 traffic.seconds += watch.take()
 
+    def count_passed_waits(self) -> None:
+        """Add the waits that the device has finished since their block ended."""
+        if self._queue is not None:
+            self.traffic.seconds += self._queue.stopwatch.take()
+
     def _explain(self, error: Exception, where: str) -> str:
         traceback.clear_frames(error.__traceback__)  # their local variables keep the group alive
         self.abort(f"could not finish the exchange of {where}")

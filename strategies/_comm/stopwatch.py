@@ -79,13 +79,22 @@ class Stopwatch:
         if self._begin is not None:
             self._unread.append((self._begin, self._mark()))
             self._begin = None
+        self.poll()
+
+    def cancel(self) -> None:
+        """Forget an interval that has not ended."""
+        self._begin = None
+
+    def poll(self) -> float:
+        """Return the seconds of the intervals that the device has passed; never waits."""
         while self._unread and self._unread[0][1].query():
             self._read_first()
+        return self._milliseconds / 1e3
 
     def take(self) -> float:
-        """Return the seconds of the intervals that the device has passed, and subtract them; never waits."""
-        milliseconds, self._milliseconds = self._milliseconds, 0.0
-        return milliseconds / 1e3
+        """Return :meth:`poll`, and subtract it."""
+        seconds, self._milliseconds = self.poll(), 0.0
+        return seconds
 
     def read(self) -> float:
         """Return the seconds of all intervals that have ended; wait for a device that has not come so far."""

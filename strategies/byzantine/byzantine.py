@@ -300,6 +300,11 @@ class ByzantineStrategy(GradientAggregationStrategy):
         peers = None if self.is_gathered or self.num_replicas == 1 else self._peers
         self.audit = None if peers is None else ShardAudit(peers)
 
+    @property
+    def overlaps_exchanges(self) -> bool:
+        """Whether shards may travel during the backward pass."""
+        return self.num_nodes > 1 if self.overlap is None else self.overlap
+
     def _make_overlap(self) -> OverlappedAggregation | None:
         if self.exchange is None or self.num_shards == 1 or self._layout.inside is not None:
             return None
@@ -309,8 +314,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
         if not (is_gloo and self.workers == "rank" and self._module.automatic_optimization):
             return None
         # On one host, sending is work for the cores that make the backward pass: there is no wait to hide.
-        is_wanted = self.num_nodes > 1 if self.overlap is None else self.overlap
-        return OverlappedAggregation(self.exchange, is_wanted=is_wanted)
+        return OverlappedAggregation(self.exchange, is_wanted=self.overlaps_exchanges)
 
     def count_buckets(self, shard_size: int) -> int:
         """Return the number of buckets, the same on all ranks: one where nothing can leave early."""

@@ -143,6 +143,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
     )
 
     common_model: CommittedModel | None
+    replicas_are_jobs = True
 
     def __init__(
         self,
@@ -497,9 +498,12 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         coordinator, traffic = self._running, self._committed.link.traffic
         num_lost = sum(event["kind"] == "lost" for event in self.events)
         return (
-            f"{self._num_steps} steps, {coordinator.num_commits} rounds, replicas lost: {num_lost}; "
-            f"{coordinator.committed.fraction:.0%} of all replicas' steps were committed; replica {self.replica_id} "
-            f"sent {format_bytes(traffic.num_bytes)} and waited {traffic.seconds:.2f} s."
+            f"{self._num_steps} steps{self._traffic_log.pace()}; "
+            + detail(f"{coordinator.num_commits} rounds, ")
+            + f"replicas lost: {num_lost}; {coordinator.committed.fraction:.0%} of all replicas' steps were committed"
+            + detail(f"; replica {self.replica_id} sent {format_bytes(traffic.num_bytes)}")
+            + detail(f" and waited {traffic.seconds:.2f} s")
+            + "."
         ) + self._advise_compensation()
 
     def on_exception(self, exception: BaseException) -> None:

@@ -22,6 +22,7 @@ from support.training import Regression, trainer
 from support.waiting import short_timeout, wait_until, wait_until_stopped
 
 from lightning_sgd import CommunicationMonitor
+from lightning_sgd.callbacks.communication_monitor import waits
 from lightning_sgd.callbacks.communication_monitor.latecomers import Latecomers
 from lightning_sgd.report.sections import panels
 from lightning_sgd.report.sources import read_run
@@ -57,7 +58,9 @@ class SharedClock:
             self.is_waiting[rank] = False
             stop(watch)
 
-        Stopwatch.start, Stopwatch.stop = flagged_start, flagged_stop
+        waits.Stopwatch = type(
+            "Flagged", (Stopwatch,), {"start": flagged_start, "stop": flagged_stop}
+        )
         # Steps get slower, because the report draws no chart of a constant.
         time.perf_counter = lambda: self.num_ticks.value**2 + 0.01 * self.steps[rank] ** 2
 

@@ -5,17 +5,18 @@ from __future__ import annotations
 import json
 import re
 import runpy
+from functools import partial
 
 import pytest
 import torch
 import yaml
 from jsonargparse import ArgumentParser
 from lightning.pytorch.strategies import Strategy
-from support.strategy_training import FORK, Run, sgd
+from support.strategy_training import FORK, Run
 from support.training import Regression
 
 import lightning_sgd
-from lightning_sgd.cli.plan_model import METHODS
+from lightning_sgd._planning import round_costs
 
 # A megabyte on links of a megabyte per second: an average of 4 ranks takes 6 messages of 1 ms and 1.5 s, and every step
 # 0.1 s of computation for 10 samples on each rank.
@@ -24,7 +25,7 @@ SLOW = (
     *("--step-time", "100ms", "--batch-size", "10"),
 )
 # 4 GB on 4 nodes of 8 GPUs, 1 GB/s between nodes and 100 GB/s inside. A float32 round sends 6 GB per node in 6 s, an
-# all-gather inside a node takes 35 ms, and ranks may wait 0.1 s per step. 40,000 steps allow a period of 100.
+# all-gather inside a node takes 35 ms, and there are 40,000 steps.
 CLUSTER = (
     *("--parameters", "1B", "--ranks", "32", "--gpus-per-node", "8", "--bandwidth", "8gbit"),
     *("--intra-node-bandwidth", "800gbit", "--latency", "1e-15", "--step-time", "900ms"),
@@ -43,35 +44,121 @@ def planned(command, capsys):
     return run
 
 
-def test_a_slow_link_by_hand(planned):
-    found = planned(*SLOW, "--samples", "4M")
-    # 1.506 s / H is at most a ninth of 0.1 s from H = 136 on, and 100,000 steps on 4 ranks allow 158.
-    assert (found["strategy"], found["period"]) == ("local_sgd", 136)
-    assert found["seconds"] == pytest.approx(1e5 * (0.1 + 1.506 / 136))
-    assert found["seconds_today"] == pytest.approx(1e5 * 1.606)
-    assert yaml.safe_load(found["yaml"]) == {
-        "trainer": {
-            "strategy": {
-                "class_path": "lightning_sgd.LocalSGDStrategy",
-                "init_args": {"period": 136},
-            }
-        }
-    }
+def arguments_of(found):
+    return yaml.safe_load(found["yaml"])["trainer"]["strategy"]["init_args"]
+
+
+@pytest.mark.parametrize(("backend", "hops"), [("gloo", 2), ("nccl", 5)])
+@pytest.mark.parametrize(
+    ("device", "encoding"), [("cpu", 33.2e6 / 11e9), ("gpu", 1744 / 60 * 8e-6 + 33.2e6 / 1.5e12)]
+)
+def test_a_slow_link_by_hand(planned, root, backend, hops, device, encoding):
+    words = "--samples", "4M", "--bandwidth", "80mbit", "--backend", backend, "--device", device
+    found = planned(*SLOW, *words)
+    # 66 bytes per block of 256, of which a rank sends 1.5 times as many, at 10 MB/s.
+    wire = hops * 1e-3 + 1.5 * 64_453 / 1e7
+    assert found["seconds"] == pytest.approx(1e5 * (0.1 + (wire + encoding) / 4))
+    assert found["seconds_today"] == pytest.approx(1e5 * (0.256 if backend == "gloo" else 0.254))
+    assert (found["loss_gap"], found["warnings"]) == (0.013, [])
+    for page in ("README.md", "docs/methods/local_sgd.md", "docs/slow_network.md"):
+        shown = re.findall(r"init_args: (\{.*?\})", (root / page).read_text(encoding="utf-8"))
+        assert arguments_of(found) in map(yaml.safe_load, shown), page
+
+
+@pytest.mark.parametrize(
+    ("bandwidth", "choice", "loss_gap", "still_waits"),
+    [
+        # DDP waits 18 ms, which does not make up for 13% more steps and the margin of a tenth.
+        ("1gbit", ("ddp", None, 1), 0.0, False),
+        ("80mbit", ("local_sgd", "int2", 4), 0.013, False),
+        # At period 4, int2 takes 24 ms, 193 ms and 1.9 s per step on these links. Overlap hides 100 ms.
+        ("8mbit", ("overlap_local_sgd", "int2", 4), 0.013, False),
+        ("1mbit", ("overlap_local_sgd", "int1", 4), 0.016, False),
+        ("100kbit", ("overlap_local_sgd", "int1", 8), 0.047, True),
+    ],
+)
+def test_fewer_bits_come_before_a_longer_period(planned, bandwidth, choice, loss_gap, still_waits):
+    found = planned(*SLOW, "--samples", "4M", "--bandwidth", bandwidth)
+    assert (found["strategy"], found["compression"], found["period"]) == choice
+    assert found["loss_gap"] == loss_gap
+    assert ("was not measured beyond" in "".join(found["warnings"])) == still_waits
+    if choice[0] == "overlap_local_sgd":
+        wanted = {"outer_optimizer": "delayed_average", "fragments": 4, "lr_compensation": True}
+        assert wanted.items() <= arguments_of(found).items()
+
+
+@pytest.mark.parametrize("replicas", [2, 3, 5, 6, 8, 10, 16, 17, 64])
+@pytest.mark.parametrize("compression", ["auto", "none"])
+def test_no_link_is_slow_enough_to_break_the_rule_of_the_card(planned, replicas, compression):
+    words = "--bandwidth", "10kbit", "--ranks", replicas, "--compression", compression
+    found = planned(*SLOW, "--samples", "4M", *words)
+    assert found["period"] == 1 or found["period"] * max(replicas, 4) <= 32
+    is_beyond = replicas > 16 and found["strategy"] != "ddp"
+    assert ("up to 16 replicas" in "".join(found["warnings"])) == is_beyond
+
+
+def test_the_tables_of_the_planner_are_the_measured_ones(root):
+    results = root / "docs/results"
+    ddp, *runs = json.loads((results / "study_replicas.json").read_text())["runs"]
+    gaps = {}
+    for run in runs:
+        name = run["method"]
+        replicas, period = map(int, re.findall(r"\b\d+", name))
+        setting = replicas, period, "int1" if "int1" in name else "int2", "overlap" in name
+        gaps[setting] = round(run["test"] / ddp["test"] - 1, 3)
+    assert gaps == round_costs.LOSS_GAPS
+    longer = re.search(r"DDP \| (\S+)", (results / "study_text_strategies.md").read_text("utf-8"))
+    assert (ddp["test"] / float(longer[1])) ** round_costs.STEPS_EXPONENT == pytest.approx(2, 0.01)
+    row = r"\| Local SGD, period (\d)(?:, (int\d))?[^|]*\| (\d+) \| (\S+)"
+    rows = re.findall(row, (results / "strategy_kernels.md").read_text("utf-8"))
+    counted = {name or None: (int(h) * int(x), int(h) * float(y)) for h, name, x, y in rows}
+    assert counted == round_costs.KERNELS
+
+
+def write_run(folder, source="monitor", **changes):
+    """The link and model of SLOW on two nodes of two ranks."""
+    run = {"parameters": 250_000, "ranks": 4, "nodes": 2, "step_time": 0.1, "batch_size": 10}
+    run |= {"batches": 200, "bandwidth" if source == "monitor" else "min_bandwidth": 8e6} | changes
+    facts = {"device": "cuda:0"} | {f"{source}/{key}": value for key, value in run.items()}
+    (folder / "findings.json").write_text(json.dumps({"run": facts}))
+    return folder
+
+
+def test_a_hook_that_makes_ddp_fast_counts_only_for_the_measured_cluster(planned, tmp_path):
+    assert arguments_of(planned(write_run(tmp_path)))["ranks_per_replica"] == "node"
+    found = planned(write_run(tmp_path, ddp_waiting=0.01))
+    assert (found["strategy"], found["seconds"]) == ("ddp", pytest.approx(50 * 0.11))
+    assert planned(tmp_path, "--samples", "1M", "--ranks", "4")["strategy"] == "ddp"
+    assert planned(tmp_path, "--ranks", "8")["strategy"] != "ddp"
+
+
+def test_a_plan_keeps_the_precision_and_the_sharding_of_a_run(planned, tmp_path):
+    found = planned(write_run(tmp_path, element_size=2))
+    assert found["step_seconds_today"] == pytest.approx(0.1 + 0.75, abs=1e-3)
+    assert planned(write_run(tmp_path, needs_sharding=1))["fsdp2"]
+
+
+def test_a_doubtful_bandwidth_warns(planned, tmp_path):
+    assert "lower bound" in planned(write_run(tmp_path, "strategy"))["warnings"][0]
+    assert not planned(tmp_path, "--bandwidth", "8mbit")["warnings"]
+    assert not planned(write_run(tmp_path, nodes=1))["warnings"]
+    assert "inside one node" in planned(tmp_path, "--ranks", "8")["warnings"][0]
+
+
+@pytest.mark.parametrize("value", ["x", -1, 0, "nan", 1e300, 1e-300, None, [1]])
+@pytest.mark.parametrize("name", ["parameters", "ranks", "step_time", "bandwidth"])
+def test_a_malformed_measurement_is_asked_for(complaint, tmp_path, name, value):
+    said = complaint("plan", write_run(tmp_path, **{name: value}))
+    assert f"missing options: --{name.replace('_', '-')};" in said
 
 
 def test_frozen_parameters_take_memory_but_no_time(planned):
     plain = planned(*SLOW, "--samples", "4M")
     adapted = planned(*SLOW, "--samples", "4M", "--frozen-parameters", "1B")
-    # A megabyte each: weights, gradients, two moments, the send buffer, the copy during validation.
-    assert plain["memory_bytes_per_rank"] == 5e6
-    assert adapted["memory_bytes_per_rank"] == 5e6 + 4e9
+    # A megabyte each: weights, gradients, two moments, three copies for overlap, and 1¼ of error feedback.
+    assert plain["memory_bytes_per_rank"] == 8.25e6
+    assert adapted["memory_bytes_per_rank"] == 8.25e6 + 4e9
     assert adapted["seconds"] == plain["seconds"]
-
-
-def test_a_short_training_averages_more_often(planned):
-    # 1,000 steps on 4 ranks allow 15; a late average needs 1.506 s / H of at most 0.1 s and a ninth more.
-    found = planned(*SLOW, "--samples", "40k")
-    assert (found["strategy"], found["period"]) == ("overlap_local_sgd", 14)
 
 
 def test_noisy_gradients_leave_ddp_in_place(planned):
@@ -87,13 +174,15 @@ def test_noisy_gradients_leave_ddp_in_place(planned):
 
 @pytest.mark.parametrize(("num_ranks", "is_measured"), [(4, True), (8, False), (4096, False)])
 def test_what_was_not_measured_is_marked(command, planned, capsys, num_ranks, is_measured):
-    words = (*SLOW, "--samples", "4M", "--ranks", num_ranks)
+    words = (*SLOW, "--samples", "4M", "--ranks", num_ranks, "--compression", "none")
+    assert not planned(*words)["is_measured"], "the lab has no GPU"
+    words += ("--device", "cpu")
     assert planned(*words)["is_measured"] == is_measured
     command("plan", *words)
     assert ("cost model, not measured" in " ".join(capsys.readouterr().out.split())) != is_measured
 
 
-def test_a_run_tells_all_but_the_samples(planned, tmp_path):
+def test_a_run_of_an_earlier_release_tells_all_but_the_samples(planned, tmp_path):
     run = tmp_path / "run"
     run.mkdir()
     # The same ranks with 2 batches in a step and an average every other step.
@@ -125,7 +214,8 @@ def test_a_run_tells_all_but_the_samples(planned, tmp_path):
     assert measured == pytest.approx({"step_time": 0.1, "bandwidth": 8e6, "parameters": 250_000})
     known = {"ranks": 4, "accumulated": 2, "batch_size": 10, "noise_scale": 640, "backend": "gloo"}
     known |= {"gpus_per_node": 1, "gpu_memory": None, "intra_node_bandwidth": 2e11}
-    known |= {"compression": "auto"}
+    known |= {"compression": "auto", "device": "cpu", "element_size": 4}
+    known |= {"needs_sharding": False, "ddp_waiting": None}
     assert given == {"samples": 4_000_000, "latency": 0.001, "frozen_parameters": 7, **known}
     assert planned(run, "--samples", "4M", "--ranks", "64")["given"]["ranks"] == 64
     logged |= {"critical_batch_size/low": 200, "critical_batch_size/high": "inf"}
@@ -143,48 +233,37 @@ def test_the_ranks_of_one_elastic_replica_are_not_taken_for_the_cluster(command,
 
 
 def test_a_node_is_a_replica(planned):
-    found = planned(*CLUSTER)
-    assert found["seconds"] == pytest.approx(40_000 * (0.9 + 0.07 + 6.035 / 61))
-    assert found["memory_bytes_per_rank"] == 4e9 * (5 + 1 + 1 / 8)  # a round joins slices
-    assert found["traffic_bytes_per_node_and_step"] == pytest.approx(6e9 / 61)
+    found = planned(*CLUSTER, "--bandwidth", "16gbit")
+    sent, encoding = 1.5e9 * 66 / 256, 1744 * 8e-6 + 33.2 * 4e9 / 1.5e12
+    step = 0.9 + 0.07 + (sent / 2e9 + 0.035 + encoding) / 4
+    assert found["seconds"] == pytest.approx(40_000 * step)
+    # A round joins slices, and keeps error feedback for them.
+    assert found["memory_bytes_per_rank"] == 4e9 * (7 + 2 / 8 + 1 / 32)
+    assert found["traffic_bytes_per_node_and_step"] == pytest.approx(sent / 4)
     trainer = yaml.safe_load(found["yaml"])["trainer"]
     assert (trainer["num_nodes"], trainer["devices"]) == (4, 8)
-    settings = {"period": 61, "ranks_per_replica": "node", "save_distributed_checkpoint": True}
-    assert trainer["strategy"]["init_args"] == settings
-    assert not planned(*CLUSTER, "--parameters", "25M")["save_distributed_checkpoint"], "9.7 GB"
-
-
-@pytest.mark.parametrize(
-    ("longest", "strategy", "compression", "period", "copies"),
-    [
-        # A round takes 3.035 s with bf16, 1.558 s with int8 and 0.808 s with int4. Overlap hides 0.9 s per step.
-        (31, "local_sgd", "bf16", 31, 7),
-        (30, "local_sgd", "int8", 16, 7),
-        (15, "local_sgd", "int4", 9, 7),
-        (3, "overlap_local_sgd", "int8", 2, 8),
-    ],
-)
-def test_the_most_exact_format_within_the_limit_wins(
-    planned, longest, strategy, compression, period, copies
-):
-    found = planned(*CLUSTER, "--samples", 32 * 4 * longest**2)
-    choice = found["strategy"], found["compression"], found["period"]
-    assert choice == (strategy, compression, period)
-    assert found["memory_bytes_per_rank"] == 4e9 * (copies + 2 / 8 + 1 / 32)
+    settings = {"period": 4, "compression": "int2", "lr_compensation": True}
+    settings |= {"ranks_per_replica": "node", "save_distributed_checkpoint": True}
+    assert arguments_of(found) == settings
+    small = planned(*CLUSTER, "--parameters", "25M", "--bandwidth", "1gbit")
+    assert (small["strategy"], small["save_distributed_checkpoint"]) == ("local_sgd", False), (
+        "9.7 GB"
+    )
 
 
 def test_compression_can_be_forced_or_forbidden(planned):
     found = planned(*CLUSTER, "--compression", "int4")
-    assert found["traffic_bytes_per_node_and_step"] == pytest.approx(1.5 * 515_625_000 / 9)
-    found = planned(*CLUSTER, "--samples", "115200", "--compression", "none")
+    assert found["traffic_bytes_per_node_and_step"] == pytest.approx(1.5 * 515_625_000 / 4)
+    found = planned(*CLUSTER, "--compression", "none")
     assert (found["strategy"], found["compression"]) == ("overlap_local_sgd", None)
 
 
 @pytest.mark.parametrize(
     ("words", "strategy", "is_sharded", "memory"),
     [
-        ("--gpu-memory 33GB", "local_sgd", False, 24.5e9),
-        ("--gpu-memory 31GB", "local_sgd", True, 2.5e9),
+        ("--gpu-memory 39GB", "local_sgd", False, 28.5e9 + 0.5e9 + 0.125e9),
+        ("--gpu-memory 38GB", "local_sgd", True, 3e9 + 0.5e9 + 0.125e9),
+        ("--gpu-memory 4GB --bandwidth 8gbit", "local_sgd", True, 2.5e9),  # uncompressed
         ("--gpu-memory 31GB --compression int4", "local_sgd", True, 3e9 + 0.5e9 + 0.125e9),
         ("--gpu-memory 3GB", "fsdp2", True, 0.5e9),
         ("--gpu-memory 31GB --ranks 8", "ddp", False, 20e9),
@@ -192,7 +271,7 @@ def test_compression_can_be_forced_or_forbidden(planned):
     ],
 )
 def test_what_does_not_fit_is_sharded(planned, words, strategy, is_sharded, memory):
-    found = planned(*CLUSTER, *words.split())
+    found = planned(*CLUSTER, "--bandwidth", "40gbit", *words.split())
     assert (found["strategy"], found["fsdp2"]) == (strategy, is_sharded)
     assert (found["memory_bytes_per_rank"], found["fits_in_memory"]) == (memory, True)
 
@@ -223,7 +302,7 @@ def test_a_model_that_fits_nowhere_warns(command, planned, capsys):
 
 
 @pytest.mark.parametrize(
-    "words", ["--compression int4", "--samples 1k", "--gpu-memory 3GB", "--parameters 1M"]
+    "words", ["--compression int4", "--ranks 512", "--gpu-memory 3GB", "--parameters 1M"]
 )
 def test_the_yaml_builds_its_strategy(planned, words):
     strategy = yaml.safe_load(planned(*CLUSTER, *words.split())["yaml"])["trainer"]["strategy"]
@@ -235,15 +314,15 @@ def test_the_yaml_builds_its_strategy(planned, words):
 
 @pytest.mark.ranks
 def test_the_traffic_is_what_the_strategy_counts(planned, tmp_path):
-    module = Regression(sgd)
+    module = Regression(partial(torch.optim.SGD, lr=1e-3))
     # 4,096 parameters fill whole blocks on every rank, so that nothing is padded.
     module.net = torch.nn.Sequential(torch.nn.Linear(4, 819, bias=False), torch.nn.Linear(819, 1))
-    strategy = lightning_sgd.LocalSGDStrategy(2, ranks_per_replica=2, compression="int4", **FORK)
-    run = Run(tmp_path, strategy, module, ranks=4, max_steps=4, log_every_n_steps=2)
+    strategy = lightning_sgd.LocalSGDStrategy(4, ranks_per_replica=2, compression="int4", **FORK)
+    run = Run(tmp_path, strategy, module, ranks=4, max_steps=8, log_every_n_steps=4)
     counted = sum(record["metrics"][-1]["comm/bytes_per_step"] for record in run.ranks[:2])
     words = "--parameters 4096 --ranks 4 --gpus-per-node 2 --bandwidth 1mbit --compression int4"
     found = planned(*CLUSTER, *words.split(), "--step-time", "100ms")
-    assert found["period"] == 2
+    assert found["period"] == 4
     assert found["traffic_bytes_per_node_and_step"] == pytest.approx(counted, rel=0.02)
 
 
@@ -260,13 +339,6 @@ def test_the_counters_of_a_compressed_run_are_not_taken_for_the_model(complaint,
 def test_the_table_of_clusters_is_up_to_date(root):
     page = runpy.run_path(str(root / "benchmarks/plan_clusters.py"))["page"]()
     assert page == (root / "docs/results/plan_clusters.md").read_text(encoding="utf-8")
-
-
-@pytest.mark.parametrize("name", METHODS)
-def test_the_settings_are_those_of_the_class(name):
-    if name != "ddp":
-        settings = yaml.safe_load(f"{{{METHODS[name].settings.format(7)}}}")
-        assert getattr(lightning_sgd, METHODS[name].name)(**settings).period == 7
 
 
 def test_the_page_shows_what_the_command_prints(command, capsys, monkeypatch, root):
@@ -286,7 +358,7 @@ def test_the_table_fits_into_a_narrow_terminal(command, capsys, monkeypatch):
     table, lines = capsys.readouterr().out.split("\n\n")
     assert max(map(len, table.splitlines())) <= 40
     assert "…" not in table
-    assert yaml.safe_load(lines)["trainer"]["strategy"]["init_args"] == {"period": 136}
+    assert yaml.safe_load(lines)["trainer"]["strategy"]["init_args"]["period"] == 4
 
 
 @pytest.mark.parametrize(

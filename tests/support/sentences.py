@@ -93,7 +93,9 @@ NOISE = "critical_batch_size/"
 ALIGNMENT = "teacher_alignment/"
 SPAN = "input_span/"
 SIGN = "stochastic_sign/"
-EXCHANGE = [(rf"^{NUMBER} steps, {NUMBER} MB sent by rank 0 in {NUMBER} messages", _sent)]
+EXCHANGE = [
+    (rf"^{NUMBER} steps at [^;]+ waiting; {NUMBER} MB sent by rank 0 in {NUMBER} messages", _sent)
+]
 DELAYS = "hogwild/delay_mean", "hogwild/delay_max"  # the same in every step in lockstep
 CLAIMS: dict[str, list[Claim]] = {
     "RankMonitor": [

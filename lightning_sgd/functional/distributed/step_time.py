@@ -167,11 +167,15 @@ class Replicas:
         Args:
             num_parameters: Trainable parameters.
             compression: A key of ``BYTES_PER_ELEMENT``.
-            by_trees: As in :meth:`Link.costs`. Compressed rounds are no all-reduce, and never use trees.
+            by_trees: Whether NCCL is used, as in :meth:`Link.costs`. A compressed round is no all-reduce: it takes two
+                hops over gloo, and over NCCL one for its check, one for the all-to-all, and a ring all-gather.
         """
         size = round(BYTES_PER_ELEMENT[compression] * num_parameters)
-        by_trees = by_trees and compression is None
         costs = self.between.costs(self.num_replicas, size, by_trees=by_trees)
+        if compression is not None and self.num_replicas > 1:
+            hops = self.num_replicas + 1 if by_trees else 2
+            sent = self.round_bytes(num_parameters, compression)
+            costs = Costs(self.between.seconds(sent, hops), costs.swap)
         gather = 0.0 if self.is_sharded else self._gather(num_parameters)
         return Costs(costs.all_reduce + gather, costs.swap + gather)
 

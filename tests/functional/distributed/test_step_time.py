@@ -115,8 +115,9 @@ def test_replicas_by_hand():
     sent = [plain.round_bytes(size, each) for each in (None, "bf16", "int8", "int4")]
     assert sent == pytest.approx([4 / 3 * x for x in (1_024_000, 512_000, 260_000, 132_000)])
     gather = 0.003 + 0.75 * 0.01024
-    assert sharded.costs(size, "int4").all_reduce == pytest.approx(0.004 + 0.176)
-    assert plain.costs(size, "int4").all_reduce == pytest.approx(0.004 + 0.176 + gather)
+    assert sharded.costs(size, "int4").all_reduce == pytest.approx(0.002 + 0.176)
+    assert sharded.costs(size, "int4", by_trees=True).all_reduce == pytest.approx(0.004 + 0.176)
+    assert plain.costs(size, "int4").all_reduce == pytest.approx(0.002 + 0.176 + gather)
     assert plain.seconds_inside(size, num_frozen=size, num_batches=5) == pytest.approx(2 * gather)
     with_frozen = 0.003 + 0.75 * 0.02048
     assert sharded.seconds_inside(size, size, 5) == pytest.approx(5 * (2 * with_frozen + gather))

@@ -92,6 +92,9 @@ variants:
     - {lr_compensation: true, every_n_steps: 2, trainer: *two}
   CommunicationMonitor:
     - {trainer: {devices: 2, strategy: {class_path: LocalSGDStrategy}}}
+    # Long enough to measure the links.
+    - {trainer: {devices: 2, limit_train_batches: 7}}
+    - {trainer: {devices: 2, limit_train_batches: 7, strategy: {class_path: OverlapLocalSGDStrategy}}}
   LocalSGDStrategy:
     - {period: 3, warmup_steps: 3, optimizer_state: average, trainer: *half, config: &adam {optimizer: {class_path: torch.optim.Adam}}}
     - {period: 3, outer_optimizer: nesterov, fragments: 2, buffers: rank0, config: *last}

@@ -153,6 +153,8 @@ class Group(dist.ProcessGroup):
         return Work(self, start, inputs, outputs)
 
     def all_to_all_single(self, output, source, output_sizes, source_sizes, opts):
+        if output_sizes:
+            return self.alltoall(output.split(output_sizes), source.split(source_sizes), opts)
         return self.alltoall(*(x.view(self.size(), -1).unbind() for x in (output, source)), opts)
 
     def barrier(self, opts):

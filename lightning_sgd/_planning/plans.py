@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from lightning_sgd._planning.round_costs import (
+    LOSS_GAPS,
+    STEPS_EXPONENT,
+    Setting,
+    advised_periods,
+    encoding_seconds,
+    nearest_measured,
+)
 from lightning_sgd.functional.distributed.step_time import (
+    WORTH_IT,
     Choice,
     Costs,
     Link,
     Replicas,
     StrategyName,
     choose_strategy,
-    list_choices,
-    longest_period,
     waiting_times,
 )
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
@@ -36,7 +44,9 @@ USABLE_MEMORY = 0.75
 LARGE_CHECKPOINT = 10e9
 """Bytes above which a single checkpoint file, which every rank loads, is not recommended."""
 MEASURED_RANKS = 4
-"""Hosts of the network lab, with whose measurements the model agrees."""
+"""Hosts of the network lab, with whose measurements the model agrees; two for compressed rounds."""
+MAX_FRAGMENTS = 4
+"""Of Overlap-Local-SGD, as in the studies."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,6 +68,10 @@ class Training:
     gpu_memory: float | None = None  # not known
     intra_node_bandwidth: float = INTRA_NODE_BANDWIDTH
     compression: str = "auto"
+    device: str = "gpu"
+    element_size: float = NUM_BYTES  # of DDP's gradients; rounds are in float32
+    needs_sharding: bool = False  # because the measured run was sharded
+    ddp_waiting: float | None = None  # as measured; hooks and small buckets can beat the model
 
     @property
     def num_nodes(self) -> int:
@@ -65,11 +79,13 @@ class Training:
         return self.ranks // self.gpus_per_node
 
     @property
-    def formats(self) -> list[str | None]:
-        """Values of ``compression`` to consider, most exact first."""
+    def rounds(self) -> list[tuple[int, str | None]]:
+        """Periods and formats to consider, in order of preference: fewer bits come before a longer period."""
+        short, long = advised_periods(self.num_nodes)
         if self.compression == "auto":
-            return [None, "bf16", "int8", "int4"]  # fewer bits were measured only with short rounds
-        return [None if self.compression == "none" else self.compression]
+            return [(short, "int2"), (short, None), (short, "int1"), (long, "int2"), (long, "int1")]
+        given = None if self.compression == "none" else self.compression
+        return [(short, given), (long, given)]
 
     @property
     def samples_per_step(self) -> int:
@@ -79,7 +95,8 @@ class Training:
     @property
     def is_measured(self) -> bool:
         """Whether the network lab has such ranks."""
-        return self.ranks <= MEASURED_RANKS and self.backend == "gloo" and self.gpus_per_node == 1
+        is_like_lab = (self.device, self.backend, self.gpus_per_node) == ("cpu", "gloo", 1)
+        return is_like_lab and self.ranks <= MEASURED_RANKS
 
     @property
     def compute(self) -> float:
@@ -89,35 +106,47 @@ class Training:
     def replicas(self, is_sharded: bool = False) -> Replicas:
         """Return the nodes as replicas."""
         between = Link(self.latency, self.bandwidth)
-        inside = Link(self.latency, self.intra_node_bandwidth)
+        inside = Link(min(self.latency, LATENCY), self.intra_node_bandwidth)
         return Replicas(self.num_nodes, self.gpus_per_node, between, inside, is_sharded)
 
 
+def measured_inputs(run: Mapping[str, float], device: str = "cpu") -> dict[str, Any]:
+    """Turn what a run has recorded into attributes of :class:`Training`, without those that are unknown or invalid."""
+    found = {name: x for name, x in run.items() if 1e-12 < x < 1e18}
+    counts = {name: int(x) for name, x in found.items() if x % 1 == 0}
+    ranks, nodes = counts.get("ranks", 0), counts.get("nodes", 1)
+    links = "bandwidth", "latency", "intra_node_bandwidth"
+    integers = "parameters", "frozen_parameters", "batch_size", "accumulated"
+    inputs = {
+        **{name: found.get(name) for name in (*links, "step_time", "element_size", "ddp_waiting")},
+        **{name: counts.get(name) for name in integers},
+        "ranks": ranks > 1 and ranks,
+        # On one node, the link in question is that between its ranks.
+        "gpus_per_node": ranks // nodes if nodes > 1 else 1,
+        "needs_sharding": "needs_sharding" in found,
+        "backend": "gloo" if device == "cpu" else "nccl",
+        "device": "cpu" if device == "cpu" else "gpu",
+    }
+    return {name: value for name, value in inputs.items() if value}
+
+
 class Method(NamedTuple):
-    """A strategy's class, YAML settings, waiting time per step, paper, and extra copies of the parameters."""
+    """A strategy's class, waiting time per step, paper, and extra copies of the parameters."""
 
     name: str
-    settings: str
     waiting: str
     paper: str
     copies: int
 
 
 METHODS: Mapping[StrategyName, Method] = {
-    "ddp": Method("DDP", "", "last bucket + max(0, others − ⅔c)", "Li et al. 2020", 1),
-    "local_sgd": Method("LocalSGDStrategy", "period: {}", "R/H", "Stich 2019", 1),
-    "gossip_pga": Method(
-        *("GossipPGAStrategy", "topology: one_peer_exponential, period: {}"),
-        *("S + (R − S)/H", "Chen et al. 2021"),
-        copies=2,
-    ),
+    "ddp": Method("DDP", "last bucket + max(0, others − ⅔c)", "Li et al. 2020", 1),
+    "local_sgd": Method("LocalSGDStrategy", "R/H", "Stich 2019", 1),
     "overlap_local_sgd": Method(
-        *("OverlapLocalSGDStrategy", "period: {}, lr_compensation: true"),
-        *("max(0, R/H − c)", "Wang et al. 2020"),
-        copies=3,
+        "OverlapLocalSGDStrategy", "max(0, FR/H − c)", "Wang et al. 2020", 3
     ),
 }
-FSDP2 = Method("FSDP2", "", "max(0, 1.5R per batch − c)", "", 0)
+FSDP2 = Method("FSDP2", "max(0, 1.5R per batch − c)", "", 0)
 """Takes the place of DDP if that does not fit: exact gradients, and the model sharded over all ranks."""
 
 
@@ -130,8 +159,7 @@ class Plan:
         num_steps: Steps that it takes [T].
         known_batch: Samples of a step for which the learning rate is known [B₀].
         steps_ratio: The steps over those with that batch.
-        longest: Longest period of Local SGD that theory covers.
-        costs: Seconds of an exchange.
+        costs: Seconds of an exchange, which with overlap is that of one fragment.
         choice: Strategy and period.
         is_sharded: Whether FSDP2 shards the model: over all ranks in place of DDP, else inside each node.
         compression: The strategy's argument.
@@ -141,7 +169,6 @@ class Plan:
     num_steps: float
     known_batch: int
     steps_ratio: float
-    longest: int
     costs: Costs
     choice: Choice
     is_sharded: bool = False
@@ -155,7 +182,51 @@ class Plan:
     @property
     def is_measured(self) -> bool:
         """Whether the step times of the network lab confirm the model for such a run."""
-        return self.training.is_measured and not self.is_sharded and self.compression is None
+        has_such_rounds = self.compression is None or self.training.ranks == 2
+        return self.training.is_measured and not self.is_sharded and has_such_rounds
+
+    @property
+    def overlaps(self) -> bool:
+        """Whether rounds run in the background."""
+        return self.choice.strategy == "overlap_local_sgd"
+
+    @property
+    def uses_nccl(self) -> bool:
+        """Whether NCCL connects the nodes; in the background, it does so only for a plain all-reduce of all ranks."""
+        is_plain = self.compression is None and self.training.gpus_per_node == 1
+        return self.training.backend == "nccl" and (is_plain or not self.overlaps)
+
+    @property
+    def fragments(self) -> int:
+        """Exchanges in a period [F], which divide it."""
+        counts = range(1, MAX_FRAGMENTS + 1) if self.overlaps else [1]
+        return max(count for count in counts if self.choice.period % count == 0)
+
+    @property
+    def nearest(self) -> Setting:
+        """The most similar rounds whose loss was measured."""
+        setting = self.training.num_nodes, self.choice.period, self.compression, self.overlaps
+        return nearest_measured(Setting(*setting))
+
+    @property
+    def loss_gap(self) -> float:
+        """Their relative excess over DDP's loss."""
+        return 0.0 if self.is_exact else LOSS_GAPS[self.nearest]
+
+    @property
+    def seconds_to_loss(self) -> float:
+        """Seconds of the run, with the further steps that would close such a gap on the study's model."""
+        return self.seconds * math.pow(1 + self.loss_gap, STEPS_EXPONENT)
+
+    @property
+    def encoding(self) -> float:
+        """Seconds per step for which rounds occupy the device."""
+        if self.is_exact:
+            return 0.0
+        run, num_shards = self.training, self.ranks_per_replica if self.is_sharded else 1
+        size = run.parameters / num_shards / self.fragments
+        seconds = encoding_seconds(size, self.compression, run.device)
+        return seconds * self.fragments / self.choice.period
 
     @property
     def method(self) -> Method:
@@ -181,7 +252,7 @@ class Plan:
     @property
     def step(self) -> float:
         """Seconds of a step."""
-        return self.training.compute + self.inside + self.choice.waiting
+        return self.training.compute + self.inside + self.encoding + self.choice.waiting
 
     @property
     def seconds(self) -> float:
@@ -194,7 +265,7 @@ class Plan:
         run, k = self.training, self.ranks_per_replica
         copies, feedback = TRAINING_COPIES + self.method.copies, 0.0
         if self.compression is not None:
-            # The weights at the start of the round; with overlap, the anchor serves as such.
+            # The weights at the start of the round; overlap keeps them anyway.
             copies += self.choice.strategy == "local_sgd"
             feedback = run.parameters / k * (1 + 1 / run.num_nodes)
         values = run.frozen_parameters + copies * run.parameters
@@ -203,7 +274,7 @@ class Plan:
         return round(NUM_BYTES * (values / (k if self.is_sharded else 1) + feedback))
 
     @property
-    def _saving_memory(self) -> int:
+    def saving_memory(self) -> int:
         """Further bytes per rank while it saves a checkpoint."""
         num_shards = self.ranks_per_replica if self.is_sharded else 1
         copies = 0 if self.is_exact else _SAVING_COPIES
@@ -211,26 +282,23 @@ class Plan:
 
     @property
     def fits(self) -> bool:
-        """Whether model and state leave room for activations, and for saving; true if the memory is not known."""
+        """Whether model and state leave room for activations, and for saving, as far as that is known."""
         if (limit := self.training.gpu_memory) is None:
-            return True
-        return self.memory <= min(USABLE_MEMORY * limit, limit - self._saving_memory)
+            return self.is_sharded or not self.training.needs_sharding
+        return self.memory <= min(USABLE_MEMORY * limit, limit - self.saving_memory)
 
     @property
     def traffic(self) -> float:
         """Bytes that a node sends to others per step, on average."""
-        run, period = self.training, self.choice.period
-        size = round(NUM_BYTES * run.parameters)
+        run = self.training
+        size = round(run.element_size * run.parameters)
         if run.num_nodes == 1:
             return 0.0
         if self.is_exact:
             # A ring over all ranks leaves each node once.
             sent, _ = all_reduce_traffic(size, run.ranks)
             return sent * _fsdp_volume(run) if self.is_sharded else sent
-        sent = run.replicas().round_bytes(run.parameters, self.compression)
-        if self.choice.strategy == "gossip_pga":
-            sent += (period - 1) * size
-        return sent / period
+        return run.replicas().round_bytes(run.parameters, self.compression) / self.choice.period
 
     @property
     def checkpoint(self) -> int:
@@ -245,6 +313,28 @@ class Plan:
         """Whether each rank should write its own part, which DDP cannot and ``ModelParallelStrategy`` does anyway."""
         return self.is_sharded if self.is_exact else self.checkpoint > LARGE_CHECKPOINT
 
+    def strategy_yaml(self) -> str:
+        """Return the line for the ``trainer`` section of a config."""
+        settings: dict[str, object]
+        if self.method is FSDP2:
+            path = "lightning.pytorch.strategies.ModelParallelStrategy"
+            settings = {"data_parallel_size": self.training.ranks, "tensor_parallel_size": 1}
+        elif self.is_exact:
+            return "strategy: ddp"
+        else:
+            path = f"lightning_sgd.{self.method.name}"
+            settings = {
+                "period": self.choice.period,
+                "compression": self.compression,
+                "lr_compensation": True,  # the strategy finds out whether the optimizer needs it
+                "outer_optimizer": self.overlaps and "delayed_average",
+                "fragments": self.overlaps and self.fragments,
+                "ranks_per_replica": self.ranks_per_replica > 1 and "node",
+                "save_distributed_checkpoint": self.save_distributed_checkpoint,
+            }
+        arguments = ", ".join(f"{name}: {x}".lower() for name, x in settings.items() if x)
+        return f"strategy: {{class_path: {path}, init_args: {{{arguments}}}}}"
+
 
 def _fsdp_volume(run: Training) -> float:
     """Return the bytes of a step of FSDP2 over those of an all-reduce of the gradients."""
@@ -255,9 +345,9 @@ def choose_plan(today: Training, known_batch: int) -> tuple[Plan, Plan]:
     """Return the recommended plan, and the baseline: exact gradients with the current batch size."""
     plans = list_plans(today, known_batch)
     quickest: dict[StrategyName, Plan] = {}
-    for plan in sorted(plans, key=lambda plan: plan.seconds, reverse=True):
+    for plan in sorted(plans, key=lambda plan: plan.seconds_to_loss, reverse=True):
         quickest[plan.choice.strategy] = plan  # of all batches
-    seconds = {name: quickest[name].seconds for name in METHODS if name in quickest}
+    seconds = {name: quickest[name].seconds_to_loss for name in METHODS if name in quickest}
     return quickest[choose_strategy(seconds) if len(seconds) > 1 else "ddp"], plans[0]
 
 
@@ -279,8 +369,7 @@ def list_plans(today: Training, known_batch: int) -> list[Plan]:
         training = replace(today, accumulated=int(accumulated))
         ratio = steps_ratio(scale, known_batch, training.samples_per_step) if scale else 1.0
         num_steps = ratio * today.samples / (known_batch if scale else before)
-        longest = longest_period(num_steps, today.num_nodes)
-        ddp = Plan(training, num_steps, known_batch, ratio, longest, *_ddp(training))
+        ddp = Plan(training, num_steps, known_batch, ratio, *_ddp(training))
         plans.append(ddp if ddp.fits else _fully_sharded(ddp))
         if today.num_nodes > 1:
             plans += _between_nodes(ddp)
@@ -288,12 +377,15 @@ def list_plans(today: Training, known_batch: int) -> list[Plan]:
 
 
 def _ddp(run: Training) -> tuple[Costs, Choice]:
-    size, replicas = round(NUM_BYTES * run.parameters), run.replicas()
+    size, replicas = math.ceil(run.element_size * run.parameters), run.replicas()
     links = [replicas.between] * (run.num_nodes > 1) + [replicas.inside] * (run.gpus_per_node > 1)
-    slowest = min(links, key=lambda link: link.rate)
-    costs = slowest.costs(run.ranks, size, by_trees=run.backend == "nccl")
-    waiting = waiting_times(costs, run.compute, size, run.accumulated)["ddp"]
-    return costs, Choice("ddp", 1, waiting.seconds())
+    # One ring over all ranks has the rate of its slowest link, and the hops of both levels.
+    costs = Link(0.0, min(link.rate for link in links)).costs(run.ranks, size)
+    levels = (replicas.between, run.num_nodes), (replicas.inside, run.gpus_per_node)
+    hops = sum(link.costs(n, 0, by_trees=run.backend == "nccl").all_reduce for link, n in levels)
+    costs = replace(costs, all_reduce=costs.all_reduce + hops)
+    waiting = waiting_times(costs, run.compute, size, run.accumulated)["ddp"].seconds()
+    return costs, Choice("ddp", 1, min(waiting, run.ddp_waiting or math.inf))
 
 
 def _fully_sharded(ddp: Plan) -> Plan:
@@ -303,24 +395,21 @@ def _fully_sharded(ddp: Plan) -> Plan:
 
 
 def _between_nodes(ddp: Plan) -> Iterator[Plan]:
-    """Yield a plan for each averaging strategy that fits, compressed no more than its period requires."""
+    """Yield for each averaging strategy the first rounds that fit, and are within a tenth of its fastest."""
     for name in list(METHODS)[1:]:
-        formats = [None] if name == "gossip_pga" else ddp.training.formats
-        plans = [plan for each in formats if (plan := _fitting(ddp, name, each))]
-        if plans:
-            yield min(plans, key=lambda plan: max(plan.choice.period, plan.longest))
+        plans = [with_rounds(ddp, name, *each) for each in ddp.training.rounds]
+        plans = [plan for plan in plans if plan.fits]
+        fastest = min((plan.seconds_to_loss for plan in plans), default=0.0)
+        yield from [plan for plan in plans if (1 - WORTH_IT) * plan.seconds_to_loss <= fastest][:1]
 
 
-def _fitting(ddp: Plan, name: StrategyName, compression: str | None) -> Plan | None:
-    """Return the strategy's plan, sharded only if it must be; ``None`` if it does not fit or does not suit the run."""
+def with_rounds(ddp: Plan, name: StrategyName, period: int, compression: str | None) -> Plan:
+    """Return the plan of an averaging strategy for the same run, sharded only if it must be."""
     run = ddp.training
-    for is_sharded in (False, True):
-        replicas = run.replicas(is_sharded)
-        costs = replicas.costs(run.parameters, compression, by_trees=run.backend == "nccl")
-        times = waiting_times(costs, run.compute, round(NUM_BYTES * run.parameters))
-        plan = replace(ddp, costs=costs, is_sharded=is_sharded, compression=compression)
-        choices = list_choices(times, run.compute, run.num_nodes, ddp.longest)
-        suited = [replace(plan, choice=choice) for choice in choices if choice.strategy == name]
-        if not suited or suited[0].fits:
-            return suited[0] if suited else None
-    return None
+    plan = replace(ddp, choice=Choice(name, period, 0.0), compression=compression, is_sharded=False)
+    plan = replace(plan, is_sharded=not plan.fits and run.gpus_per_node > 1)
+    size = run.parameters / plan.fragments
+    costs = run.replicas(plan.is_sharded).costs(size, compression, by_trees=plan.uses_nccl)
+    waiting = waiting_times(costs, run.compute, math.ceil(NUM_BYTES * size))[name]
+    choice = Choice(name, period, waiting.seconds(period // plan.fragments))
+    return replace(plan, costs=costs, choice=choice)

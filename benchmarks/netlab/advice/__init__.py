@@ -1,0 +1,1 @@
+"""Follow the advice of ``CommunicationMonitor`` on three links."""

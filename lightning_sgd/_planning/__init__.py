@@ -1,0 +1,1 @@
+"""The choice of a strategy, which ``lightning-sgd plan`` and ``CommunicationMonitor`` share."""

@@ -1,0 +1,101 @@
+"""What the rounds of Local SGD cost besides time on the network: loss, and time to encode.
+
+Tests compare these tables with ``study_replicas.json`` and ``strategy_kernels.md`` in ``docs/results``.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import NamedTuple
+
+
+class Setting(NamedTuple):
+    """Rounds between replicas, with a compensated learning rate."""
+
+    num_replicas: int
+    period: int
+    compression: str | None
+    overlaps: bool = False
+
+
+LOSS_GAPS: Mapping[Setting, float] = {
+    Setting(4, 4, "int2"): 0.013,
+    Setting(4, 8, "int2"): 0.030,
+    Setting(4, 16, "int2"): 0.058,
+    Setting(16, 2, "int2"): 0.021,
+    Setting(16, 4, "int2"): 0.057,
+    Setting(4, 4, "int1"): 0.016,
+    Setting(4, 8, "int1"): 0.043,
+    Setting(4, 4, "int2", overlaps=True): 0.005,
+    Setting(4, 8, "int2", overlaps=True): 0.042,
+    Setting(4, 4, "int1", overlaps=True): 0.014,
+    Setting(4, 8, "int1", overlaps=True): 0.047,
+    Setting(16, 2, "int2", overlaps=True): 0.033,
+}
+"""Relative excess over DDP's test loss at equal steps, of a small transformer with one seed."""
+MIN_REPLICAS, MAX_REPLICAS = 4, 16
+"""The range of that study. Fewer replicas are taken to lose as much as four."""
+MAX_PRODUCT = 32
+"""Of period and replicas. The loss follows this product, and is 6% above DDP's at twice as much."""
+STEPS_EXPONENT = 9.4
+"""That model's steps grow with this power of the inverse loss: twice as many lower DDP's from 1.382 to 1.284."""
+
+KERNELS: Mapping[str | None, tuple[float, float]] = {
+    None: (56, 7.2),
+    "int4": (1848, 32.4),
+    "int2": (1744, 33.2),
+    "int1": (1648, 29.6),
+}
+"""Launches and model sizes moved per round of a billion parameters. Other formats are charged like ``int4``."""
+NUM_CHUNKS = 60
+"""Of a billion parameters; a smaller model takes the launches of at least one."""
+DEVICES: Mapping[str, tuple[float, float]] = {"gpu": (8e-6, 1.5e12), "cpu": (0.0, 11e9)}
+"""Seconds per launch and bytes per second: assumed for a GPU, and from an int2 round on one thread for a CPU."""
+
+
+def advised_periods(num_replicas: int) -> tuple[int, int]:
+    """Return the period to start with, and the longest one that the study supports.
+
+    Example:
+        >>> [advised_periods(n) for n in (2, 4, 8, 16, 64)]
+        [(4, 8), (4, 8), (2, 4), (2, 2), (1, 1)]
+    """
+    longest = max(1, MAX_PRODUCT // max(num_replicas, MIN_REPLICAS))
+    return min(longest, max(2, longest // 2)), longest
+
+
+def nearest_measured(setting: Setting) -> Setting:
+    """Return the key of ``LOSS_GAPS`` that is nearest: by the product, then by format, overlap and replicas.
+
+    Where overlap did better than blocking rounds, that is within the noise of a seed, and the latter stand for both.
+
+    Example:
+        >>> nearest_measured(Setting(8, 2, "int4"))
+        Setting(num_replicas=4, period=4, compression='int2', overlaps=False)
+    """
+    num_replicas = max(setting.num_replicas, MIN_REPLICAS)
+
+    def distance(other: Setting) -> tuple[float, ...]:
+        return (
+            abs(math.log(other.num_replicas * other.period / (num_replicas * setting.period))),
+            (other.compression == "int1") != (setting.compression == "int1"),
+            other.overlaps != setting.overlaps,
+            abs(other.num_replicas - num_replicas),
+        )
+
+    nearest = min(LOSS_GAPS, key=distance)
+    return max(nearest, nearest._replace(overlaps=False), key=LOSS_GAPS.__getitem__)
+
+
+def encoding_seconds(num_parameters: float, compression: str | None, device: str) -> float:
+    """Return the time for which one exchange occupies the device: packing, quantizing, averaging and unpacking.
+
+    Example:
+        >>> round(encoding_seconds(1e9, "int2", "gpu"), 4)  # 14 ms of launches, and 133 GB
+        0.1025
+    """
+    launches, sizes = KERNELS.get(compression, KERNELS["int4"])
+    per_launch, rate = DEVICES[device]
+    launches *= max(num_parameters / 1e9, 1 / NUM_CHUNKS)
+    return launches * per_launch + sizes * 4 * num_parameters / rate

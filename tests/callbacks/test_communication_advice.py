@@ -1,0 +1,208 @@
+"""The closing messages and the plan of real ranks, whose steps and links take known times on a virtual clock."""
+
+from __future__ import annotations
+
+import json
+import logging
+import time
+import warnings
+from functools import partial
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+import yaml
+from lightning.pytorch import Callback, LightningModule
+from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.loggers import CSVLogger
+from support.rank_processes import run_as_torchrun
+from support.training import trainer
+from torch.utils.data import DataLoader
+
+import lightning_sgd
+from lightning_sgd.cli import main
+
+pytestmark = [pytest.mark.ranks, pytest.mark.drill]
+
+COMPUTE, LATENCY, INSIDE, ENCODING = 0.1, 0.002, 8e9, 0.08
+SLOW, FAST = 40e6, 8e9  # the model has 8e6 bits
+
+
+class Clock(Callback):
+    """Only batches, rounds and collectives take time; what is no step takes a minute."""
+
+    def __init__(self, rate, ddp_waiting, devices):
+        self.now, self.rate, self.ddp_waiting, self.devices = 0.0, rate, ddp_waiting, devices
+
+    def install(self):
+        """Patch this process, which ends with the test."""
+        time.perf_counter = lambda: self.now
+        dist.all_reduce = self.taking(dist.all_reduce, self.ring)
+        dist.all_to_all_single = self.taking(dist.all_to_all_single, self.message)
+        local_sgd = lightning_sgd.LocalSGDStrategy
+        local_sgd._synchronize = self.taking(local_sgd._synchronize, lambda *_: ENCODING)
+
+    def taking(self, function, seconds):
+        def call(*args, **kwargs):
+            self.now += seconds(*args)
+            return function(*args, **kwargs)
+
+        return call
+
+    def ring(self, tensor, *_):
+        return (2 - 2 / dist.get_world_size()) * 8 * tensor.nbytes / self.rate
+
+    def message(self, _, sent, __=None, sizes=None):
+        is_inside = (
+            sizes and sizes.index(len(sent)) // self.devices == dist.get_rank() // self.devices
+        )
+        return 8 * sent.nbytes / INSIDE if is_inside else LATENCY
+
+    def on_before_backward(self, trainer, *_):
+        self.now += COMPUTE if trainer.global_step else 60
+
+    def on_after_backward(self, trainer, _):
+        if getattr(trainer.model, "require_backward_grad_sync", False):
+            self.now += self.ddp_waiting
+
+    def on_validation_batch_end(self, *_):
+        self.now += 60
+
+    def on_save_checkpoint(self, *_):
+        self.now += 60
+
+
+class Model(LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.net = torch.nn.Linear(500, 500)
+        self.net.bias.requires_grad_(False)
+
+    def training_step(self, batch):
+        return self.net(batch["x"]).square().mean()
+
+    def validation_step(self, batch):
+        pass
+
+    def configure_optimizers(self):
+        return torch.optim.Adam([self.net.weight])
+
+
+def fit(folder, rank, rate=SLOW, ddp_waiting=0.2, devices=1, num_nodes=2, monitor=True, **settings):
+    """Return the closing messages as they are printed."""
+    (clock := Clock(rate, ddp_waiting, devices if num_nodes > 1 else 1)).install()
+    said, listener = [], logging.Handler()
+    listener.emit = lambda record: said.append(record.getMessage())
+    logging.getLogger("lightning.pytorch").addHandler(listener)
+    warnings.simplefilter("ignore")
+    monitors = [lightning_sgd.CommunicationMonitor(5, max_overhead=None)] * monitor
+    place = {"LOCAL_RANK": str(rank % devices), "GROUP_RANK": str(rank // devices)}
+    loader = DataLoader([{"x": x} for x in torch.randn(36, 500)], batch_size=3)
+    with mock.patch.dict("os.environ", place):
+        trainer(
+            folder,
+            **{"strategy": "ddp", "max_steps": 20, "max_epochs": -1} | settings,
+            devices=devices,
+            num_nodes=num_nodes,
+            callbacks=[clock, *monitors, ModelCheckpoint(every_n_train_steps=7)],
+            enable_checkpointing=True,
+            logger=CSVLogger(folder),
+        ).fit(Model(), loader, loader)
+    return [message for message in said if "of it waiting" in message]
+
+
+@pytest.fixture
+def run(tmp_path):
+    def run(ranks=2, **settings):
+        outcomes = run_as_torchrun(partial(fit, tmp_path, **settings), ranks, tmp_path)
+        assert [outcome.error for outcome in outcomes] == [""] * ranks
+        assert all(len(message.splitlines()) <= 2 for message in outcomes[0].result)
+        return outcomes[0].result
+
+    return run
+
+
+@pytest.fixture
+def plan(tmp_path, capsys):
+    def plan():
+        capsys.readouterr()
+        main(["plan", str(tmp_path), "--json"])
+        return json.loads(capsys.readouterr().out)
+
+    return plan
+
+
+def expect_given(found, **wanted):
+    wanted = {"parameters": 250_000, "frozen_parameters": 500, "batch_size": 3} | wanted
+    # Headers and the ranks' checks add a few bytes.
+    assert {name: found["given"][name] for name in wanted} == pytest.approx(wanted, rel=1e-3)
+
+
+def test_a_slow_ddp_run_ends_with_the_line_of_the_planner(run, plan):
+    finding, line = run()[0].splitlines()
+    # A quarter of: two hops, 64 kB at 5 MB/s, and 3 ms of encoding.
+    assert finding == (
+        "CommunicationMonitor: 300 ms per step, 67% of it waiting. For about 105 ms (1.3% more loss in our study), try:"
+    )
+    found = plan()
+    assert found["yaml"] == f"trainer:\n{line}"
+    expect_given(found, ranks=2, samples=120, step_time=COMPUTE, bandwidth=SLOW, latency=LATENCY)
+
+
+def test_accumulated_batches_make_one_step(run, plan):
+    assert "500 ms per step, 40% of it" in run(accumulate_grad_batches=3)[0]
+    expect_given(plan(), accumulated=3, step_time=COMPUTE, samples=360)
+
+
+@pytest.mark.parametrize(
+    ("settings", "said"),
+    [
+        ({"rate": FAST, "ddp_waiting": 0.005}, "DDP is fine"),
+        ({"ddp_waiting": 0.005}, "DDP is fine"),  # as with PowerSGD
+        ({"rate": FAST}, "Keep DDP: gradients cause little"),
+        ({"max_steps": 11}, "run at least 12 steps"),
+    ],
+)
+def test_no_strategy_is_advised_unless_it_would_help(run, settings, said):
+    [message] = run(**settings)
+    assert said in message
+    assert "strategy:" not in message
+
+
+def test_the_line_for_nodes_of_two_ranks_trains(run, plan):
+    line = run(4, devices=2, rate=4e6, ddp_waiting=3.0)[0].splitlines()[1]
+    links = {"bandwidth": 4e6, "latency": LATENCY, "intra_node_bandwidth": INSIDE}
+    expect_given(plan(), ranks=4, gpus_per_node=2, **links)
+    arguments = yaml.safe_load(line)["strategy"]["init_args"]
+    assert arguments["ranks_per_replica"] == "node"
+    run(4, devices=2, rate=4e6, strategy=lightning_sgd.OverlapLocalSGDStrategy(**arguments))
+    expect_given(plan(), ranks=4, gpus_per_node=2, **links)
+
+
+@pytest.mark.parametrize("monitor", [True, False])
+def test_a_strategy_ends_with_the_numbers_of_the_monitor(run, plan, monitor):
+    *others, own = run(strategy=lightning_sgd.LocalSGDStrategy(4), monitor=monitor)
+    pace = "170 ms per step, 29% of it waiting"  # a quarter of 80 ms, and of 200 ms on the link
+    assert f"20 steps at {pace};" in own
+    assert [f"{pace}. DDP would take about 304 ms." in x for x in others] == [True] * monitor
+    expect_given(found := plan(), step_time=COMPUTE, bandwidth=SLOW)
+    assert bool(found["warnings"]) != monitor
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "local_sgd_int2",
+        "overlap_local_sgd",
+        "gossip_pga",
+        "hogwild",
+        "sharded_step",
+        "stochastic_sign",
+        "byzantine",
+    ],
+)
+def test_a_plan_needs_no_option_after_any_strategy(run, plan, name):
+    ranks = 3 if name == "byzantine" else 2
+    assert len(run(ranks, strategy=name, devices=ranks, num_nodes=1)) == 2
+    expect_given(plan(), ranks=ranks, step_time=COMPUTE, bandwidth=SLOW)
