@@ -21,7 +21,7 @@ SKIPPED = 8
 class Recurrent(LightningModule):
     """Two GRU layers that predict the next byte. Writes ``result.json`` to the Trainer's root folder."""
 
-    def __init__(self, width: int = 256, lr: float = 0.01) -> None:
+    def __init__(self, width: int = 256, lr: float = 0.005) -> None:
         super().__init__()
         self.embed, self.head = nn.Embedding(256, width), nn.Linear(width, 256)
         self.gru, self.lr = nn.GRU(width, width, 2, batch_first=True), lr
