@@ -143,6 +143,7 @@ def _wait(nodes: list[subprocess.Popen[bytes]], folder: Path, end: float) -> Non
             break
         time.sleep(0.1)
     bad = [i for i, node in enumerate(nodes) if node.poll() != 0]
+    bad.sort(key=lambda i: nodes[i].returncode is None)  # the cause before those that wait for it
     if bad:
         said = (folder / f"{bad[0]}.log").read_text(errors="replace", encoding="utf-8")[-3000:]
         raise RuntimeError(

@@ -109,11 +109,15 @@ class TrafficLog:
         where = "" if self.size == 1 else " to other replicas"
         if not self.is_sharded:
             gradients /= self.size
-        sent = f"{steps}{self.pace()}; {traffic.num_bytes / 1e6:.3g} MB sent"
+        sent = f"{steps}{self.pace()}; {_total(traffic.num_bytes)} sent"
         sent += detail(f" by rank 0{where}")
-        sent += detail(f" in {traffic.num_messages} messages") + f" ({gradients / 1e6:.3g} MB with "
+        sent += detail(f" in {traffic.num_messages} messages") + f" ({_total(gradients)} with "
         sent += detail("a gradient all-reduce in every step, as in ") + "DDP)"
         return sent + detail(f", waited {traffic.seconds:.2f} s for the other ranks") + "."
+
+
+def _total(num_bytes: float) -> str:
+    return format_bytes(num_bytes) if num_bytes >= 1e6 else f"{num_bytes / 1e6:.3g} MB"
 
 
 def format_bytes(num_bytes: float) -> str:
@@ -123,7 +127,7 @@ def format_bytes(num_bytes: float) -> str:
         >>> [format_bytes(x) for x in (780, 5224, 94_300_000, 12.4e9)]
         ['0.78 kB', '5.22 kB', '94.3 MB', '12.4 GB']
     """
-    size, units = num_bytes / 1e3, ["kB", "MB", "GB"]
+    size, units = num_bytes / 1e3, ["kB", "MB", "GB", "TB", "PB"]
     while size >= 999.5 and len(units) > 1:
         size /= 1e3
         del units[0]

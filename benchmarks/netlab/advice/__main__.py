@@ -104,7 +104,9 @@ def _cells(runs: list[Run], expected: float | None, ddp: Run) -> list[str]:
 def main() -> None:
     """Measure on each link, and write the table."""
     parser = argparse.ArgumentParser(prog=__package__, description=__doc__)
-    parser.add_argument("--links", nargs="+", choices=LINKS, default=list(LINKS))
+    parser.add_argument(
+        "--links", nargs="+", choices=LINKS, default=list(LINKS), help="rows to repeat"
+    )
     parser.add_argument("--steps", type=int, default=256, help="of DDP")
     parser.add_argument("--output", type=Path, default=Path("docs/results"))
     args = parser.parse_args()
@@ -115,7 +117,8 @@ def main() -> None:
     # Exit through the `with`, which removes the network.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("Ended by SIGTERM."))
     args.output.mkdir(parents=True, exist_ok=True)
-    links, file = {}, args.output / "netlab_advice.json"
+    file = args.output / "netlab_advice.json"
+    links = json.loads(file.read_text(encoding="utf-8")) if file.exists() else {}
     conditions = f"{processor()}, torch {torch.__version__}, gloo. One seed, and one run per cell."
     for name in args.links:
         links[name] = follow(LINKS[name], args.steps)
