@@ -177,7 +177,7 @@ netlab: $(VENV)/.dev ## Compare strategies on hosts with slow links, in network 
 	$(BIN)/python -m benchmarks.netlab
 	$(BIN)/python -m benchmarks.netlab.model
 
-netlab-advice: $(VENV)/.dev ## Follow CommunicationMonitor's advice on 2 hosts at three rates (Linux, root), 20 minutes
+netlab-advice: $(VENV)/.dev ## Follow CommunicationMonitor's advice on 2 hosts at three rates (Linux, root), 15 minutes
 	$(BIN)/python -m benchmarks.netlab.advice
 
 netlab-text: $(VENV)/.dev ## Measure distilgpt2's time to DDP's loss on 2 hosts with slow links (Linux, root), half an hour

@@ -25,7 +25,9 @@ trainer:
   strategy:
     class_path: lightning_sgd.ElasticLocalSGDStrategy
     init_args:
-      period: 8                     # steps between rounds
+      period: 4                     # steps between rounds
+      compression: int2             # fewer bits cost less loss than a longer period
+      lr_compensation: true         # lets Adam keep DDP's learning rate; SGD needs none
       num_replicas: 1               # with more, start one job per replica, and set:
       # replica_id: 0               # 0 to num_replicas - 1; or REPLICA_GROUP_ID
       # lighthouse: http://host:29510   # or TORCHFT_LIGHTHOUSE

@@ -54,6 +54,7 @@ def test_first_and_last_line_and_figures_are_kept(tmp_path, caplog):
     for line in lines.values():
         assert caplog.messages.count(f"RankMonitor: {line}") == 1
     assert record["figures"] == {"rank/heat_map": f"{tmp_path}/run/rank_heat_map.svg"}
+    assert record["run"].pop("parameters") == 64
     assert record["run"].pop("frozen_parameters") == 2
     assert record["run"].keys() == {"ranks", "device", "precision", "started", "ended"}
     assert {"lightning-sgd", "torch", "Python"} <= record["versions"].keys()

@@ -1,6 +1,7 @@
 """Without faults, separate jobs train as the ranks of LocalSGDStrategy do."""
 
 import copy
+import json
 import os
 from functools import partial
 
@@ -8,6 +9,7 @@ import pytest
 import torch
 from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint, WeightAveraging
+from lightning.pytorch.loggers import CSVLogger
 from support.elastic import (
     MARKS,
     AdamNet,
@@ -22,6 +24,7 @@ from support.elastic import (
 )
 
 from lightning_sgd import LocalSGDStrategy, ResumableDataLoader
+from lightning_sgd.cli import main
 
 pytestmark = MARKS
 
@@ -43,6 +46,18 @@ def test_matches_a_plain_loop_and_validates_the_last_round(job):
     # Rounds after steps 28 and 30, each a ring all-reduce of 66 weights and a header; the second is in the interval.
     assert results[0]["metrics"]["comm/bytes_per_step"] == pytest.approx(4 / 3 * 68 * 4 / 2)
     assert results[0]["metrics"]["elastic/replicas"] == 3
+
+
+def test_a_plan_counts_the_ranks_of_all_replicas(job, capsys):
+    job.lighthouse()
+    logger = CSVLogger(job.folder, "logs", version="")
+    for each in [job.replica(index, logger=logger) for index in range(3)]:
+        each.result()
+    capsys.readouterr()
+    main(["plan", str(job.folder / "logs"), "--json"])
+    found = json.loads(capsys.readouterr().out)
+    assert [found["given"][x] for x in ("ranks", "gpus_per_node", "parameters")] == [3, 1, 66]
+    assert "lower bound" in found["warnings"][0]
 
 
 @pytest.mark.parametrize(
