@@ -179,6 +179,7 @@ class CommunicationMonitor(Monitor):
         self.distance, self.largest_distance = math.nan, math.nan
         self._carried = [0.0] * 4
         self._mark, self._clock = Traffic(), 0.0
+        self._stopped_at: float | None = None  # during a measurement
         self._steps_at_look = 0  # optimizer steps at the last look
         self._new_steps = 0  # batches with a step since then
         self._last_step = 0  # optimizer steps so far
@@ -404,7 +405,6 @@ class CommunicationMonitor(Monitor):
 
     def _traffic_of_all(self, trainer: Trainer) -> dict[str, float]:
         assert self.source is not None
-        self._pause_clock(trainer)
         steps, self._new_steps = self._new_steps, 0
         gathered = gather_numbers(trainer, self._pending())
         self.ranks = [
@@ -414,7 +414,7 @@ class CommunicationMonitor(Monitor):
         self.num_steps += steps
         self._carried, self._steps_at_look = [0.0] * 4, trainer.global_step
         # Both at once, or a rank would seem to wait for longer than there is time.
-        self._mark, self._clock = self._read(), time.perf_counter()
+        self._mark, self._clock = self._read(), self._now()
         if not steps:
             return {}
         work, seconds = work_of(gathered)
@@ -429,6 +429,19 @@ class CommunicationMonitor(Monitor):
             **per_step(*as_traffic(mean_row(gathered), steps)),
             **{f"work_seconds_per_step/rank_{rank}": x / steps for rank, x in enumerate(own)},
         }
+
+    def _look_if_affordable(self, trainer: Trainer, *args: Any, **kwargs: Any) -> None:
+        """Stop the clocks meanwhile: on a slow link, the monitor's own collectives would pass for work."""
+        self._pause_clock(trainer)
+        self._stopped_at = begin = time.perf_counter()
+        try:
+            super()._look_if_affordable(trainer, *args, **kwargs)
+        finally:
+            self._stopped_at = None
+            self._clock += time.perf_counter() - begin
+
+    def _now(self) -> float:
+        return time.perf_counter() if self._stopped_at is None else self._stopped_at
 
     def _pause_clock(self, trainer: Trainer) -> StepClock | None:
         """Stop timing steps until the next batch, and return the clock."""
@@ -450,7 +463,7 @@ class CommunicationMonitor(Monitor):
         """Return bytes, messages, seconds blocked and seconds of this rank since the last look."""
         if self.source is None:
             return self._carried
-        new, seconds = self._read() - self._mark, time.perf_counter() - self._clock
+        new, seconds = self._read() - self._mark, self._now() - self._clock
         counts = (new.num_bytes, new.num_messages, new.seconds, seconds)
         return [old + count for old, count in zip(self._carried, counts, strict=True)]
 

@@ -21,6 +21,7 @@ from support.training import trainer
 from torch.utils.data import DataLoader
 
 import lightning_sgd
+from lightning_sgd._tensors._rendezvous import ACTIVE
 from lightning_sgd.cli import main
 
 pytestmark = [pytest.mark.ranks, pytest.mark.drill]
@@ -51,6 +52,10 @@ class Clock(Callback):
         return call
 
     def ring(self, tensor, *_):
+        if not tensor.is_floating_point() and ACTIVE.get():  # the monitor's ranks meet
+            return 1
+        if tensor.dtype == torch.float64 and tensor.numel() > 1000:  # its consensus distance
+            return 600 * dist.get_rank()
         return (2 - 2 / dist.get_world_size()) * 8 * tensor.nbytes / self.rate
 
     def message(self, _, sent, __=None, sizes=None):
