@@ -19,8 +19,6 @@ from lightning_sgd.callbacks.communication_monitor.links import measure_links
 from lightning_sgd.callbacks.communication_monitor.rank_table import mean_row
 from lightning_sgd.strategies._base.unwrapped import UnwrappedStrategy
 from lightning_sgd.strategies._comm.step_clock import (
-    ENOUGH_STEPS,
-    FIRST_STEPS,
     StepClock,
     StepTimes,
     milliseconds,
@@ -30,21 +28,32 @@ MUCH_WAITING = 0.25
 """Fraction of a step. If the links leave that much unexplained, DDP is not said to be fine."""
 
 
-def assess(trainer: Trainer, clock: StepClock, batch_size: int | None) -> tuple[str, str]:
-    """Record the inputs of a plan, and return the step time and the advice as text; a collective."""
+def gather_times(trainer: Trainer, clock: StepClock) -> tuple[int, list[StepTimes]]:
+    """Return how many steps all ranks have timed, and the times of each; a collective."""
     rows = gather_numbers(trainer, [clock.traffic.num_steps, *clock.times()])
-    num_steps, times = min(row[0] for row in rows), StepTimes(*mean_row(rows)[1:])
-    if not num_steps:
-        return "", ""
+    return int(min(row[0] for row in rows)), [StepTimes(*row[1:]) for row in rows]
+
+
+def mean_times(ranks: list[StepTimes]) -> StepTimes:
+    """Return the mean over the ranks."""
+    return StepTimes(*mean_row(ranks))
+
+
+def is_plannable(trainer: Trainer) -> bool:
+    """Return whether the planner knows the strategy, and the process group spans its links."""
     strategy = trainer.strategy
-    is_ddp = isinstance(strategy.model, DistributedDataParallel)
-    # The other replicas of an elastic run are beyond this process group.
     is_ours = isinstance(strategy, UnwrappedStrategy) and not strategy.replicas_are_jobs
-    if trainer.world_size == 1 or not (is_ddp or is_ours):
-        return str(times), ""
-    if num_steps < ENOUGH_STEPS:
-        return str(times), action(f" For advice, run at least {FIRST_STEPS + ENOUGH_STEPS} steps.")
-    compute = max(StepTimes(*row[1:]).compute for row in rows)  # the slowest rank sets the pace
+    is_ddp = isinstance(strategy.model, DistributedDataParallel)
+    return trainer.world_size > 1 and (is_ddp or is_ours)
+
+
+def advise(trainer: Trainer, clock: StepClock, ranks: list[StepTimes], batch_size: int) -> str:
+    """Measure the links, record the inputs of a plan, and return the advice, if any; a collective."""
+    if not is_plannable(trainer):
+        return ""
+    strategy, times = trainer.strategy, mean_times(ranks)
+    is_ddp = isinstance(strategy.model, DistributedDataParallel)
+    compute = max(each.compute for each in ranks)  # the slowest rank sets the pace
     run = clock.describe_run(compute, trainer.world_size, trainer.num_nodes)
     run["batch_size"] = batch_size or run["batch_size"]
     run |= measure_links(trainer, measured_inputs(run)["gpus_per_node"], run["parameters"])
@@ -53,7 +62,7 @@ def assess(trainer: Trainer, clock: StepClock, batch_size: int | None) -> tuple[
     record_measurements(trainer, "monitor", run)
     inputs = measured_inputs(run, str(strategy.root_device))
     if run["needs_sharding"] or not {"bandwidth", "step_time", "parameters"} <= set(inputs):
-        return str(times), ""
+        return ""
     # Without a noise scale, neither number affects the choice.
     training = Training(**inputs | {"samples": 1, "batch_size": 1})
     plan, ddp = choose_plan(training, training.samples_per_step)
@@ -62,8 +71,8 @@ def assess(trainer: Trainer, clock: StepClock, batch_size: int | None) -> tuple[
         f"{milliseconds(training.latency)}."
     )
     if is_ddp:
-        return str(times), link + _after_ddp(plan, times)
-    return str(times), link + f" DDP would take about {milliseconds(ddp.step)}."
+        return link + _after_ddp(plan, times)
+    return link + f" DDP would take about {milliseconds(ddp.step)}."
 
 
 def _after_ddp(plan: Plan, times: StepTimes) -> str:

@@ -26,7 +26,12 @@ from lightning_sgd._tensors.shards import free_gathered_weights
 from lightning_sgd.callbacks._monitoring.gradient_collector import holds_whole_model
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.callbacks._monitoring.replicas import own_weights
-from lightning_sgd.callbacks.communication_monitor.advice import assess
+from lightning_sgd.callbacks.communication_monitor.advice import (
+    advise,
+    gather_times,
+    is_plannable,
+    mean_times,
+)
 from lightning_sgd.callbacks.communication_monitor.distance import (
     distance_between_models,
     ranks_with_same_shards,
@@ -51,7 +56,7 @@ from lightning_sgd.callbacks.communication_monitor.traffic_source import (
 from lightning_sgd.callbacks.communication_monitor.waits import Waits
 from lightning_sgd.functional.distributed.lateness import late_ranks
 from lightning_sgd.functional.distributed.traffic import Traffic
-from lightning_sgd.strategies._comm.step_clock import StepClock
+from lightning_sgd.strategies._comm.step_clock import ENOUGH_STEPS, FIRST_STEPS, StepClock
 
 COUNTS = "bytes_per_step", "messages_per_step", "blocked_seconds_per_step"
 """What strategies of this package log themselves."""
@@ -326,16 +331,20 @@ class CommunicationMonitor(Monitor):
             f"{self.num_steps} steps, per rank and step {', '.join(parts)} "
             f"({_known(means['blocked_share'], 100)} % of the time)"
         )
-        work, seconds = work_of(self.ranks)
-        late = late_ranks(work, seconds)
-        pace, advice = "", ""
-        if clock is not None:
-            pace, advice = assess(trainer, clock, max(self._batch_sizes, default=0))
-        if pace:
-            found = pace + detail(f"; {found}")
-        if late:
+        (work, seconds), num_steps, advice = work_of(self.ranks), self.num_steps, ""
+        num_timed, times = (0, []) if clock is None else gather_times(trainer, clock)
+        if num_timed:
+            found = str(mean_times(times)) + detail(f"; {found}")
+            # The totals include checkpoints, for which ranks wait without counting it.
+            work = [num_timed * (each.seconds - each.waiting) for each in times]
+            seconds, num_steps = num_timed * mean_times(times).seconds, num_timed
+        if clock is not None and num_timed >= ENOUGH_STEPS:
+            advice = advise(trainer, clock, times, max(self._batch_sizes, default=0))
+        elif is_plannable(trainer):
+            advice = action(f" For advice, run at least {FIRST_STEPS + ENOUGH_STEPS} steps.")
+        if late := late_ranks(work, seconds):
             advice = action(" Check the straggler's data loading and the load on its host.")
-            found = describe_late(late, self.hosts, work, self.num_steps) + detail(f"; {found}")
+            found = describe_late(late, self.hosts, work, num_steps) + detail(f"; {found}")
         if math.isnan(self.distance):
             return found + "." + advice
         every = self.distance_every_n_looks

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from lightning_sgd.functional.distributed.lateness import late_ranks, usual_work
+from lightning_sgd.strategies._comm.step_clock import milliseconds
 
 
 class Latecomers:
@@ -45,8 +46,8 @@ def describe_late(
     named = name_ranks(late, hosts)
     keeps = "keeps" if len(late) == 1 else "keep"
     who = "it works" if len(late) == 1 else "the slowest works"
-    own, usual = (1e3 * x / max(1, num_steps) for x in (work[worst], usual_work(work)))
-    return f"{named} {keeps} the others waiting: {who} {own:.3g} ms per step, most ranks {usual:.3g} ms"
+    own, usual = (milliseconds(x / max(1, num_steps)) for x in (work[worst], usual_work(work)))
+    return f"{named} {keeps} the others waiting: {who} {own} per step, most ranks {usual}"
 
 
 def name_ranks(ranks: Sequence[int], hosts: Sequence[str], most: int = 8) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import re
 import time
 import warnings
 from functools import partial
@@ -32,6 +33,8 @@ SLOW, FAST = 40e6, 8e9  # the model has 8e6 bits
 
 class Clock(Callback):
     """Only batches, rounds and collectives take time; what is no step takes a minute."""
+
+    straggler = None
 
     def __init__(self, rate, ddp_waiting, devices):
         self.now, self.rate, self.ddp_waiting, self.devices = 0.0, rate, ddp_waiting, devices
@@ -66,6 +69,7 @@ class Clock(Callback):
 
     def on_before_backward(self, trainer, *_):
         self.now += COMPUTE if trainer.global_step else 60
+        self.now += trainer.global_rank == self.straggler
 
     def on_after_backward(self, trainer, _):
         if getattr(trainer.model, "require_backward_grad_sync", False):
@@ -75,7 +79,7 @@ class Clock(Callback):
         self.now += 60
 
     def on_save_checkpoint(self, *_):
-        self.now += 60
+        self.now += 60 + 600 * (dist.get_rank() == 1)
 
 
 class Model(LightningModule):
@@ -114,7 +118,7 @@ def fit(folder, rank, rate=SLOW, ddp_waiting=0.2, devices=1, num_nodes=2, monito
             enable_checkpointing=True,
             logger=CSVLogger(folder),
         ).fit(Model(), loader, loader)
-    return [message for message in said if "of it waiting" in message]
+    return [message for message in said if re.match(r"\w+: .*(of it|others) waiting", message)]
 
 
 @pytest.fixture
@@ -153,6 +157,14 @@ def test_a_slow_ddp_run_ends_with_the_line_of_the_planner(run, plan):
     found = plan()
     assert found["yaml"] == f"trainer:\n{line}"
     expect_given(found, ranks=2, samples=120, step_time=COMPUTE, bandwidth=SLOW, latency=LATENCY)
+
+
+def test_a_straggler_is_named_in_place_of_a_strategy(run, monkeypatch):
+    monkeypatch.setattr(Clock, "straggler", 0)
+    [message] = run()
+    assert "rank 0 on host" in message
+    assert "works 1100 ms per step, most ranks 100 ms. Check" in " ".join(message.split())
+    assert "strategy:" not in message
 
 
 def test_accumulated_batches_make_one_step(run, plan):
