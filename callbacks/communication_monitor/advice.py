@@ -5,12 +5,7 @@ from __future__ import annotations
 from lightning.pytorch import Trainer
 from torch.nn.parallel import DistributedDataParallel
 
-from lightning_sgd._planning.plans import (
-    Plan,
-    Training,
-    choose_plan,
-    measured_inputs,
-)
+from lightning_sgd._planning.plans import Plan, Training, choose_plan, measured_inputs
 from lightning_sgd._planning.round_costs import MAX_REPLICAS
 from lightning_sgd._run._message import action, detail, verbatim
 from lightning_sgd._run.log import record_measurements
@@ -18,11 +13,7 @@ from lightning_sgd._tensors.distributed import gather_numbers
 from lightning_sgd.callbacks.communication_monitor.links import measure_links
 from lightning_sgd.callbacks.communication_monitor.rank_table import mean_row
 from lightning_sgd.strategies._base.unwrapped import UnwrappedStrategy
-from lightning_sgd.strategies._comm.step_clock import (
-    StepClock,
-    StepTimes,
-    milliseconds,
-)
+from lightning_sgd.strategies._comm.step_clock import StepClock, StepTimes, milliseconds
 
 MUCH_WAITING = 0.25
 """Fraction of a step. If the links leave that much unexplained, DDP is not said to be fine."""
@@ -58,7 +49,7 @@ def advise(trainer: Trainer, clock: StepClock, ranks: list[StepTimes], batch_siz
     run["batch_size"] = batch_size or run["batch_size"]
     run |= measure_links(trainer, measured_inputs(run)["gpus_per_node"], run["parameters"])
     if is_ddp:
-        run["ddp_waiting"] = times.seconds - compute
+        run["ddp_waiting"] = max(times.seconds - compute, 1e-9)  # 0 would mean unknown
     record_measurements(trainer, "monitor", run)
     inputs = measured_inputs(run, str(strategy.root_device))
     if run["needs_sharding"] or not {"bandwidth", "step_time", "parameters"} <= set(inputs):

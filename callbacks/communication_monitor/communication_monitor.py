@@ -340,7 +340,7 @@ class CommunicationMonitor(Monitor):
             seconds, num_steps = num_timed * mean_times(times).seconds, num_timed
         if clock is not None and num_timed >= ENOUGH_STEPS:
             advice = advise(trainer, clock, times, max(self._batch_sizes, default=0))
-        elif is_plannable(trainer):
+        elif clock is not None and is_plannable(trainer):
             advice = action(f" For advice, run at least {FIRST_STEPS + ENOUGH_STEPS} steps.")
         if late := late_ranks(work, seconds):
             advice = action(" Check the straggler's data loading and the load on its host.")

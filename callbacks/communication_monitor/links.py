@@ -29,6 +29,7 @@ NUM_REPEATS = 3
 def measure_links(trainer: Trainer, ranks_per_node: int, num_parameters: float) -> dict[str, float]:
     """Return the latency in seconds and the bandwidths in bits per second, equal on all ranks; a collective."""
     rank, num_ranks, k = trainer.global_rank, trainer.world_size, ranks_per_node
+    (num_parameters,) = reduce_max(trainer, [num_parameters])  # all must send the same messages
     between = partial(_shift, (rank + k) % num_ranks, (rank - k) % num_ranks)
     # A ring over all ranks leaves each node once.
     sent, _ = all_reduce_traffic(1, num_ranks)

@@ -151,7 +151,7 @@ def test_a_resumed_training_compares_the_bytes_of_this_run(tmp_path):
     run = fit(make, tmp_path / "resumed", 2, resume=tmp_path / "begun" / "5.ckpt", **settings)
     said = json.loads((tmp_path / "csv" / "findings.json").read_text())["plugins"]
     end = said["LocalSGDStrategy"]["end"]
-    assert end.startswith("7 steps, 2 of them in this run, ")
+    assert end.startswith("7 steps, 2 of them in this run at ")
     # On two ranks an all-reduce sends each rank's gradient once.
     megabytes = float(re.search(r"\((.*) MB with a gradient all-reduce", end).group(1))
     assert megabytes == pytest.approx(2 * 4 * flat(run.module).numel() / 1e6, rel=0.01)

@@ -219,7 +219,10 @@ CLAIMS: dict[str, list[Claim]] = {
     "GossipPGAStrategy": EXCHANGE,
     "OverlapLocalSGDStrategy": EXCHANGE,
     "ElasticLocalSGDStrategy": [
-        (rf"^{NUMBER} steps, {NUMBER} rounds?\b", lambda log: [log.num_steps, log.num_steps // 3]),
+        (
+            rf"^{NUMBER} steps at [^;]+ waiting; {NUMBER} rounds?\b",
+            lambda log: [log.num_steps, log.num_steps // 3],
+        ),
     ],
     "ShardedStepStrategy": EXCHANGE,
     "ByzantineStrategy": EXCHANGE,
