@@ -48,8 +48,8 @@ KERNELS: Mapping[str | None, tuple[float, float]] = {
     "int1": (1648, 29.6),
 }
 """Launches and model sizes moved per round of a billion parameters. Other formats are charged like ``int4``."""
-NUM_CHUNKS = 60
-"""Of a billion parameters; a smaller model takes the launches of at least one."""
+PLAIN_OVERHEAD, COMPRESSED_OVERHEAD = 3e-3, 5e-3
+"""Seconds per exchange of even the smallest model, from ``benchmarks/round_overhead.py``; assumed for GPUs too."""
 DEVICES: Mapping[str, tuple[float, float]] = {"gpu": (8e-6, 1.5e12), "cpu": (0.0, 11e9)}
 """Seconds per launch and bytes per second: assumed for a GPU, and from an int2 round on one thread for a CPU."""
 
@@ -92,10 +92,10 @@ def encoding_seconds(num_parameters: float, compression: str | None, device: str
     """Return the time for which one exchange occupies the device: packing, quantizing, averaging and unpacking.
 
     Example:
-        >>> round(encoding_seconds(1e9, "int2", "gpu"), 4)  # 14 ms of launches, and 133 GB
-        0.1025
+        >>> round(encoding_seconds(1e9, "int2", "gpu"), 4)  # 5 ms, 14 ms of launches, and 133 GB
+        0.1075
     """
     launches, sizes = KERNELS.get(compression, KERNELS["int4"])
     per_launch, rate = DEVICES[device]
-    launches *= max(num_parameters / 1e9, 1 / NUM_CHUNKS)
-    return launches * per_launch + sizes * 4 * num_parameters / rate
+    overhead = PLAIN_OVERHEAD if compression is None else COMPRESSED_OVERHEAD
+    return overhead + num_parameters * (launches / 1e9 * per_launch + sizes * 4 / rate)

@@ -50,14 +50,14 @@ def arguments_of(found):
 
 @pytest.mark.parametrize(("backend", "hops"), [("gloo", 2), ("nccl", 5)])
 @pytest.mark.parametrize(
-    ("device", "encoding"), [("cpu", 33.2e6 / 11e9), ("gpu", 1744 / 60 * 8e-6 + 33.2e6 / 1.5e12)]
+    ("device", "encoding"), [("cpu", 33.2e6 / 11e9), ("gpu", 1744 / 4000 * 8e-6 + 33.2e6 / 1.5e12)]
 )
 def test_a_slow_link_by_hand(planned, root, backend, hops, device, encoding):
     words = "--samples", "4M", "--bandwidth", "80mbit", "--backend", backend, "--device", device
     found = planned(*SLOW, *words)
     # 66 bytes per block of 256, of which a rank sends 1.5 times as many, at 10 MB/s.
     wire = hops * 1e-3 + 1.5 * 64_453 / 1e7
-    assert found["seconds"] == pytest.approx(1e5 * (0.1 + (wire + encoding) / 4))
+    assert found["seconds"] == pytest.approx(1e5 * (0.1 + (wire + 0.005 + encoding) / 4))
     assert found["seconds_today"] == pytest.approx(1e5 * (0.256 if backend == "gloo" else 0.254))
     assert (found["loss_gap"], found["warnings"]) == (0.013, [])
     for page in ("README.md", "docs/methods/local_sgd.md", "docs/slow_network.md"):
@@ -95,6 +95,14 @@ def test_no_link_is_slow_enough_to_break_the_rule_of_the_card(planned, replicas,
     assert found["period"] == 1 or found["period"] * max(replicas, 4) <= 32
     is_beyond = replicas > 16 and found["strategy"] != "ddp"
     assert ("up to 16 replicas" in "".join(found["warnings"])) == is_beyond
+
+
+@pytest.mark.parametrize("device", ["cpu", "gpu"])
+def test_a_wait_that_is_shorter_than_any_round_is_not_overlapped(planned, device):
+    words = "--parameters 27 --ranks 2 --bandwidth 1gbit --latency 700us --step-time 3.3ms"
+    assert (
+        planned(*SLOW, "--samples", "1k", *words.split(), "--device", device)["strategy"] == "ddp"
+    )
 
 
 def test_the_tables_of_the_planner_are_the_measured_ones(root):
@@ -234,7 +242,7 @@ def test_the_ranks_of_one_elastic_replica_are_not_taken_for_the_cluster(command,
 
 def test_a_node_is_a_replica(planned):
     found = planned(*CLUSTER, "--bandwidth", "16gbit")
-    sent, encoding = 1.5e9 * 66 / 256, 1744 * 8e-6 + 33.2 * 4e9 / 1.5e12
+    sent, encoding = 1.5e9 * 66 / 256, 0.005 + 1744 * 8e-6 + 33.2 * 4e9 / 1.5e12
     step = 0.9 + 0.07 + (sent / 2e9 + 0.035 + encoding) / 4
     assert found["seconds"] == pytest.approx(40_000 * step)
     # A round joins slices, and keeps error feedback for them.
