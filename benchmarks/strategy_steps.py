@@ -1,0 +1,193 @@
+"""Time the strategies that act in nearly every step beside DDP, on two CPU ranks over loopback. Requires glibc.
+
+python benchmarks/strategy_steps.py --output docs/results/strategy_steps.md
+"""
+
+from __future__ import annotations
+
+import argparse
+import ctypes
+import gc
+import logging
+import multiprocessing
+import os
+import sys
+import time
+import warnings
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from statistics import median
+from textwrap import fill
+from typing import Any, NamedTuple
+
+os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+import torch
+import torch._dynamo  # optimizers import it, which is not to be measured
+from checkpoint_memory import (  # type: ignore[import-not-found]  # beside this script
+    M_MMAP_THRESHOLD,
+    reset_peak,
+    resident,
+)
+from lightning.fabric.plugins.environments.lightning import find_free_network_port
+from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch.strategies import DDPStrategy
+from torch import Tensor, nn
+
+import lightning_sgd as sgd
+from lightning_sgd._system.processes import START_METHOD
+from lightning_sgd._system.terminal import speak_to_any_terminal
+
+NARROW, NUM_TOKENS, WARMUP, CYCLE = 8, 32, 2, 6
+STRATEGIES: dict[str, Callable[[], Any]] = {
+    "DDP": DDPStrategy,
+    "Gossip-PGA": sgd.GossipPGAStrategy,
+    "Overlap, anchor, period 2": sgd.OverlapLocalSGDStrategy,
+    "Byzantine": sgd.ByzantineStrategy,
+    "Stochastic-Sign": sgd.StochasticSignStrategy,
+    "Stochastic-Sign, error feedback": partial(sgd.StochasticSignStrategy, error_feedback=True),
+    "Sharded step": sgd.ShardedStepStrategy,
+}
+
+
+class Costs(NamedTuple):
+    """Milliseconds per step, elapsed and of the main thread; and the peak memory in model sizes."""
+
+    elapsed: float
+    thread: float
+    peak: float
+
+
+class Transformer(LightningModule):
+    """Has 293 tensors, and reads the clocks once per cycle of steps."""
+
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.words, self.positions = (
+            nn.Embedding(18 * width, width),
+            nn.Embedding(NUM_TOKENS, width),
+        )
+        layers = (
+            nn.TransformerEncoderLayer(width, 4, 4 * width, 0.0, norm_first=True) for _ in range(24)
+        )
+        self.net = nn.Sequential(*layers, nn.LayerNorm(width), nn.Linear(width, 18 * width, False))
+        self.listed, self.is_narrow = list(self.parameters()), width == NARROW
+        self.marks: list[tuple[float, float]] = []
+
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        """Read the clocks and the peak."""
+        if batch_idx % CYCLE == WARMUP:
+            self.marks.append((time.perf_counter(), time.thread_time()))
+            self.peak = resident("VmHWM") - resident("RssFile")
+
+    def training_step(self, batch: Any) -> Tensor:
+        """Predict random tokens; the narrow model only draws gradients, since its layers would add noise."""
+        if self.is_narrow:
+            weights = nn.utils.parameters_to_vector(self.listed)
+            return weights @ torch.randn_like(weights)
+        inputs, targets = torch.randint(self.words.num_embeddings, (2, NUM_TOKENS))
+        return nn.functional.cross_entropy(
+            self.net(self.words(inputs) + self.positions.weight), targets
+        )
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        """Use fused AdamW."""
+        return torch.optim.AdamW(self.parameters(), fused=True)
+
+
+def run_rank(rank: int, name: str | None, width: int, num_cycles: int, results: Any) -> None:
+    """Train; without a strategy, each process does so by itself."""
+    os.environ["LOCAL_RANK"] = str(rank if name else 0)
+    reset_peak()
+    base = resident("RssAnon")
+    torch.manual_seed(rank)
+    model, num_steps = Transformer(width), WARMUP + num_cycles * CYCLE + 1
+    Trainer(
+        accelerator="cpu",
+        devices=2 if name else 1,
+        strategy=STRATEGIES[name]() if name else "auto",
+        max_steps=num_steps,
+        barebones=True,
+    ).fit(model, range(num_steps))
+    if rank == 0:
+        times = torch.tensor(model.marks, dtype=torch.float64).diff(dim=0).quantile(0.5, dim=0)
+        elapsed, thread = (1e3 * times / CYCLE).tolist()
+        results.put(
+            Costs(elapsed, thread, (model.peak - base) / sum(x.nbytes for x in model.listed))
+        )
+
+
+def measure(name: str | None, width: int, num_cycles: int) -> Costs:
+    """Run a strategy in new processes."""
+    context: Any = multiprocessing.get_context(START_METHOD)
+    results = context.SimpleQueue()
+    os.environ.update(WORLD_SIZE="2", MASTER_PORT=str(find_free_network_port()))
+    ranks = [
+        context.Process(target=run_rank, args=(r, name, width, num_cycles, results))
+        for r in range(2)
+    ]
+    for process in ranks:
+        process.start()
+    for process in ranks:
+        process.join()
+    if any(process.exitcode for process in ranks):
+        raise RuntimeError(f"{name} failed.")
+    costs: Costs = results.get()
+    return costs
+
+
+def host_times(repeats: int) -> dict[str, float]:
+    """Return the milliseconds that each strategy adds to the main thread; they take turns, since machines drift."""
+    turns = [
+        {name: measure(name, NARROW, 5).thread for name in (None, *STRATEGIES)}
+        for _ in range(repeats)
+    ]
+    return {name: median(turn[name] - turn[None] for turn in turns) for name in STRATEGIES}
+
+
+def main() -> None:
+    """Measure, and print the page."""
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
+    parser.add_argument("--width", type=int, default=304)
+    parser.add_argument("--repeats", type=int, default=3)
+    parser.add_argument("--output", type=Path, help="Markdown file for the results")
+    args = parser.parse_args()
+    logging.disable(logging.WARNING)
+    warnings.simplefilter("ignore")
+    gc.freeze()  # or every rank's collections would copy the pages of the imported modules
+    host = host_times(args.repeats)
+    turns = [
+        {name: measure(name, args.width, 1).elapsed for name in STRATEGIES}
+        for _ in range(args.repeats)
+    ]
+    steps = {name: median(turn[name] for turn in turns) for name in STRATEGIES}
+    # Freed tensors then return to the system, and cannot hide later allocations. That costs time, so it comes last.
+    ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 2**16)
+    rows = [
+        "| strategy | step, ms | against DDP | peak memory, model sizes | host time, ms | against DDP |",
+        "| --- |" + " ---: |" * 5,
+        *(
+            f"| {name} | {steps[name]:.0f} | {steps[name] / steps['DDP']:.2f}× | "
+            f"{measure(name, args.width, 1).peak:.2f} | {host[name]:.1f} | {host[name] / host['DDP']:.1f}× |"
+            for name in STRATEGIES
+        ),
+    ]
+    num_weights = sum(x.numel() for x in Transformer(args.width).listed)
+    conditions = (
+        f"Rank 0 of 2 gloo ranks over loopback, one thread each, without logging, on {os.cpu_count()} cores with torch "
+        f"{torch.__version__}. *Step* and *peak memory* are those of a transformer with {num_weights / 1e6:.0f}M "
+        f"weights in 293 tensors, fused AdamW and {NUM_TOKENS} random tokens per batch. *Host time* is the CPU time "
+        f"that the main thread spends beyond a step of a single device, with the same tensors at width {NARROW} and "
+        f"random gradients. Times are medians of {args.repeats} runs, in which the strategies take turns."
+    )
+    command = " ".join(["python benchmarks/strategy_steps.py", *sys.argv[1:]])
+    page = "\n".join([f"`{command}`", "", *rows, "", fill(conditions, 120), ""])
+    print(page)
+    if args.output:
+        args.output.write_text(page, encoding="utf-8")
+
+
+if __name__ == "__main__":
+    speak_to_any_terminal()
+    main()
