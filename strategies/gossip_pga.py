@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence, Set
+from collections.abc import Set
 from datetime import timedelta
+from functools import partial
 from typing import Any, ClassVar, Literal, TypeAlias
 
 import torch
@@ -17,12 +18,12 @@ from lightning_sgd._inputs.validation import (
     expect_whole,
     warn_no_effect,
 )
-from lightning_sgd._tensors.devices import chunks
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, elements
 from lightning_sgd.functional.distributed.gossip_pga import (
     AdaptivePeriod,
     Smoothed,
-    weighted_differences,
+    mix_,
+    write_change,
 )
 from lightning_sgd.functional.distributed.mixing import Mixing
 from lightning_sgd.functional.distributed.topologies import NAMED, Topology
@@ -32,7 +33,7 @@ from lightning_sgd.strategies._base.parameter_averaging import (
     ParameterAveragingStrategy,
     StartMethod,
 )
-from lightning_sgd.strategies._base.replica import Replica, copy_all_, copy_matching_
+from lightning_sgd.strategies._base.replica import Replica, copy_matching_
 from lightning_sgd.strategies._base.replica_layout import RanksPerReplica
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.finite_means import FiniteMeans
@@ -222,8 +223,11 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
             return
         assert isinstance(peers, FiniteMeans)
         for replica in self.replicas:
-            self._mixers.append(Mixer(peers, self.mixing, replica, self.wire_dtype))
-            self._mixers[-1]._sends_copy |= self.in_background
+            self._mixers.append(
+                Mixer(
+                    peers, self.mixing, replica, self.wire_dtype, in_background=self.in_background
+                )
+            )
             self._losses.append(Smoothed(self.loss_smoothing))
             if self.adaptive:
                 self._periods.append(self._adaptive_period())
@@ -247,17 +251,20 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
                 other.apply_to(set(replica.tensors))
         if self._is_due(replica, replica.num_since):
             self._average(replica)
-        else:
-            if not self.in_background:
-                mixer.send()
+        elif self.in_background:
             mixer.apply()
+        else:
+            mixer.mix()
         # Equal models need not be mixed, nor models that are averaged after the next step.
         is_useful = not replica.is_shared and not self._is_due(replica, replica.num_since + 1)
         if self.in_background and is_useful:
             mixer.send()
 
+    def _period_of(self, replica: Replica) -> int | None:
+        return self._periods[replica.index].value if self.adaptive else self.period
+
     def _is_due(self, replica: Replica, num_since: int) -> bool:
-        period = self._periods[replica.index].value if self.adaptive else self.period
+        period = self._period_of(replica)
         return period is not None and num_since >= period
 
     def _average(self, replica: Replica) -> None:
@@ -267,12 +274,17 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
             if self._layout.inside is not None:
                 self._layout.inside.meet(Purpose.ROUND, replica.num_steps)
                 self._layout.inside.mean_([tensor], Purpose.ROUND, replica.num_steps)
-        moved = self.average(replica, measure=True)
-        assert moved is not None
-        self._moved[replica.index] = moved
+        assert self.common_model is not None
+        self._moved[replica.index] = self.common_model.average(
+            replica, measure=partial(self._begin_period, replica)
+        )
         self._rounds.update_correction(replica)
-        for tensor in replica.extra_tensors:
-            self._adapt(replica, float(tensor))
+
+    def _begin_period(self, replica: Replica) -> bool:
+        """Adapt the period to the mean loss, and tell whether metrics may be logged before it ends."""
+        if self.adaptive:
+            self._adapt(replica, float(replica.flat.views[-1]))
+        return self._traffic_log.may_log_within(self._period_of(replica) or 0, replica)
 
     def _adapt(self, replica: Replica, loss: float) -> None:
         if replica.loss is None and not self._warned:
@@ -291,9 +303,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
 
     def own_metrics(self) -> dict[str, float]:
         """Return the distance from the mean at the last global average, and the adaptive period."""
-        metrics = {}
-        if self._moved:
-            metrics["gossip/consensus_distance"] = self._norm(self._moved.values())
+        metrics = self._distance_metric("gossip/consensus_distance", self._moved.values())
         if self._periods:
             metrics["gossip/period"] = float(self._periods[0].value)
         return metrics
@@ -328,11 +338,11 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         self._mixers: list[Mixer] = []
         self._losses: list[Smoothed] = []
         self._periods: list[AdaptivePeriod] = []
-        self._moved: dict[int, Tensor] = {}
+        self._moved: dict[int, Tensor | None] = {}
 
 
 class Mixer:
-    """Mixes a replica with those of its neighbours; in the background if training continues after :meth:`send`.
+    """Mixes a replica with those of its neighbours: by :meth:`mix`, or by :meth:`send` and later :meth:`apply`.
 
     Attributes:
         num_rounds: Number of rounds so far, on which a graph that changes depends.
@@ -344,16 +354,17 @@ class Mixer:
         mixing: Mixing,
         replica: Replica,
         wire_dtype: torch.dtype | None,
+        *,
+        in_background: bool = False,
     ) -> None:
         self.exchange, self.mixing, self.replica = exchange, mixing, replica
         self.wire_dtype = wire_dtype
         self.num_rounds = 0
-        self._sends_copy = wire_dtype is not None
-        self._flat: FlatBuffers | None = None
+        # In the background, an evaluation may average in the replica's buffers while messages are pending.
+        self._sends_copy = in_background or wire_dtype is not None
+        self._flat = self._outgoing = FlatBuffers([])
         self._pending: PendingSendRecv | None = None
         self._weights: list[float] = []
-        self._maxima: list[Tensor] = []
-        self._outgoing: list[Tensor] = []
         self._incoming: list[list[Tensor]] = []
         self._change: list[Tensor] | None = None
         replica.on_change.append(self._carry_over)
@@ -361,60 +372,73 @@ class Mixer:
     def _carry_over(self, replica: Replica, before: list[Tensor]) -> None:
         """Restrict the pending round to the parameters that are still trainable."""
         self.receive()
-        old, self._flat = self._flat, replica.flat
-        if self._change is None or old is None:
-            return
-        copy_all_(old.buffers, self._change)
-        new = FlatBuffers(self._flat.tensors)
-        copy_matching_(new.tensors, new.views, old.tensors, old.views)
-        self._change = new.buffers
+        old = self._flat
+        self._follow_buffers()
+        if self._change is not None:
+            new = FlatBuffers(self._flat.tensors)
+            copy_matching_(new.tensors, new.views, old.tensors, old.over(self._change).views)
+            self._change = new.buffers
+
+    def _follow_buffers(self) -> None:
+        if (flat := self.replica.flat) is not self._flat:
+            self._flat, self._outgoing, self._incoming = flat, flat, []
+
+    def mix(self) -> None:
+        """Mix the present parameters with those of the neighbors."""
+        self.send()
+        self.receive(may_apply=not self._sends_copy)
+        self.apply()
 
     def send(self) -> None:
         """Start sending the present parameters to the neighbours of this round, and receiving theirs."""
         rank, number = self.exchange.rank, self.num_rounds
-        self._flat = self.replica.flat
-        self._flat.pack()
         receive = self.mixing.receive(rank, number)
-        self._allocate(self._flat.buffers, len(receive))
-        # In the background, an evaluation may average in the buffers while messages are pending.
-        if self._sends_copy:
-            copy_all_(self._outgoing, self._flat.buffers)
-        else:
-            self._outgoing = self._flat.buffers
-        # They reach the host while it waits for the messages.
-        self._maxima = [x.amax().to("cpu", non_blocking=True) for x in self._flat.buffers]
+        self._follow_buffers()
+        if self._sends_copy and self._outgoing is self._flat:
+            copies = [torch.zeros_like(x, dtype=self.wire_dtype) for x in self._flat.buffers]
+            self._outgoing = self._flat.over(copies)
+        while len(self._incoming) < len(receive):
+            self._incoming.append([torch.zeros_like(x) for x in self._outgoing.buffers])
+        self._outgoing.pack()
         self._weights = list(receive.values())
         self._pending = self.exchange.send_recv_async(
-            self._outgoing,
+            self._outgoing.buffers,
             self.mixing.send(rank, number),
             dict(zip(receive, self._incoming, strict=False)),
             self.replica.num_steps,
         )
         self.num_rounds += 1
 
-    def receive(self) -> None:
-        """Wait for the messages of the pending round; the parameters stay as they are."""
-        if self._pending is None or self._flat is None:
+    def receive(self, *, may_apply: bool = False) -> None:
+        """Wait for the messages of the pending round, and keep their change.
+
+        Args:
+            may_apply: Whether the buffers hold the present parameters, so that finite messages can be mixed in at once.
+        """
+        if self._pending is None:
             return
-        self.exchange.wait_send_recv(self._pending)
-        if any(x.isnan() for x in self._maxima):
-            raise self.exchange.error([self.exchange.rank], Purpose.GOSSIP, self._pending.step)
+        is_finite = self.exchange.wait_finite(self._pending, self._outgoing.buffers)
         incoming, self._pending = self._pending.receive.values(), None
+        buffers = zip(self._flat.buffers, self._outgoing.buffers, *incoming, strict=True)
+        if may_apply and is_finite:
+            for own, _, *got in buffers:
+                mix_(own, got, self._weights)
+            self._flat.unpack()
+            self._change = None
+            return
         self._change = []
-        for own, sent, *got in zip(self._flat.buffers, self._outgoing, *incoming, strict=True):
+        for own, sent, *got in buffers:
             # Over the first message, which is free until the change has been applied.
             change = got[0] if got and got[0].dtype == own.dtype else torch.empty_like(own)
-            for out, mine, *theirs in chunks(change, sent, *got):
-                mixed = weighted_differences(mine, theirs, self._weights, own.dtype)
-                # Without the NaNs of a neighbor, which raises.
-                torch.nan_to_num(mixed, 0, 0, 0, out=out)
+            write_change(change, sent, got, self._weights, is_finite=is_finite)
             self._change.append(change)
 
     def apply(self) -> None:
         """Wait for the pending round, if there is one, and add its change to the parameters."""
         self.receive()
-        if self._change is None or self._flat is None:
+        if self._change is None:
             return
+        # In the buffers: two parameters that share memory must not get the change twice.
         self._flat.pack()
         for buffer, change in zip(self._flat.buffers, self._change, strict=True):
             buffer.add_(change)
@@ -423,16 +447,15 @@ class Mixer:
 
     def apply_to(self, params: Set[Tensor]) -> None:
         """Do :meth:`apply` for some parameters only; the change of the others stays pending."""
-        if (flat := self._flat) is None or params.isdisjoint(flat.tensors):
+        if params.isdisjoint(self._flat.tensors):
             return
         self.receive()
         if self._change is not None:
-            copy_all_(flat.buffers, self._change)
-            for tensor, change in zip(flat.tensors, flat.views, strict=True):
+            changes = self._flat.over(self._change)
+            for tensor, change in zip(changes.tensors, changes.views, strict=True):
                 if tensor in params:
                     elements(tensor).detach().add_(change)
                     change.zero_()
-            copy_all_(self._change, flat.buffers)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the number of rounds, and the change that has been received but not been applied."""
@@ -440,16 +463,8 @@ class Mixer:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
-        self.num_rounds, self._flat, self._change = state["num_rounds"], self.replica.flat, None
+        self.num_rounds, self._change = state["num_rounds"], None
+        self._follow_buffers()
         if state["change"] is not None:
             pairs = zip(state["change"], self._flat.buffers, strict=True)
             self._change = [change.to(buffer.device) for change, buffer in pairs]
-
-    def _allocate(self, buffers: Sequence[Tensor], num_peers: int) -> None:
-        shapes = [(buffer.shape, buffer.device) for buffer in buffers]
-        if shapes != [(each.shape, each.device) for each in self._outgoing]:
-            copies = (torch.empty_like(x, dtype=self.wire_dtype) for x in buffers)
-            self._outgoing = list(copies if self._sends_copy else buffers)
-            self._incoming = []
-        while len(self._incoming) < num_peers:
-            self._incoming.append([torch.empty_like(each) for each in self._outgoing])

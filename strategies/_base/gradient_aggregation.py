@@ -92,6 +92,10 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         """
         return result
 
+    def _inspects_rows(self, replica: GradientReplica) -> bool:
+        """Tell whether :meth:`inspect` may read the rows in this step."""
+        return True
+
     @property
     def min_users(self) -> int:
         """Number of ranks that must have a gradient of a parameter for it to get one."""
@@ -222,7 +226,8 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         used = replica.used_by(peers, metadata, lambda count: count >= self.min_users)
         if shard is None:
             return None, used
-        return self.inspect(replica, rows, replica.join(replica.gather(peers, shard))), used
+        gathered = replica.gather(peers, shard, keeps_rows=self._inspects_rows(replica))
+        return self.inspect(replica, rows, replica.join(gathered)), used
 
     def _unpack(self, replica: GradientReplica, result: Tensor | None, used: list[bool]) -> None:
         gradients = replica.gradients

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -164,7 +164,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     def average(self, replica: Replica, *, measure: bool = False) -> Tensor | None:
         """Continue on all ranks from the mean of their weights."""
         assert self.common_model is not None
-        return self.common_model.average(replica, measure=measure)
+        return self.common_model.average(replica, measure=lambda: measure)
 
     def describe_alone(self) -> str:
         """Say nothing: the mean of one model is that model."""
@@ -218,12 +218,15 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         """Create the rounds of this rank; by default only their drift corrections."""
         return Rounds(self.replicas, self._round_settings(), None)
 
-    def _norm(self, parts: Iterable[Tensor]) -> float:
-        """Combine norms of this rank's tensors into that of the replica; its ranks call this together."""
-        norm = math.hypot(*map(float, parts))
-        if self._layout.inside is None or not self._layout.is_sharded:
-            return norm
-        return math.sqrt(self._layout.inside.add_up(norm**2, self._num_steps))
+    def _distance_metric(self, key: str, parts: Collection[Tensor | None]) -> dict[str, float]:
+        """Combine norms into that of the replica, if all were measured; its ranks call this together."""
+        norms = [float(part) for part in parts if part is not None]
+        if not parts or len(norms) < len(parts):
+            return {}
+        norm = math.hypot(*norms)
+        if self._layout.inside is not None and self._layout.is_sharded:
+            norm = math.sqrt(self._layout.inside.add_up(norm**2, self._num_steps))
+        return {key: norm}
 
     @property
     def _replaces_all_reduce(self) -> bool:

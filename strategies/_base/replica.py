@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import (
     FlatBuffers,
     distance,
@@ -51,6 +52,8 @@ class Replica:
         self.is_shared, self._had_gradients = True, False
         self.loss: Tensor | None = None
         self.extra_tensors: list[Tensor] = []
+        self._params: list[Tensor] = []
+        self._floating: list[Tensor] = []
         self.tensors = [param for param in self.listed if param.requires_grad]
         self.on_change: list[Callable[[Replica, list[Tensor]], None]] = []
         self.on_update: list[Callable[[Replica], None]] = []
@@ -71,7 +74,10 @@ class Replica:
     def listed(self) -> list[Tensor]:
         """The floating-point parameters in the optimizer, frozen ones included."""
         params = [param for group in self.optimizer.param_groups for param in group["params"]]
-        return [p for p in unique(params) if p.is_floating_point() or p.is_complex()]
+        if not same_tensors(params, self._params):
+            self._params = params
+            self._floating = [p for p in unique(params) if p.is_floating_point() or p.is_complex()]
+        return list(self._floating)
 
     def update(self) -> None:
         """Follow parameters that were frozen, unfrozen or added to the optimizer."""
@@ -126,9 +132,9 @@ class Replica:
         """Record that all ranks have the same weights."""
         self.num_since, self.is_shared = 0, True
 
-    def distance(self) -> Tensor:
+    def distance(self, *, is_finite: bool = False) -> Tensor:
         """Return the distance of the parameters from the contents of the buffers."""
-        return distance(self.tensors, self.flat.views)
+        return distance(self.tensors, self.flat.views, is_finite=is_finite)
 
     def release(self) -> None:
         """Free the buffers until they are needed again."""
@@ -220,8 +226,7 @@ class GradientReplica(Replica):
         """Start the next step without rows."""
         self._is_absent, gradients = [], self.gradients
         gradients.clear()
-        if gradients.num_buckets > 1:  # the first row has received what other ranks sent
-            gradients.rows[0, gradients.numel :].zero_()
+        gradients.rows[0, gradients.numel :].zero_()  # it has received what other ranks sent
 
     @property
     def num_absent(self) -> int:
@@ -343,16 +348,21 @@ class GradientReplica(Replica):
         rows[missing], flags[missing] = torch.nan, False
         return rows.to(row.device), flags[:, :-1], flags[:, -1].int().tolist()
 
-    def gather(self, exchange: AllToAll, shard: Tensor) -> Tensor:
-        """Put the shards of all ranks, each of shape (s,), together to this rank's slice of a row."""
-        # The columns have been combined by now.
-        free = self.columns if self._columns is None else self._columns
+    def gather(self, exchange: AllToAll, shard: Tensor, *, keeps_rows: bool = True) -> Tensor:
+        """Put the shards of all ranks, each of shape (s,), together to this rank's slice of a row.
+
+        It overwrites the first packed row, unless it ``keeps_rows`` and there is one bucket.
+        """
+        whole = self.gradients.rows[0]
+        if self.gradients.num_buckets == 1 and not keeps_rows:
+            free = whole  # whose views are cached
+        else:  # the columns have been combined by now
+            free = self.columns if self._columns is None else self._columns
         shards = free.view(-1)[: exchange.num_ranks * len(shard)]
         exchange.all_gather(shard, Purpose.GRADIENTS, self.num_steps, shards)
         if self.gradients.num_buckets == 1:
             return shards
         # One message per rank and a copy cost less than one message per piece.
-        whole = self.gradients.rows[0]
         by_shard = self.gradients.pieces(whole).transpose(0, 1)
         by_shard.copy_(shards.view(by_shard.shape))
         return whole
@@ -396,7 +406,7 @@ def combine_masks(
     # In nearly all steps the hashes are equal, and no mask is exchanged.
     if len(set(hashes)) == 1:
         return mine
-    masks = torch.tensor(mine, dtype=torch.uint8, device=device)
+    masks = upload(torch.tensor(mine, dtype=torch.uint8), device)
     counts = exchange.all_gather(masks, Purpose.GRADIENTS, step).sum(dim=0)
     return [is_enough(count) for count in counts.tolist()]
 

@@ -83,7 +83,7 @@ class Round:
         if self._uses_origin or settings.is_elastic or settings.start_sums:
             self.origin = OuterOptimizer(make, self.num_fragments)
         self.tensors, self.meter = replica.tensors, ShorteningMeter(settings.start_sums)
-        self._moved: dict[int, Tensor] = {}
+        self._moved: dict[int, Tensor | None] = {}
         self._began_finite: bool | None = None
 
     @property
@@ -92,8 +92,8 @@ class Round:
         peers = self.settings.peers
         return bool(self._began_finite) and peers is not None and peers.means_are_finite
 
-    def distances(self) -> list[Tensor]:
-        """Return each fragment's distance from the origin at its last boundary, if a subclass measures it."""
+    def distances(self) -> list[Tensor | None]:
+        """Return each fragment's distance from the origin at its last boundary; ``None`` if it was not measured."""
         return list(self._moved.values())
 
     def begin_step(self, may_differ: bool = False) -> None:

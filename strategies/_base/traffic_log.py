@@ -12,6 +12,7 @@ from lightning_sgd._run._message import detail
 from lightning_sgd._run.log import log_metrics, logger_names, record_measurements
 from lightning_sgd.functional.distributed.traffic import Traffic, all_reduce_traffic
 from lightning_sgd.strategies._base.method import Method
+from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._comm.step_clock import ENOUGH_STEPS
 
 
@@ -58,15 +59,27 @@ class TrafficLog:
             return
         self._last_batch = batch
         traffic.num_steps += 1
-        every: int = trainer.log_every_n_steps  # type: ignore[attr-defined]  # set by a connector
-        if (
-            every == 0 or (batch + 1) % every
-        ):  # Lightning's steps, also after a resume or a recovery
+        if self._steps_until_log() != 0:
             return
         rates = (traffic - self._logged).per_step()
         values = {f"comm/{name}": rate for name, rate in rates.items()} | self.method.own_metrics()
         self._logged = traffic - Traffic()
         log_metrics(trainer, values, num_uncounted=1)
+
+    def may_log_within(self, num_steps: int, replica: Replica) -> bool:
+        """Tell whether metrics may be logged after the step that an optimizer has just taken, or one of its next."""
+        if (left := self._steps_until_log()) is None:
+            return False
+        # Its steps can be foreseen only if it takes one whenever Lightning counts one.
+        is_regular = replica.num_steps == num_stepped_batches(self.trainer) + 1
+        return left <= num_steps or not (
+            is_regular and self.trainer.lightning_module.automatic_optimization
+        )
+
+    def _steps_until_log(self) -> int | None:
+        every: int = self.trainer.log_every_n_steps  # type: ignore[attr-defined]  # set by a connector
+        # Lightning's steps, also after a resume or a recovery.
+        return -(num_stepped_batches(self.trainer) + 1) % every if every else None
 
     def counts(self) -> Traffic:
         """Return a copy of this rank's traffic."""

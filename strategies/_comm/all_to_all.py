@@ -114,13 +114,20 @@ class AllToAll(Collectives):
         rows: list[list[int]] = metadata[:, METADATA_LENGTH - 2 :].tolist()
         return rows
 
-    def read(self, values: Tensor, purpose: Purpose, step: int) -> Tensor:
-        """Copy a small tensor to the CPU, or raise if an exchange that was queued before it has failed."""
+    def read(self, values: Sequence[Tensor], purpose: Purpose, step: int) -> Sequence[Tensor]:
+        """Copy small tensors to the CPU, or raise if an exchange that was queued before them has failed."""
         with self.timed(purpose, step):
-            return self._wait(InFlight(step=step), [values])[0]
+            return self._wait(InFlight(step=step), values)
 
     def reduce_scatter_mean(
-        self, rows: Tensor, numbers: Sequence[int], purpose: Purpose, step: int, *, layout: int
+        self,
+        rows: Tensor,
+        numbers: Sequence[int],
+        purpose: Purpose,
+        step: int,
+        *,
+        layout: int,
+        block: bool = True,
     ) -> tuple[Tensor, list[list[int]]]:
         """Return on rank i the mean of the i-th rows of all ranks, and what :meth:`all_to_all` returns."""
         if self._is_gloo:
@@ -131,7 +138,9 @@ class AllToAll(Collectives):
         metadata = self.all_to_all({}, {}, numbers, purpose, step, layout=layout)
         total = torch.empty_like(rows[0])
         with self.timed(purpose, step):
-            self._finish(self._native(_reduce_scatter, total, rows.view(-1), self.group, step))
+            self._finish(
+                self._native(_reduce_scatter, total, rows.view(-1), self.group, step), block=block
+            )
         return total.div_(self.num_ranks), metadata
 
     def start_part(

@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Callable, Sequence
+from itertools import chain
 
 import torch
 from torch import Tensor
@@ -9,7 +10,7 @@ from torch import Tensor
 from lightning_sgd._tensors.devices import to_host
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, elements
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose, place
-from lightning_sgd.strategies._comm.in_flight import InFlight, PendingMean
+from lightning_sgd.strategies._comm.in_flight import InFlight, PendingMean, PendingSendRecv
 from lightning_sgd.strategies._comm.replica_groups import Counterparts
 
 
@@ -37,17 +38,33 @@ class FiniteMeans(Collectives):
         super().wait_mean(pending)
         self.check(pending.flat, Purpose.ROUND, pending.step)
 
+    def wait_finite(self, pending: PendingSendRecv, sent: Sequence[Tensor]) -> bool:
+        """Wait for the neighbors, and tell whether all messages are finite; raise if this rank has sent a NaN."""
+        self._arriving = buffers = list(chain(sent, *pending.receive.values()))
+        self.wait_send_recv(pending)
+        if self._are_finite(buffers):
+            return True
+        if any(x.isnan() for x in to_host([x.amax() for x in sent])):
+            raise self.error([self.rank], Purpose.GOSSIP, pending.step)
+        return False
+
+    def _are_finite(self, buffers: Sequence[Tensor]) -> bool:
+        sums = self._sums or to_host([x.sum() for x in buffers])
+        self._arriving = self._sums = ()
+        return all(x.isfinite() for x in sums)
+
     def _wait(self, pending: InFlight, read: Sequence[Tensor] = ()) -> Sequence[Tensor]:
-        if self._arriving and self._parent is None:  # between replicas, only a slice may arrive
-            pending.wait()  # the sums reach the host in the synchronization that reads the header
+        # Not between replicas, where only a slice may arrive.
+        if self._arriving and self._queue is not None and self._parent is None:
+            pending.wait()
+            self._queue.stopwatch.stop()  # the sums are no waiting time
+            # They reach the host in the synchronization that reads the header.
             self._sums = [x.sum().to("cpu", non_blocking=True) for x in self._arriving]
         return super()._wait(pending, read)
 
     def check(self, flat: FlatBuffers, purpose: Purpose, step: int) -> None:
         """Raise on all ranks if the mean in ``flat`` has a NaN, or an infinity that some rank does not have."""
-        sums = self._sums or to_host([x.sum() for x in flat.buffers])
-        self._arriving = self._sums = ()
-        if self.peers.num_ranks == 1 or all(x.isfinite() for x in sums):
+        if self._are_finite(flat.buffers) or self.peers.num_ranks == 1:
             return
         self.means_are_finite &= flat.exact or purpose != Purpose.ROUND
         # Exact means are of buffers and frozen parameters, which may hold any infinity, and NaNs that all ranks share.

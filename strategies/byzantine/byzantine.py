@@ -518,6 +518,9 @@ class ByzantineStrategy(GradientAggregationStrategy):
     def _is_audited(self, replica: GradientReplica) -> bool:
         return self.audit_every > 0 and (replica.num_steps + 1) % self.audit_every == 0
 
+    def _inspects_rows(self, replica: GradientReplica) -> bool:
+        return self._is_audited(replica) or type(self).inspect is not ByzantineStrategy.inspect
+
     def inspect(self, replica: GradientReplica, rows: Tensor, result: Tensor) -> Tensor:
         """Audit the result if a period has ended."""
         step, sharded = replica.num_steps, self._sharded[replica.index]

@@ -10,16 +10,20 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import expect
+from lightning_sgd._tensors.devices import to_host
 from lightning_sgd.aggregation import Aggregator
 from lightning_sgd.functional.distributed.flat_gradients import FlatGradients
 from lightning_sgd.functional.robust.stacked_rows import (
     BLOCK,
     Rows,
+    all_finite,
     column_blocks,
     combine,
+    is_central,
     median_row,
+    queue_gram,
     row_gram,
-    sums_of_squares,
+    squared_row_norms,
     where_double_is,
 )
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
@@ -81,8 +85,8 @@ class ShardedRule:
     """Makes the same decision on all ranks, from norms and inner products summed over the ranks.
 
     Norms and inner products are summed in one exchange. Each rank first subtracts from its columns the row whose norm
-    there is the median, which does not change distances. A row that is not finite then affects only its own inner
-    products, which are left out once all ranks know of it.
+    there is the median, or one about as central, which does not change distances. A row that is not finite then affects
+    only its own inner products, which are left out once all ranks know of it.
 
     Args:
         drops_more: Whether rows that are not finite are dropped also if there are more than the rule expects.
@@ -139,19 +143,34 @@ class ShardedRule:
         exchange: AllToAll | None,
         step: int,
     ) -> tuple[Tensor, Tensor]:
-        norms = sums_of_squares(columns)
-        # The same synchronization waits for the exchange of the columns.
-        norms = norms.cpu() if exchange is None else exchange.read(norms, Purpose.GRADIENTS, step)
         rows: Rows = columns if previous is None else [*columns, previous]
-        gram = (
-            row_gram(rows, self._reference(norms)) if self.rule.needs_gram else norms.new_empty(0)
-        )
+        if not columns.is_cpu and (found := self._measure_at_once(columns, rows, exchange, step)):
+            norms, gram = found
+        else:
+            norms = squared_row_norms(columns)
+            gram = row_gram(rows, self._reference(norms)) if self.rule.needs_gram else norms[:0]
         if exchange is None:
             return norms, gram
         # Squares and products add up over shards, and all ranks get the same bits: so they decide alike without a vote.
         # NaN in any shard makes the sum NaN.
         sums = exchange.all_reduce_sum(torch.cat([norms, gram.flatten()]), Purpose.GRADIENTS, step)
         return sums[: len(norms)], sums[len(norms) :].view(gram.shape)
+
+    def _measure_at_once(
+        self, columns: Tensor, rows: Rows, exchange: AllToAll | None, step: int
+    ) -> tuple[Tensor, Tensor] | None:
+        """Subtract the first row, which needs no norms on the host; ``None`` if it is an outlier, or any not finite."""
+        norms = torch.linalg.vector_norm(columns, dim=1)
+        reference = 0 if self.rule.needs_gram and self.rule.centred else None
+        queued = [norms, queue_gram(rows, reference) if self.rule.needs_gram else norms[:0]]
+        # The same synchronization waits for the exchange of the columns.
+        norms, gram = (
+            to_host(queued) if exchange is None else exchange.read(queued, Purpose.GRADIENTS, step)
+        )
+        is_precise = all_finite(norms) and (
+            reference is None or is_central(gram, median_row(norms))
+        )
+        return (norms.double().square(), gram) if is_precise else None
 
     def _reference(self, norms: Tensor) -> int | None:
         if not self.rule.centred:
@@ -209,8 +228,15 @@ class ShardedRule:
         # A weighted mean reads each number once and gains nothing from caches: longer blocks save calls.
         is_mean = rows is columns and plan.matrix is not None and len(plan.matrix) == 1
         for where, block in column_blocks(rows, 8 * BLOCK if is_mean else BLOCK):
-            mixed = block if plan.matrix is None else combine(plan.matrix, block)
-            result[where] = self.rule.reduce(mixed, plan.num_byzantine)
+            part = result[where]
+            out = part[None] if is_mean and part.dtype == block.dtype else None
+            mixed = (
+                block if plan.matrix is None else combine(plan.matrix, block, out, is_finite=True)
+            )
+            if (
+                reduced := self.rule.reduce(mixed, plan.num_byzantine)
+            ).data_ptr() != part.data_ptr():
+                part.copy_(reduced)
         return result
 
     def remember(self, result: Tensor) -> None:

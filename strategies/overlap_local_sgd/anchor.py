@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -50,6 +50,7 @@ class AnchorRound(Round):
         pullback: Fraction of the way back to the anchor [α].
         momentum: Momentum of the anchor [β].
         scales_with_lr: Whether the velocity stays in proportion to the learning rate.
+        may_log: Tells at a boundary whether its distance may be logged before the fragment's next one.
     """
 
     is_delayed = True
@@ -64,10 +65,11 @@ class AnchorRound(Round):
         pullback: float,
         momentum: float,
         scales_with_lr: bool,
+        may_log: Callable[[Replica], bool],
     ) -> None:
         super().__init__(replica, settings)
         self.holders, self.pullback, self.momentum = holders, pullback, momentum
-        self.scales_with_lr = scales_with_lr
+        self.scales_with_lr, self.may_log = scales_with_lr, may_log
         self.motions = [Motion() for _ in range(self.num_fragments)]
 
     def begin_step(self, may_differ: bool = False) -> None:
@@ -91,11 +93,13 @@ class AnchorRound(Round):
         parts = self._parts(self.tensors, fragment)
         models = FlatBuffers(parts) if self.feedback else motion.models
         models.pack(parts)
-        self._moved[fragment] = flat_distance(models, anchor, is_finite=self._is_finite)
+        self._moved[fragment] = None
+        if self.may_log(self.replica):
+            self._moved[fragment] = flat_distance(models, anchor, is_finite=self._is_finite)
         for model, target in zip(models.buffers, anchor.buffers, strict=True):
             model[:HEADER].zero_()  # the tag of an evaluation must not reach the anchor
             for weights, toward in chunks(model, target):
-                pull_back_(weights, toward, self.pullback)
+                pull_back_(weights, toward, self.pullback, is_finite=self._is_finite)
         models.unpack(parts)
         # The learning rate at the start of a round: when it is finished depends on validation and checkpoints.
         lr = float(self.replica.optimizer.param_groups[0]["lr"])
@@ -118,7 +122,13 @@ class AnchorRound(Round):
         flats = self.origin.flats[fragment], motion.velocity, mean.read()
         for buffers in zip(*(flat.buffers for flat in flats), strict=True):
             for anchor, velocity, target in chunks(*buffers):
-                move_anchor_(anchor, velocity, target, self.momentum * motion.scale)
+                move_anchor_(
+                    anchor,
+                    velocity,
+                    target,
+                    self.momentum * motion.scale,
+                    is_finite=self._is_finite,
+                )
 
     def own_states(self) -> list[Any]:
         """Return for each fragment the learning rate, and on rank 0 anchor and velocity, which all ranks share."""

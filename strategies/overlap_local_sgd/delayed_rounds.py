@@ -46,7 +46,7 @@ class DelayedRound(Round):
     origin: OuterOptimizer
     travelling: Travelling | None = None
 
-    def distances(self) -> list[Tensor]:
+    def distances(self) -> list[Tensor | None]:
         """Measure the travelling fragment, which most rounds never need, and return the distances of all."""
         if (last := self.travelling) is not None and not last.is_measured:
             origin, last.is_measured = self.origin.flats[last.fragment], True

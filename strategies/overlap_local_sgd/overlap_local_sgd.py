@@ -270,6 +270,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
             pullback=self.pullback,
             momentum=self.anchor_momentum,
             scales_with_lr=self.scale_velocity_with_lr,
+            may_log=partial(self._traffic_log.may_log_within, self.period),
         )
         return Rounds(self.replicas, settings, anchored)
 
@@ -313,7 +314,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
     def own_metrics(self) -> dict[str, float]:
         """Return the peak of the traffic, and how far this rank's model was from the anchor at the last boundary."""
         moved = [x for each in self._rounds for x in each.distances()]
-        distance = {"overlap/anchor_distance": self._norm(moved)} if moved else {}
+        distance = self._distance_metric("overlap/anchor_distance", moved)
         return self._peak_bytes.take() | distance | self._compensation_metrics()
 
     def own_state(self) -> dict[str, Any]:

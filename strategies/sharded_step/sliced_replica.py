@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Set
 from functools import reduce
 from itertools import chain, compress
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -29,6 +30,14 @@ from lightning_sgd.strategies.sharded_step.states import (
 )
 
 
+class WeightViews(NamedTuple):
+    """Views of the parameters at some addresses: this rank's slices, and all parts; ``None`` unless contiguous."""
+
+    addresses: list[int]
+    own: list[Tensor] | None = None
+    parts: list[Tensor] | None = None
+
+
 class SlicedReplica(Replica):
     """The parameters of one optimizer, of which it steps one slice on each rank.
 
@@ -50,7 +59,7 @@ class SlicedReplica(Replica):
         self._trained: list[Tensor] = []
         self._slices: dict[Tensor, Tensor] = {}  # by parameter
         self._table = SliceTable([], exchange.num_ranks)
-        self._layout = 0
+        self._layout, self._views = 0, WeightViews([])
         self._listed: list[list[Tensor]] | None = None  # the parameters of each group in a step
         # States that are known to be those of slices; others come from a checkpoint, a constructor or the user.
         self._sliced_states: dict[Tensor, State] = {}
@@ -61,7 +70,7 @@ class SlicedReplica(Replica):
         """The parameters that can have a gradient, the same on all ranks."""
         trained = [tensor for tensor in self.listed if tensor.requires_grad]
         if not same_tensors(trained, self._trained):
-            self._trained = trained
+            self._trained, self._views = trained, WeightViews([])
             self._table = SliceTable([tensor.shape for tensor in trained], self.exchange.num_ranks)
             self._slices = {tensor: self._slice(tensor) for tensor in trained}
             self._layout = layout((self.names.get(id(tensor), "?"), tensor) for tensor in trained)
@@ -84,7 +93,24 @@ class SlicedReplica(Replica):
     @property
     def _gradient_type(self) -> torch.dtype:
         # Means over many ranks would stall at the resolution of 16 bits.
-        return reduce(torch.promote_types, (x.dtype for x in self._trained), torch.float32)
+        return reduce(torch.promote_types, {x.dtype for x in self._trained}, torch.float32)
+
+    def _views_of_weights(self) -> WeightViews:
+        """Return the views, made anew if user code has given a parameter another storage."""
+        addresses = [x.data_ptr() for x in self._trained if x.is_contiguous()]
+        if len(addresses) < len(self._trained):
+            self._views = WeightViews([])
+        elif addresses != self._views.addresses:
+            weights, table = [x.detach() for x in self._trained], self._table
+            self._views = WeightViews(
+                addresses, table.slices_of(weights, self.exchange.rank), table.parts_of(weights)
+            )
+        return self._views
+
+    def release(self) -> None:
+        """Drop the views, which would keep the memory of the weights on a device."""
+        super().release()
+        self._views = WeightViews([])
 
     # A step.
 
@@ -95,7 +121,7 @@ class SlicedReplica(Replica):
             return
         row, used = self._reduce_scatter(kept)
         views = self._table.views(row, self.exchange.rank)
-        gradients = dict(compress(zip(self._trained, views, strict=True), used))
+        gradients = [view if is_used else None for view, is_used in zip(views, used, strict=True)]
         self._hand_over(gradients, has_scaler=has_scaler)
 
     @torch.no_grad()
@@ -103,7 +129,7 @@ class SlicedReplica(Replica):
         """Begin a step with the full mean gradient in the module, as DDP does; :meth:`cut_gradients` continues it."""
         if self._has_nothing_to_train():
             return
-        row, used = self._reduce_scatter()
+        row, used = self._reduce_scatter(block=False)  # the gather waits for both
         rows = self.exchange.all_gather(row, Purpose.GRADIENTS, self.num_steps)
         gradients = [torch.empty_like(param) for param in self._trained]
         self._table.unpack(rows, gradients)
@@ -117,7 +143,8 @@ class SlicedReplica(Replica):
         if self._is_gathered:
             full = {param: param.grad for param in self._trained if param.grad is not None}
             pieces = self._table.slices_of(list(full.values()), self.exchange.rank)
-            self._hand_over(dict(zip(full, pieces, strict=True)), has_scaler=has_scaler)
+            found = dict(zip(full, pieces, strict=True))
+            self._hand_over(list(map(found.get, self._trained)), has_scaler=has_scaler)
 
     def _has_nothing_to_train(self) -> bool:
         """Return whether everything is frozen; if so, check that all ranks agree and begin an empty step."""
@@ -127,23 +154,28 @@ class SlicedReplica(Replica):
         self.list_slices()
         return True
 
-    def _hand_over(self, gradients: Mapping[Tensor, Tensor], *, has_scaler: bool) -> None:
-        """Give the optimizer this rank's slices, with their gradients by parameter."""
+    def _hand_over(self, gradients: list[Tensor | None], *, has_scaler: bool) -> None:
+        """Give the optimizer this rank's slices, with their gradients."""
         if has_scaler:
-            filled = [gradient for gradient in gradients.values() if gradient.numel()]
+            filled = [x for x in gradients if x is not None and x.numel()]
             largest = torch.nn.utils.get_total_norm(filled, torch.inf)
             if self.add_up((~largest.cpu().isfinite())[None].int()).item():
                 self._hold_back()
                 return
         slices = list(self._slices.values())
         # From the parameters in every step: a callback may have changed them.
-        torch._foreach_copy_(slices, self._table.slices_of(self._trained, self.exchange.rank))
-        for param, piece in self._slices.items():
+        own = self._views_of_weights().own or self._table.slices_of(
+            self._trained, self.exchange.rank
+        )
+        torch._foreach_copy_(slices, own)
+        for piece, x in zip(slices, gradients, strict=True):
             # An optimizer skips `None`, but decays weights and moves momentum for a gradient of zeros.
-            piece.grad = gradients[param].to(piece.dtype) if param in gradients else None
+            piece.grad = x if x is None or x.dtype == piece.dtype else x.to(piece.dtype)
         self.list_slices()
 
-    def _reduce_scatter(self, kept: Set[Tensor] = frozenset()) -> tuple[Tensor, list[bool]]:
+    def _reduce_scatter(
+        self, kept: Set[Tensor] = frozenset(), *, block: bool = True
+    ) -> tuple[Tensor, list[bool]]:
         """Return the mean gradient of this rank's slices, of shape (s,), and which parameters have one."""
         device = self._trained[0].device
         for tensor in self._trained:
@@ -156,7 +188,12 @@ class SlicedReplica(Replica):
             tensor.grad = None
         # A rank without a gradient counts as one with a gradient of zeros, as in DDP.
         mean, metadata = self.exchange.reduce_scatter_mean(
-            sent, [short_hash(bytes(used))], Purpose.GRADIENTS, self.num_steps, layout=self._layout
+            sent,
+            [short_hash(bytes(used))],
+            Purpose.GRADIENTS,
+            self.num_steps,
+            layout=self._layout,
+            block=block,
         )
         hashes = [theirs for theirs, _ in metadata]
         used = combine_masks(self.exchange, used, hashes, self.num_steps, device, bool)
@@ -166,15 +203,10 @@ class SlicedReplica(Replica):
     def finish_step(self) -> None:
         """Gather the slices of all ranks in the parameters, which are then bitwise identical on all ranks."""
         if self.has_slices and self._table.row_size:
-            # The widest type has all numbers of the others.
-            dtype = reduce(torch.promote_types, (tensor.dtype for tensor in self._trained))
-            row = torch.zeros(self._table.row_size, dtype=dtype, device=self._trained[0].device)
-            torch._foreach_copy_(
-                self._table.views(row, self.exchange.rank), list(self._slices.values())
-            )
+            row = self._table.row_of(list(self._slices.values()))
             # Whole before it is copied: if a rank fails, no parameter is half of the last step and half of this one.
             rows = self.exchange.all_gather(row, Purpose.WEIGHTS, self.num_steps)
-            self._table.unpack(rows, self._trained)
+            self._table.unpack(rows, self._trained, parts=self._views_of_weights().parts)
         self.list_parameters()
 
     def _hold_back(self) -> None:

@@ -180,9 +180,11 @@ class StoSign(SignCompressor):
         else:
             # A tensor whose gradient was always zero has no width yet: its first signs are certain.
             tiny = torch.finfo(rows.dtype).tiny
-            scales = (self.multiplier * widths).clamp(min=tiny).unbind()
+            scales = (self.multiplier * widths).clamp(min=tiny)
+            # CUDA fuses the divisions by numbers, but takes one kernel per tensor to divide by tensors.
+            divisors = scales.unbind() if scales.device == rows.device else scales.tolist()
             for row in rows:
-                torch._foreach_div_(replica.gradients.views(row), scales)
+                torch._foreach_div_(replica.gradients.views(row), divisors)
         if self.clip is not None:
             rows.clamp_(-self.clip, self.clip)
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from itertools import repeat
 from typing import Any, Literal, TypeAlias
 
 import torch
@@ -17,6 +18,7 @@ from lightning_sgd.functional.distributed.sign_votes import (
     decide,
     pack_signs,
     unpack_signs,
+    write_signs,
 )
 from lightning_sgd.functional.distributed.stochastic_sign import (
     mean_magnitude,
@@ -216,8 +218,8 @@ class SignVote:
         if tied is not None:
             won |= tied & self._tie_breakers(won, generator)
         if self.ties == "previous":
-            self._memory = won.new_empty(self.shard_size, dtype=torch.uint8)
-            _unpack_into(self._memory, won.view(torch.uint8))
+            self._memory = None  # before the next is allocated
+            self._memory = unpack_signs(won.view(torch.uint8), self.shard_size).view(torch.uint8)
         return won.view(torch.uint8)
 
     def _tie_breakers(self, like: Tensor, generator: torch.Generator) -> Tensor:
@@ -258,14 +260,13 @@ class SignVote:
         Call it once per vote: it also updates the weights per worker.
         """
         num_bytes = self.shard_size // 8
-        _unpack_into(result, outcome[:, :num_bytes].reshape(-1))
-        result.mul_(2).sub_(1)
-        if self.weights is not None:
-            self.weights.finish(outcome)
+        scales: Iterable[Tensor | None] = repeat(None)
         if self.is_scaled:
             scales = outcome[:, num_bytes : num_bytes + 4].contiguous().view(torch.float32)[:, 0]
-            for part, scale in zip(result.split(self.shard_size), scales, strict=False):
-                part.mul_(scale)
+        for part, signs, scale in zip(result.split(self.shard_size), outcome, scales, strict=False):
+            write_signs(part, signs, scale)
+        if self.weights is not None:
+            self.weights.finish(outcome)
         return result
 
     def state_dict(self, exchange: AllToAll | None, step: int) -> dict[str, Any]:
@@ -286,8 +287,10 @@ class SignVote:
 
 def _counted_margins(planes: list[Tensor], num_votes: int, block: slice, divisor: int) -> Tensor:
     digits = [plane.view(torch.uint8)[block.start // 8 : -(-block.stop // 8)] for plane in planes]
-    positive = counts(digits, block.stop - block.start).float()
-    return positive.mul_(2 / divisor).sub_(num_votes / divisor)
+    positive = counts(
+        digits, block.stop - block.start, dtype=torch.uint8 if len(digits) <= 8 else torch.int32
+    )
+    return (positive * torch.tensor(2 / divisor, dtype=torch.float32)).sub_(num_votes / divisor)
 
 
 def _blocks(like: Tensor, num: int) -> Iterator[tuple[slice, slice]]:
@@ -296,9 +299,3 @@ def _blocks(like: Tensor, num: int) -> Iterator[tuple[slice, slice]]:
     for begin in range(0, num, size):
         end = min(begin + size, num)
         yield slice(begin, end), slice(begin // 8, -(-end // 8))
-
-
-def _unpack_into(out: Tensor, signs: Tensor) -> None:
-    for coordinates, packed in _blocks(out, len(out)):
-        part = out[coordinates]
-        part.copy_(unpack_signs(signs[packed], len(part)))

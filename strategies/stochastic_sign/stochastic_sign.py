@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
 from typing import Any, ClassVar
@@ -22,7 +23,11 @@ from lightning_sgd._inputs.validation import (
 from lightning_sgd._run._message import detail, returns_str
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import carry_over
-from lightning_sgd.functional.distributed.stochastic_sign import common_widths, smooth_widths
+from lightning_sgd.functional.distributed.stochastic_sign import (
+    common_widths,
+    exceeds_noise,
+    smooth_widths,
+)
 from lightning_sgd.strategies._base.common_model import BufferRule
 from lightning_sgd.strategies._base.gradient_aggregation import (
     GradientAggregationStrategy,
@@ -34,7 +39,11 @@ from lightning_sgd.strategies._base.replica import GradientReplica, Replica, pos
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.fingerprints import short_hash
-from lightning_sgd.strategies.stochastic_sign.compressors import SignCompressor, get_compressor
+from lightning_sgd.strategies.stochastic_sign.compressors import (
+    SignCompressor,
+    StoSign,
+    get_compressor,
+)
 from lightning_sgd.strategies.stochastic_sign.requirements import (
     _warn_of_failed_weights,
     refuse_leaks,
@@ -322,8 +331,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         num_faulty = num_rows - len(usable) - replica.num_absent
         # As between ranks: in a mean, one outlier would drown all other votes in noise.
         sizes = common_widths(measured.where(is_finite[:, None], 0.0))
-        widths = self._agree_on_widths(replica, sizes)
-        self.compressor.prepare(replica, usable, widths)
+        draw = self._prepare_draws(replica, usable, self._agree_on_widths(replica, sizes))
         num_absent = replica.num_absent
         if self.compressor.adds_micro_batches:
             is_empty = not len(usable)
@@ -332,7 +340,6 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             usable = usable[:1]
             num_rows, num_faulty = 1, int(is_empty and num_faulty > 0)
             num_absent = int(is_empty and not num_faulty)
-        draw = partial(self.compressor.draw, generator=self._generator(replica, "signs"))
         weights_rows = vote.weights is not None and self._micro_batches_vote
         if weights_rows:
             # One plane per worker instead of their sum; those missing from an incomplete window stay empty.
@@ -343,7 +350,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             planes = vote.draw(usable, num_rows, draw)
         self._look(replica, usable)
         # Order of collectives on all ranks: signs with sizes, masks of used parameters if they differ, outcomes.
-        digits, metadata = self._send(
+        digits, all_sizes, metadata = self._send(
             replica, planes, sizes, num_rows, num_absent + FAULTY * num_faulty
         )
         used = replica.gradients.used
@@ -352,6 +359,9 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         notes = [note for _, note in metadata]
         num_votes = self._count_votes(notes, num_rows, replica.num_steps)
         if not num_votes:
+            if self.exchange is not None:
+                self.exchange.read([], Purpose.GRADIENTS, replica.num_steps)
+            self._update_widths(replica, all_sizes)
             return None, used
         unused = self._unused(replica, vote, used)
         coins, has_voted = self._generator(replica, "ties"), [not note for note in notes]
@@ -360,7 +370,25 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         outcome = vote.decide(digits, num_votes, unused, coins, has_voted)[None]
         if self.exchange is not None:
             outcome = self.exchange.all_gather(outcome[0], Purpose.GRADIENTS, replica.num_steps)
-        return vote.decode(outcome, replica.gradients.rows[0]), used
+        self._update_widths(replica, all_sizes)
+        result = replica.gradients.rows[0]
+        if not (vote.is_scaled or self.has_scaler or self._moves_gradients):
+            result = result.view(torch.int8)[: len(result)]  # ±1 without a factor takes one byte
+        return vote.decode(outcome, result), used
+
+    def _prepare_draws(
+        self, replica: GradientReplica, rows: Tensor, widths: Tensor | None
+    ) -> Callable[[Tensor], Tensor]:
+        """Let the compressor prepare finite gradients, and return what draws their signs."""
+        # `StoSign` takes widths on the host and makes no NaN, which need not hold for a subclass.
+        is_plain = type(self.compressor) is StoSign
+        self.compressor.prepare(
+            replica, rows, widths if is_plain or widths is None else upload(widths, rows.device)
+        )
+        return partial(
+            exceeds_noise if is_plain else self.compressor.draw,
+            generator=self._generator(replica, "signs"),
+        )
 
     def aggregate(
         self, replica: GradientReplica, columns: Tensor, absent: list[int]
@@ -369,13 +397,12 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         raise NotImplementedError
 
     def _measure(self, replica: GradientReplica, rows: Tensor) -> Tensor:
-        """Return the size of each tensor's gradient in each row, (k, p); not finite where a gradient is not."""
+        """Return the size of each tensor's gradient in each row, (k, p), on the CPU; not finite where that is not."""
         order = torch.inf if self.compressor.width_rule == "max" else 2
         views = map(replica.gradients.views, rows)
-        sizes = torch.stack([torch.stack(torch._foreach_norm(own, order)) for own in views])
+        sizes = torch.stack([torch.stack(torch._foreach_norm(own, order)) for own in views]).cpu()
         if order == 2:
-            lengths = [max(1, view.numel()) for view in replica.gradients.views(rows[0])]
-            sizes /= upload(torch.tensor(lengths, dtype=sizes.dtype), sizes.device).sqrt()
+            sizes /= sizes.new_tensor(replica.gradients.sizes).clamp_(min=1).sqrt_()
         return sizes
 
     def _agree_on_widths(self, replica: GradientReplica, sizes: Tensor) -> Tensor | None:
@@ -386,9 +413,9 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         if known is None or len(known) != len(sizes):
             measured = sizes[None]
             if self.exchange is not None:
-                parts = sizes.expand(self.num_ranks, -1).contiguous()
+                parts = upload(sizes.repeat(self.num_ranks, 1), replica.gradients.rows.device)
                 measured, _ = replica.exchange_parts(self.exchange, parts, 0, 0)
-            known = self._widths[replica.index] = common_widths(measured)
+            known = self._widths[replica.index] = common_widths(measured.cpu())
         return known
 
     def _send(
@@ -398,39 +425,41 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         sizes: Tensor,
         num_rows: int,
         note: int,
-    ) -> tuple[list[list[Tensor]], list[list[int]]]:
+    ) -> tuple[list[list[Tensor]], Tensor, list[list[int]]]:
         """Send each rank its shard of the counts, and to all what the widths of the next step depend on.
 
         The note says how many rows are left out: those without a gradient, and ``FAULTY`` times those that are broken.
 
         Returns:
-            For each power of two the words of all ranks for this one's shard, and for each rank a hash of the used
-            parameters and its note.
+            For each power of two the words of all ranks for this one's shard; the sizes of all ranks, which reach the
+            CPU in the next wait for an exchange; and for each rank a hash of the used parameters and its note.
         """
         n = self.num_ranks
         shards = planes.view(len(planes), n, -1).transpose(0, 1).flatten(1)
         has_widths = self.compressor.width_rule is not None
         if self.exchange is None:
-            if has_widths:
-                self._update_widths(replica, sizes[None])
-            return [[plane] for plane in planes], [[0, note]]
+            return [[plane] for plane in planes], sizes[None], [[0, note]]
         parts = shards.contiguous().view(torch.uint8)
         num_bytes = parts.shape[1]
         if has_widths:
-            content = sizes.float().view(torch.uint8).expand(n, -1)
+            content = upload(sizes.float(), parts.device).view(torch.uint8).expand(n, -1)
             parts = torch.cat([parts, content], dim=1)
-        received, metadata = replica.exchange_parts(self.exchange, parts, num_rows, note)
+        # A rank saves its vote weights also after a failure, so they must never see what a failed exchange leaves.
+        block = self.vote_weights != "equal"
+        received, metadata = replica.exchange_parts(
+            self.exchange, parts, num_rows, note, block=block
+        )
         if has_widths:
             measured = received[:, num_bytes:].contiguous().view(torch.float32)
-            self._update_widths(replica, measured.to(sizes))
+            sizes = measured.to("cpu", non_blocking=True)
         words = received[:, :num_bytes].contiguous().view(torch.int64)
-        return [list(digits) for digits in words.view(n, len(planes), -1).transpose(0, 1)], metadata
+        return list(map(list, words.view(n, len(planes), -1).transpose(0, 1))), sizes, metadata
 
     def _update_widths(self, replica: GradientReplica, measured: Tensor) -> None:
         old = self._widths[replica.index]
-        assert old is not None
-        new = common_widths(measured)
-        self._widths[replica.index] = smooth_widths(old, new, self.compressor.smoothing)
+        if self.compressor.width_rule is not None and old is not None:
+            new = common_widths(measured.to(replica.gradients.rows.dtype))
+            self._widths[replica.index] = smooth_widths(old, new, self.compressor.smoothing)
 
     def _count_votes(self, notes: list[int], num_rows: int, step: int) -> int:
         """Return the number of workers that vote, 0 if there is to be no step; the same on all ranks."""
@@ -475,7 +504,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
     def _look(self, replica: GradientReplica, rows: Tensor) -> None:
         """Count flipped and certain signs on some coordinates, in steps after which metrics are logged."""
         every: int = self._trainer.log_every_n_steps  # type: ignore[attr-defined]  # set by a connector
-        if self.compressor.is_private or not len(rows) or replica.num_steps % max(1, every):
+        if self.compressor.is_private or not (len(rows) and every) or replica.num_steps % every:
             return
         sample = rows[0, :: max(1, rows.shape[1] // SAMPLE)].contiguous()
         # With a generator of its own: looking must not change what is sent.
@@ -555,7 +584,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         for vote, saved in zip(self._votes, state.get("votes", []), strict=False):
             vote.load_state_dict(saved, device)
         for index, widths in enumerate(state.get("widths", [])):
-            self._widths[index] = None if widths is None else widths.to(device)
+            self._widths[index] = None if widths is None else widths.cpu()
 
 
 def _keep_rows_(matrix: Tensor, is_kept: list[bool]) -> Tensor:

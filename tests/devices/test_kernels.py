@@ -1,4 +1,4 @@
-"""Compressed rounds keep to the counts of ``docs/hardware.md``."""
+"""The strategies keep to the counts of ``docs/hardware.md``."""
 
 from importlib import import_module
 
@@ -45,3 +45,23 @@ def test_fewer_bits_with_compensation_cost_no_more_than_int4(root, tmp_path, mon
         assert 100 < found.launches <= int4.launches
         assert found.on_device <= 1.05 * int4.on_device  # the rotation is one more pass
         assert found.peak < int4.peak + 0.01  # its matrix, beside a model of 4 MB
+
+
+@pytest.mark.parametrize(
+    ("name", "launches", "moved", "peak"),
+    [
+        ("Gossip-PGA", 300, 9, 2.0),
+        ("Overlap, anchor, period 2", 300, 9, 3.0),
+        ("Byzantine", 600, 9, 2.0),
+        ("Stochastic-Sign", 600, 12, 1.05),
+        ("Stochastic-Sign, error feedback", 1000, 20, 1.55),
+    ],
+)
+def test_a_step_keeps_to_the_limits(name, launches, moved, peak, root, tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(str(root))
+    benchmark = import_module("benchmarks.strategy_kernels")
+    found = benchmark.count(benchmark.SETTINGS[name], tmp_path)
+    assert 4 < found.launches <= launches
+    # Headers, samples and tables, which do not grow with the model, take up to 40 kB beside its 4 MB.
+    assert 4 < found.on_device < moved + 0.01
+    assert found.peak < peak + 0.01

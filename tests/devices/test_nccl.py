@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from copy import deepcopy
 from datetime import timedelta
 from functools import partial
 
@@ -75,6 +76,38 @@ def test_a_rank_in_an_exchange_names_the_failed_one_and_saves(name, tmp_path):
     assert "Rank 1 raised ValueError: out of memory" in waiting.error
     weights = torch.load(tmp_path / "rank0.ckpt", map_location="cpu")["state_dict"]
     assert all(tensor.isfinite().all() for tensor in weights.values())
+
+
+class KeepsVotes(Callback):
+    """Copies the widths and weights of the votes before each step, and after a failure."""
+
+    def __init__(self):
+        self.states = []
+
+    def on_train_batch_start(self, trainer, *_):
+        weights = trainer.strategy._votes[0].weights
+        self.states.append(deepcopy([trainer.strategy._widths, weights and weights.state_dict()]))
+
+    on_exception = on_train_batch_start
+
+
+@pytest.mark.needs("simulated")
+@pytest.mark.parametrize("weights", ["equal", "coordinate"])
+def test_a_failed_vote_changes_nothing_that_is_saved(weights, tmp_path):
+    def work():
+        settings = {"vote_weights": weights, "sigterm_every_n_batches": 0, "trainer": TWO_RANKS}
+        kept = KeepsVotes()
+        with pytest.raises((ValueError, RuntimeError), match="out of memory"):
+            fit(
+                case_of("StochasticSignStrategy", settings),
+                tmp_path,
+                FailsInAnExchange(raises),
+                kept,
+            )
+        stream.stream.pending.clear()
+        torch.testing.assert_close(*kept.states[2:], rtol=0, atol=0)
+
+    assert on_ranks(work, 2, tmp_path)[0].error == ""
 
 
 @pytest.mark.needs("simulated")

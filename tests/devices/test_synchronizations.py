@@ -37,9 +37,10 @@ LIMITS = {
     "GossipPGAStrategy": (1, 3),  # as Local SGD
     "ElasticLocalSGDStrategy": (1, 5),  # two ranks average gradients; a round also checks for NaN
     "ShardedStepStrategy": (2, 2),
-    "StochasticSignStrategy": (3, 3),
-    "ByzantineStrategy": (3, 3),
-    "ByzantineMonitor": (3, 3),  # those of ByzantineStrategy
+    "ShardedStepStrategy-full": (2, 2),
+    "StochasticSignStrategy": (2, 2),
+    "ByzantineStrategy": (2, 2),
+    "ByzantineMonitor": (2, 2),  # those of ByzantineStrategy
 }
 """In an ordinary step, and in the one step of these runs that does what the comment says; 0 for other plug-ins.
 
@@ -88,6 +89,9 @@ INT2 = quiet_case(
     buffers="local",
 )
 CASES.append(param("LocalSGDStrategy-int2", INT2))
+CASES.append(
+    param("ShardedStepStrategy-full", quiet_case("ShardedStepStrategy", full_gradients=True))
+)
 
 
 @pytest.mark.parametrize(("name", "case"), CASES)

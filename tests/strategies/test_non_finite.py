@@ -119,6 +119,16 @@ def test_gossip_stops_without_a_global_average(tmp_path, order):
     assert finite == (True, False)
 
 
+@pytest.mark.parametrize("settings", [{}, {"order": "overlap"}, {"wire_dtype": "bfloat16"}])
+def test_gossip_drops_the_infinity_of_a_neighbor(tmp_path, settings):
+    strategy = partial(GossipPGAStrategy, period=None, **settings)
+    errors, finite = stop(tmp_path, strategy, [poison(value=torch.inf)])
+    assert all("would spread a NaN or an infinity from rank 1." in error for error in errors), (
+        errors
+    )
+    assert finite == (True, False)
+
+
 @pytest.mark.parametrize("module", [Whole, Sharded])
 def test_the_ranks_of_a_replica_are_named_together(tmp_path, module):
     strategy = partial(local, ranks_per_replica=2)

@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator, Sequence
 from copy import copy
 from itertools import accumulate, groupby
+from operator import is_
 
 import torch
 from torch import Tensor
@@ -57,8 +58,12 @@ class FlatBuffers:
 
     def clone(self) -> FlatBuffers:
         """Return new buffers with the same contents, for the same tensors."""
+        return self.over([buffer.clone() for buffer in self.buffers])
+
+    def over(self, buffers: Sequence[Tensor]) -> FlatBuffers:
+        """Return the same places in other buffers of the same lengths, and of any dtypes."""
         other = copy(self)
-        other.buffers = [buffer.clone() for buffer in self.buffers]
+        other.buffers = list(buffers)
         other.views = other._carve()
         return other
 
@@ -93,12 +98,15 @@ class FlatBuffers:
 
 
 @torch.no_grad()
-def distance(tensors: Sequence[Tensor], others: Sequence[Tensor]) -> Tensor:
+def distance(
+    tensors: Sequence[Tensor], others: Sequence[Tensor], *, is_finite: bool = False
+) -> Tensor:
     """Return the Euclidean distance between two models, a scalar on their device.
 
     Args:
         tensors: Parameters of one model.
         others: Parameters of the other, in the same order; further ones are ignored.
+        is_finite: Whether one of the models is known to have no infinite entry.
 
     Example:
         >>> distance([torch.zeros(2), torch.zeros(1)], [torch.tensor([2.0, 3.0]), torch.tensor([6.0])])
@@ -106,7 +114,10 @@ def distance(tensors: Sequence[Tensor], others: Sequence[Tensor]) -> Tensor:
     """
     pairs = zip(tensors, others, strict=False)
     # A norm of norms: the difference of two whole models is never in memory at once.
-    norms = [torch.linalg.vector_norm(difference(elements(x), elements(y))) for x, y in pairs]
+    norms = [
+        torch.linalg.vector_norm(subtract(elements(x), elements(y), is_finite=is_finite))
+        for x, y in pairs
+    ]
     return _norm_of(norms)
 
 
@@ -183,7 +194,7 @@ def unique(tensors: Sequence[Tensor]) -> list[Tensor]:
 
 def same_tensors(first: Sequence[Tensor], second: Sequence[Tensor]) -> bool:
     """Return whether two sequences hold the same tensor objects in the same order."""
-    return list(map(id, first)) == list(map(id, second))
+    return len(first) == len(second) and all(map(is_, first, second))
 
 
 def carry_over(values: Tensor, before: Sequence[Tensor], after: Sequence[Tensor]) -> Tensor:

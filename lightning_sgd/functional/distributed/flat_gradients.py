@@ -29,6 +29,7 @@ class FlatGradients:
 
     Attributes:
         rows: The matrix, of shape (k, ns), in 32 bits or more.
+        sizes: Number of real elements of each tensor.
         numel: Number of real elements of all tensors [d].
         used: For each tensor, whether any of the rows packed since :meth:`clear` had a gradient of it.
         num_packed: Number of rows packed since then.
@@ -53,14 +54,15 @@ class FlatGradients:
     ) -> None:
         self.tensors = unique(tensors)
         self._shapes = [real(tensor).shape for tensor in self.tensors]
-        self._sizes = [shape.numel() for shape in self._shapes]
-        self.numel = sum(self._sizes)
+        self.sizes = [shape.numel() for shape in self._shapes]
+        self.numel = sum(self.sizes)
         # Rounded up, because shards of an all-to-all must be of equal length; the padding is zero in every row.
         least = -(-self.numel // num_shards)
         self.num_buckets = 1 if count_buckets is None else count_buckets(least)
         self.num_shards, self.shard_size = num_shards, least + -least % self.num_buckets
         shape = num_rows, self.shard_size * num_shards
         self.rows = torch.zeros(shape, dtype=self._dtype(), device=self._device())
+        self._kept: dict[tuple[int, torch.dtype], list[Tensor]] = {}
         self.clear()
 
     @property
@@ -82,6 +84,7 @@ class FlatGradients:
         missing = num_rows - len(self.rows)
         if missing > 0:
             self.rows = torch.cat([self.rows, self.rows.new_zeros(missing, self.rows.shape[1])])
+            self._kept = {}
 
     @torch.no_grad()
     def pack(self, factor: float = 1.0, *, absent: bool = False) -> None:
@@ -131,16 +134,21 @@ class FlatGradients:
                 # An optimizer skips `None`, but decays weights and moves momentum for a gradient of zeros.
                 tensor.grad = None
                 continue
-            if tensor.grad is None:
-                tensor.grad = torch.empty_like(tensor)
-            into.append(real(tensor.grad) if tensor.grad.is_complex() else tensor.grad)
+            if (gradient := tensor.grad) is None:
+                gradient = tensor.grad = torch.empty_like(tensor)
+            into.append(real(gradient) if gradient.is_complex() else gradient)
             source.append(view)
         _copy(into, source)
 
     def views(self, row: Tensor) -> list[Tensor]:
         """Return the parts of a row, of shape (ns,), in the shapes of the tensors."""
-        parts = torch.split(row[: self.numel], self._sizes)
-        return [part.view(shape) for part, shape in zip(parts, self._shapes, strict=True)]
+        # Only views of the matrix are cached: others would keep their memory alive.
+        is_own = row.is_contiguous() and row.untyped_storage() is self.rows.untyped_storage()
+        cache, key = self._kept if is_own else {}, (row.data_ptr(), row.dtype)
+        if key not in cache:
+            parts = torch.split(row[: self.numel], self.sizes)
+            cache[key] = [part.view(shape) for part, shape in zip(parts, self._shapes, strict=True)]
+        return list(cache[key])
 
     def pieces(self, rows: Tensor) -> Tensor:
         """View rows of shape (…, ns) by bucket and shard, in the shape (…, b, n, s/b)."""
@@ -151,7 +159,7 @@ class FlatGradients:
         """List for each bucket the indices of the tensors that lie in it, wholly or in part."""
         length, begin = self.rows.shape[1] // self.num_buckets, 0
         members: list[list[int]] = [[] for _ in range(self.num_buckets)]
-        for index, size in enumerate(self._sizes):
+        for index, size in enumerate(self.sizes):
             for bucket in members[begin // length : (begin + size - 1) // length + 1]:
                 bucket.append(index)
             begin += size

@@ -27,6 +27,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import expect
+from lightning_sgd._tensors.devices import chunks
 from lightning_sgd.functional.distributed.flat_buffers import difference
 
 
@@ -52,6 +53,41 @@ def weighted_differences(
         # the mean.
         total.add_(difference(tensor.to(dtype), sent.to(dtype)), alpha=weight)
     return total
+
+
+def mix_(model: Tensor, received: Sequence[Tensor], weights: Sequence[float]) -> None:
+    """Add the :func:`weighted_differences` to the finite model that was sent, in one pass per neighbor.
+
+    Example:
+        >>> model = torch.tensor([4.0])
+        >>> mix_(model, [torch.tensor([8.0]), torch.tensor([16.0])], [0.25, 0.25])
+        >>> model
+        tensor([8.])
+    """
+    total = max(0.0, 1 - sum(weights))
+    for tensor, weight in zip(received, weights, strict=True):
+        total += weight
+        model.lerp_(tensor, weight and weight / total)
+
+
+def write_change(
+    out: Tensor,
+    sent: Tensor,
+    received: Sequence[Tensor],
+    weights: Sequence[float],
+    *,
+    is_finite: bool,
+) -> None:
+    """Write the finite :func:`weighted_differences`, and zero for the others; ``out`` may be the first message."""
+    for change, mine, *theirs in chunks(out, sent, *received):
+        if is_finite and theirs:
+            torch.sub(theirs[0].to(out.dtype), mine, out=change).mul_(weights[0])
+            for tensor, weight in zip(theirs[1:], weights[1:], strict=True):
+                change.add_(tensor.to(out.dtype) - mine, alpha=weight)
+        else:
+            torch.nan_to_num(
+                weighted_differences(mine, theirs, weights, out.dtype), 0, 0, 0, out=change
+            )
 
 
 class Smoothed:

@@ -41,13 +41,14 @@ from lightning_sgd.functional.distributed.flat_buffers import difference, elemen
 
 
 @torch.no_grad()
-def pull_back_(model: Tensor, anchor: Tensor, pullback: float) -> None:
+def pull_back_(model: Tensor, anchor: Tensor, pullback: float, *, is_finite: bool = False) -> None:
     """Move a model towards the anchor, in place.
 
     Args:
         model: Model, or several as rows [x].
         anchor: Anchor [z].
         pullback: Pullback strength [α].
+        is_finite: Whether the anchor is known to have no infinite entry.
 
     Example:
         >>> model = torch.tensor([1.0, 2.0])
@@ -56,12 +57,16 @@ def pull_back_(model: Tensor, anchor: Tensor, pullback: float) -> None:
         tensor([0.2500, 0.5000])
     """
     # A model that equals the anchor stays bitwise identical, also where both are infinite.
-    is_there = model == anchor
-    torch.where(is_there, anchor, model.lerp_(anchor.expand_as(model), pullback), out=model)
+    is_there = None if is_finite else model == anchor
+    model.lerp_(anchor.expand_as(model), pullback)
+    if is_there is not None:
+        torch.where(is_there, anchor, model, out=model)
 
 
 @torch.no_grad()
-def move_anchor_(anchor: Tensor, velocity: Tensor, mean: Tensor, momentum: float) -> None:
+def move_anchor_(
+    anchor: Tensor, velocity: Tensor, mean: Tensor, momentum: float, *, is_finite: bool = False
+) -> None:
     """Move the anchor towards the mean of the pulled-back models, in place.
 
     The velocity has the unit of the weights: in units of gradients, a learning rate of zero would divide by zero.
@@ -71,6 +76,7 @@ def move_anchor_(anchor: Tensor, velocity: Tensor, mean: Tensor, momentum: float
         velocity: Velocity of the anchor [v].
         mean: Mean of the pulled-back models [x̄].
         momentum: Factor of the old velocity [β].
+        is_finite: Whether the anchor is known to have no infinite entry.
 
     Example:
         >>> anchor, velocity = torch.tensor([0.0]), torch.tensor([1.0])
@@ -80,8 +86,11 @@ def move_anchor_(anchor: Tensor, velocity: Tensor, mean: Tensor, momentum: float
     """
     # The same on all ranks, because anchor and mean are. The authors keep a velocity on each rank and average the
     # anchors, which is the same by linearity.
-    velocity.mul_(momentum).add_(mean).sub_(anchor).masked_fill_(anchor.isinf(), 0)
-    anchor.add_(velocity)
+    moved = mean.add(velocity, alpha=momentum)
+    if not is_finite:
+        moved = anchor.where(anchor.isinf(), moved)
+    subtract(moved, anchor, velocity, is_finite=is_finite)
+    anchor.copy_(moved)
 
 
 @torch.no_grad()

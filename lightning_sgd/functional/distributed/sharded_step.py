@@ -17,7 +17,7 @@ shorter or empty. So the slices of a tensor stay where they are when others are 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 import torch
 from torch import Tensor
@@ -104,33 +104,60 @@ class SliceTable:
         Returns:
             Tensor of shape (n, s).
         """
-        matrix = torch.zeros(self.num_ranks, self.row_size, dtype=dtype, device=device)
-        blocks = matrix.split(self._widths, dim=1)
-        pairs = [
-            pair
-            for block, tensor in zip(blocks, tensors, strict=True)
-            if tensor is not None
-            for pair in _pairs(block, tensor.reshape(-1))
-        ]
-        _copy(pairs)
+        is_full = sum(self._sizes) == self.num_ranks * self.row_size and all(
+            x is not None for x in tensors
+        )
+        make = torch.empty if is_full else torch.zeros
+        matrix = make(self.num_ranks, self.row_size, dtype=dtype, device=device)
+        _copy(self._places(matrix, tensors), self.parts_of(tensors))
         return matrix
 
     @torch.no_grad()
-    def unpack(self, matrix: Tensor, tensors: Sequence[Tensor]) -> None:
+    def unpack(
+        self, matrix: Tensor, tensors: Sequence[Tensor], *, parts: list[Tensor] | None = None
+    ) -> None:
         """Copy a matrix into tensors.
 
         Args:
             matrix: Tensor of shape (n, s).
             tensors: Of any strides.
+            parts: What :meth:`parts_of` has returned for the tensors, if all are contiguous.
         """
+        if parts is not None:
+            _copy(parts, self._places(matrix, tensors))
+            return
         # Only of a contiguous tensor is there a flat view; the others get their content by a copy.
-        flat = [x.view(-1) if x.is_contiguous() else x.new_empty(x.numel()) for x in tensors]
-        blocks = matrix.split(self._widths, dim=1)
-        found = (_pairs(block, x) for block, x in zip(blocks, flat, strict=True))
-        _copy([(x, part) for pairs in found for part, x in pairs])
-        for tensor, content in zip(tensors, flat, strict=True):
-            if not tensor.is_contiguous():
-                tensor.copy_(content.view(tensor.shape))
+        dense = [x if x.is_contiguous() else x.new_empty(x.shape) for x in tensors]
+        _copy(self.parts_of(dense), self._places(matrix, tensors))
+        for tensor, content in zip(tensors, dense, strict=True):
+            if content is not tensor:
+                tensor.copy_(content)
+
+    def parts_of(self, tensors: Sequence[Tensor | None]) -> list[Tensor]:
+        """Return of each tensor the full slices as one matrix, and any shorter one; views where it is contiguous."""
+        parts = []
+        for tensor, size, width in zip(tensors, self._sizes, self._widths, strict=True):
+            if tensor is None or not size:
+                continue
+            if rest := size % width:
+                full, last = tensor.reshape(-1).split_with_sizes([size - rest, rest])
+                parts += [full.view(-1, width), last]
+            else:
+                parts.append(tensor.reshape(-1, width))
+        return parts
+
+    def _places(self, matrix: Tensor, tensors: Sequence[Tensor | None]) -> list[Tensor]:
+        """Return the views of a matrix that belong to :meth:`parts_of`."""
+        places, blocks = [], matrix.split_with_sizes(self._widths, dim=1)
+        for tensor, block, size, width in zip(
+            tensors, blocks, self._sizes, self._widths, strict=True
+        ):
+            if tensor is not None and size:
+                num_full, rest = divmod(size, width)
+                places.append(block if num_full == self.num_ranks else block[:num_full])
+                if rest:
+                    places.append(block[num_full, :rest])
+        return places
 
     def slices_of(self, tensors: Sequence[Tensor], rank: int) -> list[Tensor]:
         """Return the slices of a rank, of the tensors themselves; views where these are contiguous."""
@@ -142,27 +169,20 @@ class SliceTable:
 
     def views(self, row: Tensor, rank: int) -> list[Tensor]:
         """Return the slices in the row of a rank, without the padding behind the shorter ones."""
-        lengths = []
-        for size in self._sizes:
-            begin, end = slice_bounds(size, rank, self.num_ranks)
-            lengths.append(end - begin)
-        parts = row.split(self._widths)
-        return [part[:length] for part, length in zip(parts, lengths, strict=True)]
+        parts = zip(row.split_with_sizes(self._widths), self._sizes, self._widths, strict=True)
+        return [
+            part if (rank + 1) * width <= size else part[: max(0, size - rank * width)]
+            for part, size, width in parts
+        ]
+
+    def row_of(self, slices: Sequence[Tensor]) -> Tensor:
+        """Return the row of which these are the :meth:`views`, in the widest of their dtypes."""
+        parts, zeros = [], slices[0].new_zeros(self.num_ranks)
+        for piece, width in zip(slices, self._widths, strict=True):
+            parts += [piece, zeros[:missing]] if (missing := width - piece.numel()) else [piece]
+        return torch.cat(parts)
 
 
-def _pairs(block: Tensor, flat: Tensor) -> Iterator[Pair]:
-    """Pair the parts of a block of shape (n, width) with those of the vector of which it has the slices."""
-    width = block.shape[1]
-    # Two copies for each tensor, however many ranks there are: all full slices, and the shorter one.
-    num_full = len(flat) // width if width else 0
-    if num_full:
-        yield block[:num_full], flat[: num_full * width].view(num_full, width)
-    if num_full * width < len(flat):
-        rest = flat[num_full * width :]
-        yield block[num_full, : len(rest)], rest
-
-
-def _copy(pairs: Sequence[Pair]) -> None:
-    if pairs:
-        into, source = zip(*pairs, strict=True)
-        torch._foreach_copy_(list(into), list(source))
+def _copy(into: list[Tensor], source: list[Tensor]) -> None:
+    if into:
+        torch._foreach_copy_(into, source)

@@ -8,6 +8,7 @@ votes are counted without unpacking, by the adders of a processor written as ope
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cache
 from typing import NamedTuple
 
 import numpy as np
@@ -15,6 +16,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd._tensors.devices import chunks, upload
 
 
 def pack_signs(signs: Tensor) -> Tensor:
@@ -34,12 +36,13 @@ def pack_signs(signs: Tensor) -> Tensor:
     _expect_type(signs, torch.bool, "signs", "Write `gradient > 0`.")
     if signs.device.type == "cpu":
         return torch.from_numpy(np.packbits(signs.numpy(), axis=-1, bitorder="little"))
-    places = torch.nn.functional.pad(signs.byte(), (0, -signs.shape[-1] % 8))
-    places = places.unflatten(-1, (-1, 8))
-    packed: Tensor = places[..., 0].clone()
-    for bit in range(1, 8):
-        packed |= places[..., bit] << bit
-    return packed
+    missing = -signs.shape[-1] % 8
+    if missing or signs.storage_offset() % 8 or not signs.is_contiguous():
+        signs = torch.nn.functional.pad(signs, (0, missing))  # a copy, which is aligned
+    # One product takes the sum of eight bytes, weighted by powers of two, into the highest byte of their word.
+    sums = signs.reshape(-1).view(torch.int64) * 0x0102040810204080
+    packed = sums.view(torch.uint8)[7::8].clone(memory_format=torch.contiguous_format)
+    return packed.view(*signs.shape[:-1], signs.shape[-1] // 8)
 
 
 def unpack_signs(packed: Tensor, num: int) -> Tensor:
@@ -62,8 +65,37 @@ def unpack_signs(packed: Tensor, num: int) -> Tensor:
     if packed.device.type == "cpu":
         places = np.unpackbits(packed.numpy(), axis=-1, count=num, bitorder="little")
         return torch.from_numpy(places.view(np.bool_))
-    bits = torch.arange(8, dtype=torch.uint8, device=packed.device)
-    return ((packed[..., None] >> bits) & 1).flatten(-2)[..., :num].bool()
+    words = (
+        _table(0, torch.int8, packed.device)
+        .view(torch.int64)
+        .flatten()
+        .index_select(0, packed.flatten().int())
+    )
+    return words.view(torch.bool).view(*packed.shape[:-1], most)[..., :num]
+
+
+def write_signs(out: Tensor, packed: Tensor, scale: Tensor | None = None) -> None:
+    """Fill a contiguous vector with ±1 or ±``scale`` by packed signs, in one pass.
+
+    Example:
+        >>> write_signs(out := torch.empty(3), torch.tensor([5], dtype=torch.uint8), torch.tensor(2.0))
+        >>> out
+        tensor([ 2., -2.,  2.])
+    """
+    table = _table(-1, out.dtype, out.device)
+    table = table if scale is None else table * scale
+    num_whole, rest = divmod(len(out), 8)
+    for rows, part in chunks(out[: 8 * num_whole].view(-1, 8), packed[:num_whole]):
+        torch.index_select(table, 0, part.int(), out=rows)
+    if rest:
+        out[-rest:] = table.index_select(0, packed[num_whole, None].int())[0, :rest]
+
+
+@cache
+def _table(low: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Return for each byte its eight bits, as 1 and ``low``."""
+    rows = [[byte >> bit & 1 or low for bit in range(8)] for byte in range(256)]
+    return upload(torch.tensor(rows, dtype=dtype, device="cpu"), device)
 
 
 def majority_vote(votes: Tensor, ties: Tensor | None = None) -> Tensor:
@@ -173,11 +205,11 @@ def decide(planes: Sequence[Tensor], num_votes: int) -> Decision:
     return Decision(won, equal if num_votes % 2 == 0 else torch.zeros_like(equal))
 
 
-def counts(planes: Sequence[Tensor], num: int) -> Tensor:
-    """Return the counts of the first ``num`` places as numbers, of shape (num,), int32."""
-    total = torch.zeros(num, dtype=torch.int32, device=planes[0].device)
-    for weight, plane in enumerate(planes):
-        total += unpack_signs(plane.view(torch.uint8), num).int() << weight
+def counts(planes: Sequence[Tensor], num: int, *, dtype: torch.dtype = torch.int32) -> Tensor:
+    """Return the counts of the first ``num`` places as numbers, of shape (num,)."""
+    total = unpack_signs(planes[0].view(torch.uint8), num).view(torch.uint8).to(dtype)
+    for weight, plane in enumerate(planes[1:], 1):
+        total.add_(unpack_signs(plane.view(torch.uint8), num).view(torch.uint8), alpha=2**weight)
     return total
 
 

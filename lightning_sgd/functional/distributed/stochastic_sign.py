@@ -48,8 +48,12 @@ def sto_sign(
         expect(is_finite_at_least(b, 0) and b > 0, "b", "a number above 0", b, "Try 0.1.")
     # In units of b, so that noise and gradient are compared in one pass.
     ratio = gradient if isinstance(b, float) and b == 1.0 else gradient / b
-    gradient = ratio.nan_to_num(nan=0.0)
-    return torch.empty_like(gradient).uniform_(-1.0, 1.0, generator=generator) < gradient
+    return exceeds_noise(ratio.nan_to_num(nan=0.0), generator)
+
+
+def exceeds_noise(ratio: Tensor, generator: torch.Generator | None) -> Tensor:
+    """Return :func:`sto_sign` of a gradient in units of b that has no NaN."""
+    return torch.empty_like(ratio).uniform_(-1.0, 1.0, generator=generator) < ratio
 
 
 def dp_sign(gradient: Tensor, sigma: float, generator: torch.Generator | None = None) -> Tensor:
@@ -252,7 +256,7 @@ def mean_magnitude(values: Tensor, used: Tensor | None = None) -> Tensor:
         return scaled_sign(values if used is None else values[used])[1]
     size = block_size(values, 1, 1)
     if used is None:
-        total = torch.stack([part.abs().sum() for part in values.split(size)]).sum()
+        total = torch.stack(torch._foreach_norm(values.split(size), 1)).sum()
         return total / max(1, len(values))
     pairs = list(zip(values.split(size), used.split(size), strict=True))
     total = torch.stack([part.where(mask, 0.0).abs_().sum() for part, mask in pairs]).sum()
@@ -273,8 +277,8 @@ def subtract_signs_(values: Tensor, scale: Tensor, used: Tensor | None = None) -
         ([True, False], [1.0, 1.0])
     """
     signs = values >= 0
-    step = torch.where(signs, scale, -scale)
-    values.sub_(step if used is None else step.where(used, 0.0))
+    steps = torch.rsub(signs.view(torch.int8), 1, alpha=2)  # ∓1, in a quarter of the bytes
+    values.addcmul_(steps if used is None else steps.mul_(used), scale.to(values.device))
     return signs
 
 

@@ -165,30 +165,53 @@ def row_gram(rows: Rows, reference: int | None) -> Tensor:
         tensor([[ 0.,  0.],
                 [ 0., 25.]], dtype=torch.float64)
     """
+    return queue_gram(rows, reference).cpu()
+
+
+def queue_gram(rows: Rows, reference: int | None) -> Tensor:
+    """Compute :func:`row_gram` without waiting for the device, on which the result stays."""
     accumulator = where_double_is(rows)
     total = torch.zeros(len(rows), len(rows), dtype=torch.float64, device=accumulator)
+    first = int(reference == 0 and not rows[0].is_cpu)  # a first row of zeros needs no pass
+    products = total[first:, first:]
     with full_precision():
         for _, block in column_blocks(rows):
-            shifted = block if reference is None else block - block[reference]
+            shifted = block if reference is None else block[first:] - block[reference]
             if shifted.shape[1] <= BLOCK:
-                total += (shifted @ shifted.mT).to(accumulator)
+                products += (shifted @ shifted.mT).to(accumulator)
                 continue
             # A batch of CPU-sized products: one long product would round more, and use few threads of a GPU.
             if missing := -shifted.shape[1] % BLOCK:
                 shifted = torch.nn.functional.pad(shifted, (0, missing))
             parts = shifted.unflatten(1, (-1, BLOCK)).transpose(0, 1)
-            total += (parts @ parts.mT).to(accumulator).double().sum(dim=0)
+            products += (parts @ parts.mT).to(accumulator).double().sum(dim=0)
     # Products of blocks are not exactly symmetric on all devices, and `eigh` reads one triangle only.
-    return (total + total.mT).cpu() / 2
+    return (total + total.mT) / 2
 
 
-def combine(matrix: Tensor, block: Tensor, out: Tensor | None = None) -> Tensor:
+def is_central(gram: Tensor, row: int) -> bool:
+    """Tell whether what was subtracted for a Gram matrix is at most twice as far from most rows as this row is.
+
+    Example:
+        >>> rows = torch.tensor([[-50.0], [1.0], [2.0], [3.0]])
+        >>> is_central(row_gram(rows, reference=0), 2), is_central(row_gram(rows, reference=1), 2)
+        (False, True)
+    """
+    squares = torch.stack([gram.diagonal(), squared_distances(gram)[row]])
+    subtracted, other = squares.sort().values[:, len(gram) // 2].tolist()
+    return bool(subtracted <= 4 * other) and all_finite(gram)
+
+
+def combine(
+    matrix: Tensor, block: Tensor, out: Tensor | None = None, *, is_finite: bool = False
+) -> Tensor:
     """Compute ``matrix @ block`` in the type of the block; rows without weight may hold NaN or infinity.
 
     Args:
         matrix: Weights of shape (m, n), in double precision on the CPU.
         block: Some columns of the rows, of shape (n, s).
         out: Where to write the result, of shape (m, s) and the type of the block; by default new memory.
+        is_finite: Whether all rows are known to be finite.
 
     Example:
         >>> combine(torch.tensor([[0.5, 0.5, 0.0]]), torch.tensor([[1.0], [2.0], [torch.nan]]))
@@ -200,9 +223,9 @@ def combine(matrix: Tensor, block: Tensor, out: Tensor | None = None) -> Tensor:
         return _product(matrix, block, out)
     # Multiplying by zeros is faster than copying the used rows, if most are used and the check needs no
     # synchronization.
-    if block.is_cpu and 2 * num_used > len(used):
+    if (is_finite or block.is_cpu) and 2 * num_used > len(used):
         result = _product(matrix, block, out)
-        if all_finite(result):
+        if is_finite or all_finite(result):
             return result
     # Zero times NaN is NaN: rows without weight have to be left out of the product.
     chosen = used.nonzero().flatten()
