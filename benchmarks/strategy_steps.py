@@ -157,11 +157,7 @@ def main() -> None:
     warnings.simplefilter("ignore")
     gc.freeze()  # or every rank's collections would copy the pages of the imported modules
     host = host_times(args.repeats)
-    turns = [
-        {name: measure(name, args.width, 1).elapsed for name in STRATEGIES}
-        for _ in range(args.repeats)
-    ]
-    steps = {name: median(turn[name] for turn in turns) for name in STRATEGIES}
+    steps = {name: measure(name, args.width, 1).elapsed for name in STRATEGIES}
     # Freed tensors then return to the system, and cannot hide later allocations. That costs time, so it comes last.
     ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 2**16)
     rows = [
@@ -177,9 +173,9 @@ def main() -> None:
     conditions = (
         f"Rank 0 of 2 gloo ranks over loopback, one thread each, without logging, on {os.cpu_count()} cores with torch "
         f"{torch.__version__}. *Step* and *peak memory* are those of a transformer with {num_weights / 1e6:.0f}M "
-        f"weights in 293 tensors, fused AdamW and {NUM_TOKENS} random tokens per batch. *Host time* is the CPU time "
-        f"that the main thread spends beyond a step of a single device, with the same tensors at width {NARROW} and "
-        f"random gradients. Times are medians of {args.repeats} runs, in which the strategies take turns."
+        f"weights in 293 tensors, fused AdamW and {NUM_TOKENS} random tokens per batch, from one run of {CYCLE} steps "
+        "each. *Host time* is the CPU time that the main thread spends beyond a step of a single device, with the same "
+        f"tensors at width {NARROW} and random gradients: the median of {args.repeats} runs, taken in turns."
     )
     command = " ".join(["python benchmarks/strategy_steps.py", *sys.argv[1:]])
     page = "\n".join([f"`{command}`", "", *rows, "", fill(conditions, 120), ""])

@@ -25,14 +25,14 @@ class EverySecondBatch(Regression):
         self.automatic_optimization = False
 
     def training_step(self, batch, batch_idx):
-        self.manual_backward(loss_of(self.net, batch))
-        if batch_idx % 2:
-            self.optimizers().step()
+        self.manual_backward(loss := loss_of(self.net, batch))
+        if self.trainer.fit_loop.total_batch_idx % 2:
+            self.optimizers().step(closure=lambda: loss)
             self.optimizers().zero_grad()
 
 
 @pytest.mark.parametrize(
-    ("module", "every"), [(Regression, 5), (Regression, 7), (EverySecondBatch, 8)]
+    ("module", "every"), [(Regression, 5), (Regression, 7), (EverySecondBatch, 10)]
 )
 @pytest.mark.parametrize(
     ("make", "key"),
@@ -52,7 +52,7 @@ def test_a_distance_does_not_depend_on_the_logging_interval(make, key, module, e
         [step[key] for step in run.ranks[0]["metrics"][every - 1 :: every]] for run in runs
     )
     assert rarely == always
-    assert len(set(rarely)) > 1
+    assert min(rarely) > 0
 
 
 class Moving(Regression):
@@ -74,8 +74,8 @@ class Moving(Regression):
 
 def test_the_sharded_step_follows_parameters_to_other_memory(tmp_path):
     ours = Run(tmp_path / "ours", ShardedStepStrategy(**FORK), module=Moving(False))
-    ddp = Run(tmp_path / "ddp", ddp(), module=Moving(True))
-    torch.testing.assert_close(ours.trace, ddp.trace)
+    peer = Run(tmp_path / "ddp", ddp(), module=Moving(True))
+    torch.testing.assert_close(ours.trace, peer.trace)
 
 
 class Inspecting(ByzantineStrategy):
