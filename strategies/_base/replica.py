@@ -267,7 +267,7 @@ class GradientReplica(Replica):
     def scatter(self, exchange: AllToAll, rows: Tensor) -> tuple[Tensor, list[list[int]]]:
         """Send to each rank its shard of this rank's rows; on a device, :meth:`AllToAll.read` must follow.
 
-        With several buckets, this and :meth:`gather` overwrite the first packed row.
+        With several buckets, this overwrites the first packed row.
 
         Args:
             exchange: Connects all ranks, which must call this together.
