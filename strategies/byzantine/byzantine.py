@@ -542,7 +542,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
         previous = sharded.part_of_previous(replica.gradients, index)
         if self.simulated_attack is not None:
             columns = self.simulated_attack.on_columns(columns, index, replica.num_steps)
-        return sharded.carry_out(self._plan, columns, previous)
+        # The plan takes its rows to be finite, but a worker without weight may have sent another one this time.
+        return sharded.carry_out(self._plan, columns.nan_to_num_(0, 0, 0), previous)
 
     # Metrics.
 

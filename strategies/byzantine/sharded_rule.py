@@ -224,18 +224,15 @@ class ShardedRule:
         if len(plan.kept) < len(columns) or previous is not None:
             kept = [columns[index] for index in plan.kept]
             rows = kept if previous is None else [*kept, previous]
-        result = torch.empty_like(columns[0])
+        result, matrix = torch.empty_like(columns[0]), plan.matrix
         # A weighted mean reads each number once and gains nothing from caches: longer blocks save calls.
-        is_mean = rows is columns and plan.matrix is not None and len(plan.matrix) == 1
+        is_mean = rows is columns and matrix is not None and len(matrix) == 1
         for where, block in column_blocks(rows, 8 * BLOCK if is_mean else BLOCK):
             part = result[where]
             out = part[None] if is_mean and part.dtype == block.dtype else None
-            mixed = (
-                block if plan.matrix is None else combine(plan.matrix, block, out, is_finite=True)
-            )
-            if (
-                reduced := self.rule.reduce(mixed, plan.num_byzantine)
-            ).data_ptr() != part.data_ptr():
+            mixed = block if matrix is None else combine(matrix, block, out, is_finite=True)
+            reduced = self.rule.reduce(mixed, plan.num_byzantine)
+            if reduced.data_ptr() != part.data_ptr():
                 part.copy_(reduced)
         return result
 

@@ -78,3 +78,10 @@ def test_no_faulty_row_drowns_the_distances_between_the_others(faulty, factor, l
     assert squares == pytest.approx(cdist(rows[honest], rows[honest], "sqeuclidean"), rel=1e-4)
     result = rule.carry_out(rule.decide(columns, [0], None, None, 0), columns, None)
     assert np.array_equal(result.cpu(), rows[5])  # the one with the least noise
+
+
+def test_a_rule_without_inner_products(device):
+    rows = np.random.default_rng(0).normal(size=(5, 100)).astype(np.float32)
+    columns, rule = torch.from_numpy(rows).to(device), ShardedRule(get_aggregator("median", 1))
+    result = rule.carry_out(rule.decide(columns, [0], None, None, 0), columns, None)
+    assert np.array_equal(result.cpu(), np.median(rows, axis=0))

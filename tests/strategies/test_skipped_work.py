@@ -4,8 +4,9 @@ from functools import partial
 
 import pytest
 import torch
-from support.strategy_training import FORK, Run, ddp, sgd
+from support.strategy_training import FORK, Run, ddp, samples, sgd
 from support.training import Regression, loss_of
+from torch.utils.data import DataLoader
 
 from lightning_sgd import (
     ByzantineStrategy,
@@ -99,3 +100,22 @@ class Derived(StoSign):
 def test_subclasses_get_their_arguments_and_the_same_steps(makers, tmp_path):
     plain, derived = (Run(tmp_path / str(i), make(**FORK)) for i, make in enumerate(makers))
     torch.testing.assert_close(derived.trace, plain.trace, rtol=0, atol=0)
+
+
+class SpoilsAudits(ByzantineStrategy):
+    """Rank 4 sends an outlier, which gets no weight, and NaN in its place in each audit."""
+
+    def prepare(self, replica, rows):
+        return rows + 100 * (self.global_rank == 4)
+
+    def inspect(self, replica, rows, result):
+        return super().inspect(replica, rows * torch.nan if self.global_rank == 4 else rows, result)
+
+
+def test_a_worker_without_weight_cannot_spoil_an_audit(tmp_path):
+    strategies = [SpoilsAudits("filter", 1, audit_every=every, **FORK) for every in (0, 1)]
+    runs = [
+        Run(tmp_path / str(i), each, ranks=5, data=DataLoader(samples(), 4), max_steps=2)
+        for i, each in enumerate(strategies)
+    ]
+    torch.testing.assert_close(runs[1].trace, runs[0].trace, rtol=0, atol=0)

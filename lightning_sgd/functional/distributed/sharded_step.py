@@ -18,6 +18,7 @@ shorter or empty. So the slices of a tensor stay where they are when others are 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import reduce
 
 import torch
 from torch import Tensor
@@ -175,12 +176,15 @@ class SliceTable:
             for part, size, width in parts
         ]
 
+    @torch.no_grad()
     def row_of(self, slices: Sequence[Tensor]) -> Tensor:
         """Return the row of which these are the :meth:`views`, in the widest of their dtypes."""
         parts, zeros = [], slices[0].new_zeros(self.num_ranks)
         for piece, width in zip(slices, self._widths, strict=True):
             parts += [piece, zeros[:missing]] if (missing := width - piece.numel()) else [piece]
-        return torch.cat(parts)
+        dtype = reduce(torch.promote_types, {piece.dtype for piece in slices})
+        # `out` is exempt from autocast.
+        return torch.cat(parts, out=zeros.new_empty(self.row_size, dtype=dtype))
 
 
 def _copy(into: list[Tensor], source: list[Tensor]) -> None:

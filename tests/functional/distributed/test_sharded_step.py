@@ -76,3 +76,12 @@ def test_a_slice_is_a_copy():
     assert not tensor.any()
     with pytest.raises(RuntimeError):
         join([torch.zeros(2), torch.zeros(1)], torch.Size([4]))
+
+
+def test_a_row_has_the_widest_dtype_also_of_empty_slices_and_under_autocast():
+    table = SliceTable([torch.Size([3]), torch.Size([1]), torch.Size([2])], num_ranks=2)
+    with torch.autocast("cpu"):
+        row = table.row_of(
+            [torch.tensor([3.0]).half(), torch.empty(0).double(), torch.tensor([5.0])]
+        )
+    assert (row.tolist(), row.dtype) == ([3, 0, 0, 5], torch.float64)
