@@ -23,7 +23,7 @@ from functools import reduce
 import torch
 from torch import Tensor
 
-Pair = tuple[Tensor, Tensor]
+Pair = tuple[Tensor, Tensor]  # unused, but a released name
 
 
 def slice_bounds(size: int, rank: int, num_ranks: int) -> tuple[int, int]:
