@@ -16,7 +16,7 @@ import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
 from importlib import import_module
 from pathlib import Path
 from textwrap import fill
@@ -277,15 +277,21 @@ def run_rank(setting: Setting, num_ranks: int) -> list[float]:
     return [launches, *(num_bytes / size for num_bytes in (*moved, last["peak"] - before))]
 
 
-def count(setting: Setting, folder: Path, num_ranks: int = 2) -> Counts:
+@cache
+def run(setting: Setting, num_ranks: int) -> Counts:
+    """Return the counts of rank 0, which are the same in every run."""
+    with tempfile.TemporaryDirectory() as folder:
+        work = partial(run_rank, setting, num_ranks)
+        outcomes = simulation.on_ranks(work, num_ranks, Path(folder))
+    if errors := [outcome.error for outcome in outcomes if outcome.error]:
+        raise RuntimeError(errors[0])
+    return Counts(*outcomes[0].result)
+
+
+def count(setting: Setting, num_ranks: int = 2) -> Counts:
     """Return what a strategy adds to the step of a single device, on rank 0."""
-    found = []
-    for each, size in ((setting, num_ranks), (Setting(None), 1)):
-        outcomes = simulation.on_ranks(partial(run_rank, each, size), size, folder)
-        if errors := [outcome.error for outcome in outcomes if outcome.error]:
-            raise RuntimeError(errors[0])
-        found.append(outcomes[0].result)
-    return Counts(*(ours - plain for ours, plain in zip(*found, strict=True)))
+    pairs = zip(run(setting, num_ranks), run(Setting(None), 1), strict=True)
+    return Counts(*(ours - plain for ours, plain in pairs))
 
 
 def time_round(compression: quantization.Compression) -> tuple[int, float, float]:
@@ -332,8 +338,7 @@ def main() -> None:
         "| --- |" + " ---: |" * 4,
     ]
     for name, setting in SETTINGS.items():
-        with tempfile.TemporaryDirectory() as folder:
-            launches, on_device, on_host, peak = count(setting, Path(folder), args.num_ranks)
+        launches, on_device, on_host, peak = count(setting, args.num_ranks)
         rows.append(
             f"| {name} | {launches:,.0f} | {on_device:.1f} | {abs(on_host):.2f} | {peak:+.1f} |"
         )

@@ -22,23 +22,21 @@ PACKED = 132 / 1024
         ("Overlap, delayed average, period 4, int4", 5.5, 4.0),
     ],
 )
-def test_an_int4_round_costs_less_than_the_limits(
-    name, num_host_passes, peak, root, tmp_path, monkeypatch
-):
+def test_an_int4_round_costs_less_than_the_limits(name, num_host_passes, peak, root, monkeypatch):
     monkeypatch.syspath_prepend(str(root))
     benchmark = import_module("benchmarks.strategy_kernels")
-    found = benchmark.count(benchmark.SETTINGS[name], tmp_path)
+    found = benchmark.count(benchmark.SETTINGS[name])
     assert 100 < found.launches <= 600
     assert 2 < found.on_device <= 10
     assert found.on_host == pytest.approx(num_host_passes * PACKED / 4, abs=0.005)
     assert found.peak < peak + 0.01  # blocks are padded
 
 
-def test_fewer_bits_with_compensation_cost_no_more_than_int4(root, tmp_path, monkeypatch):
+def test_fewer_bits_with_compensation_cost_no_more_than_int4(root, monkeypatch):
     monkeypatch.syspath_prepend(str(root))
     benchmark = import_module("benchmarks.strategy_kernels")
     int4, *others = (
-        benchmark.count(benchmark.SETTINGS[f"Local SGD, period 4, {name}"], tmp_path)
+        benchmark.count(benchmark.SETTINGS[f"Local SGD, period 4, {name}"])
         for name in ("int4", "int2, compensated", "int1, compensated")
     )
     for found in others:
@@ -57,10 +55,10 @@ def test_fewer_bits_with_compensation_cost_no_more_than_int4(root, tmp_path, mon
         ("Stochastic-Sign, error feedback", 1000, 20, 1.55),
     ],
 )
-def test_a_step_keeps_to_the_limits(name, launches, moved, peak, root, tmp_path, monkeypatch):
+def test_a_step_keeps_to_the_limits(name, launches, moved, peak, root, monkeypatch):
     monkeypatch.syspath_prepend(str(root))
     benchmark = import_module("benchmarks.strategy_kernels")
-    found = benchmark.count(benchmark.SETTINGS[name], tmp_path)
+    found = benchmark.count(benchmark.SETTINGS[name])
     assert 4 < found.launches <= launches
     # Headers, samples and tables, which do not grow with the model, take up to 40 kB beside its 4 MB.
     assert 4 < found.on_device < moved + 0.01
