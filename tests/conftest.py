@@ -6,11 +6,13 @@ import gc
 import importlib.util
 import json
 import logging
+import multiprocessing
 import os
 import signal
 from contextlib import contextmanager, nullcontext, suppress
 from functools import cache
 from pathlib import Path
+from types import SimpleNamespace
 
 os.environ.setdefault(
     "OMP_NUM_THREADS", "1"
@@ -49,6 +51,15 @@ hypothesis.settings.load_profile("no deadline")
 # Every Trainer scans all installed packages for callbacks, which takes as long as a small run.
 registry.entry_points = cache(registry.entry_points)
 lightning_environment.find_free_network_port = reserve_port
+
+# Every `manual_seed` formats the call stack for each backend, in case that seeding it fails later.
+for backend in (torch.cuda, torch.mtia, torch.xpu):
+    if not backend._is_compiled():
+        backend.traceback = SimpleNamespace(format_stack=list)
+
+# The first test that needs the fork server starts it for all. Without these, each of its children imports them.
+if "forkserver" in multiprocessing.get_all_start_methods():
+    multiprocessing.set_forkserver_preload(["lightning_sgd", "torch._dynamo"])
 
 older_lightning.adapt_tests()
 

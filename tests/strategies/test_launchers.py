@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import multiprocessing
 import os
 import re
 import subprocess
@@ -12,6 +11,7 @@ import warnings
 from functools import partial
 from itertools import chain
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -159,7 +159,9 @@ def strategies_started(cheaply, in_new_interpreters, always):
 def run_forked(folder, *arguments):
     """The output of ``python *arguments``, run in a fork of this process, which has imported everything."""
     job = Job("torchrun", list(map(str, arguments)), folder / "output.txt")
-    with warnings.catch_warnings():
+    # torchrun labels its events by inspecting the whole stack, which takes seconds below pytest.
+    label = "torch.distributed.elastic.rendezvous.dynamic_rendezvous.get_method_name"
+    with warnings.catch_warnings(), mock.patch(label, return_value=""):
         warnings.simplefilter("ignore")
         (outcome,) = chain.from_iterable(run_jobs([job], 1, PROCESS_SECONDS))
     assert not outcome.problem
@@ -191,7 +193,6 @@ def test_torchrun_restarts_after_a_rank_was_killed_as_if_nothing_had_happened(
 @strategies_started("forkserver", "spawn", always="HogwildStrategy")
 def test_spawned_processes(make, method, tmp_path):
     # Children of a fork server get everything by pickle, as spawned ones do.
-    multiprocessing.set_forkserver_preload(["lightning_sgd", "torch._dynamo"])
     run = Run(tmp_path, make(start_method=method))
     assert spread([record["final"] for record in run.ranks]) == 0.0
     forked = Run(tmp_path / "forked", make())
