@@ -16,13 +16,22 @@ unexport PYTHONDONTWRITEBYTECODE
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr $(CORES) + 1)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo elastic finetune tables check test test-rest test-all test-cpu test-devices test-standalone test-gpu matrix fuzz fuzz-noise fuzz-strategies lint docs oldest ecosystem bench netlab netlab-advice netlab-text netlab-transformer bench-elastic examples defaults study reproduce build installs clean
+.PHONY: help fast-venv demo elastic finetune tables check test test-rest test-all test-cpu test-devices test-standalone test-gpu matrix fuzz fuzz-noise fuzz-strategies lint docs oldest ecosystem bench netlab netlab-advice netlab-text netlab-transformer bench-elastic examples defaults study reproduce build installs clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
+# pyenv, for one, builds Python without profile-guided optimization, and the tests spend most of their time in the interpreter.
+fast-venv: ## Create .venv, if it is missing, from conda-forge's optimized build of your Python version; needs micromamba
+ifeq ($(wildcard $(BIN)/python),)
+	micromamba create --quiet --yes --prefix "$(abspath $(VENV))/python" --override-channels --channel conda-forge \
+		python=$$($(PYTHON) -c "import sysconfig; print(sysconfig.get_python_version())")
+	$(VENV)/python/bin/python -m venv $(VENV)
+	$(PIP) --upgrade setuptools
+endif
+
 $(VENV)/.torch: pyproject.toml constraints.txt
-	$(PYTHON) -m venv $(VENV)
+	test -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)
 	@echo "Installing torch into $(VENV) ..."
 	$(PIP) torch
 	@touch $@
