@@ -30,6 +30,7 @@ ifeq ($(wildcard $(BIN)/python),)
 	$(PIP) --upgrade setuptools
 endif
 
+# An existing environment keeps its interpreter: running venv with another Python would mix the two.
 $(VENV)/.torch: pyproject.toml constraints.txt
 	test -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)
 	@echo "Installing torch into $(VENV) ..."
