@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Set
 from datetime import timedelta
-from functools import partial
 from typing import Any, ClassVar, Literal, TypeAlias
 
 import torch
@@ -274,17 +273,15 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
             if self._layout.inside is not None:
                 self._layout.inside.meet(Purpose.ROUND, replica.num_steps)
                 self._layout.inside.mean_([tensor], Purpose.ROUND, replica.num_steps)
-        assert self.common_model is not None
-        self._moved[replica.index] = self.common_model.average(
-            replica, measure=partial(self._begin_period, replica)
+        measure = (
+            self.adaptive  # the next period depends on the mean loss, which is not known yet
+            or type(self).average is not ParameterAveragingStrategy.average  # may use the distance
+            or self._traffic_log.may_log_within(self.period or 0, replica)
         )
+        self._moved[replica.index] = self.average(replica, measure=measure)
         self._rounds.update_correction(replica)
-
-    def _begin_period(self, replica: Replica) -> bool:
-        """Adapt the period to the mean loss, and tell whether metrics may be logged before it ends."""
-        if self.adaptive:
-            self._adapt(replica, float(replica.flat.views[-1]))
-        return self._traffic_log.may_log_within(self._period_of(replica) or 0, replica)
+        for tensor in replica.extra_tensors:
+            self._adapt(replica, float(tensor))
 
     def _adapt(self, replica: Replica, loss: float) -> None:
         if replica.loss is None and not self._warned:

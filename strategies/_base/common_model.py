@@ -347,11 +347,11 @@ class MeanModel(CommonModel):
             self._average_buffers(self._compare_in_round(buffers), Purpose.ROUND)
             self._varying_names -= self._names(buffers)  # until a checksum differs again
 
-    def average(self, replica: Replica, *, measure: Callable[[], bool]) -> Tensor | None:
+    def average(self, replica: Replica, *, measure: bool = False) -> Tensor | None:
         """Continue training from the mean of the weights; buffers and optimizer state as the policies say.
 
         Args:
-            measure: Tells, once the mean is in the replica's buffers, whether to return the weights' distance from it.
+            measure: Whether to return the distance of this rank's weights from the mean.
         """
         moved = None
         if self.exchange is not None:
@@ -359,7 +359,7 @@ class MeanModel(CommonModel):
             flat = replica.flat
             flat.pack()
             self.exchange.peers.all_reduce_mean(flat, Purpose.ROUND, replica.num_steps)
-            if measure():
+            if measure:
                 moved = replica.distance(is_finite=self.exchange.peers.means_are_finite)
             flat.unpack()
             self.average_rest(replica)

@@ -164,7 +164,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     def average(self, replica: Replica, *, measure: bool = False) -> Tensor | None:
         """Continue on all ranks from the mean of their weights."""
         assert self.common_model is not None
-        return self.common_model.average(replica, measure=lambda: measure)
+        return self.common_model.average(replica, measure=measure)
 
     def describe_alone(self) -> str:
         """Say nothing: the mean of one model is that model."""
