@@ -259,11 +259,8 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         if self.in_background and is_useful:
             mixer.send()
 
-    def _period_of(self, replica: Replica) -> int | None:
-        return self._periods[replica.index].value if self.adaptive else self.period
-
     def _is_due(self, replica: Replica, num_since: int) -> bool:
-        period = self._period_of(replica)
+        period = self._periods[replica.index].value if self.adaptive else self.period
         return period is not None and num_since >= period
 
     def _average(self, replica: Replica) -> None:
