@@ -28,12 +28,12 @@ from lightning_sgd.functional.noise.gradient_sample import GradientSample
 from lightning_sgd.functional.noise.noise_scale import (
     GradientNoise,
     NoiseScale,
-    _pooled_scale,
-    _with_replacement,
     gradient_noise,
     noise_scale,
+    pooled_scale,
     steps_ratio,
     weighted_noise,
+    with_replacement,
 )
 from lightning_sgd.sampling.priority_loader import PriorityDataLoader
 
@@ -286,7 +286,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
             and draws_from_all_rows(trainer, loader)
             and not getattr(loader.sampler, "replacement", False)
         ):
-            noises = {name: _with_replacement(x, len(loader.dataset)) for name, x in noises.items()}
+            noises = {name: with_replacement(x, len(loader.dataset)) for name, x in noises.items()}
         self._advance_window(step, [str(recorder.source), *recorder.names])
         values = self._record(step, noises)
         # Not in the first steps of training, where the noise scale is small but soon grows.
@@ -351,7 +351,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
     def _scale_of(self, name: str) -> NoiseScale:
         """Return the noise scale of the last measurements, of one parameter or of all."""
         looks = self._looks[name]
-        return _pooled_scale(looks) if self._follows_steps else noise_scale(weighted_noise(looks))
+        return pooled_scale(looks) if self._follows_steps else noise_scale(weighted_noise(looks))
 
     def _batch_of_step(self, trainer: Trainer, sample: GradientSample) -> int:
         """Return the samples of an optimizer step, from the size of the batches that were measured."""

@@ -28,8 +28,8 @@ from lightning_sgd.callbacks._monitoring.step_monitor import (
 )
 from lightning_sgd.functional.noise.gradient_sample import GradientSample
 from lightning_sgd.functional.noise.gradient_tail_index import (
-    _over_pair_orders,
     gradient_tail_index,
+    over_pair_orders,
 )
 from lightning_sgd.functional.noise.spikes import SPARED, NormHistory
 from lightning_sgd.functional.noise.tail_index import SIGMAS
@@ -331,7 +331,7 @@ class TailIndexMonitor(StepMonitor):
             "zero_fraction": found.coordinate.zero_fraction,
         }
         if not self._uses_collector:
-            values["coordinate"], values["coordinate_error"] = _over_pair_orders(
+            values["coordinate"], values["coordinate_error"] = over_pair_orders(
                 sample.rows, generator
             )
         profiles = {

@@ -20,7 +20,7 @@ from lightning_sgd._tensors.shards import free_gathered_weights, full_tensor, re
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
-from lightning_sgd.functional.layers import _plain_name, is_transposed_linear
+from lightning_sgd.functional.layers import is_transposed_linear, plain_name
 from lightning_sgd.functional.spectra.weight_matrices import (
     WeightMatrix,
     find_weight_matrices,
@@ -287,7 +287,7 @@ def find_layer(module: LightningModule, name: str | None) -> WeightMatrix:
 def find_tensor(tensors: Mapping[str, Any], name: str) -> Tensor:
     """Find the reference by its name, and unfold it to one neuron in each row."""
     matrices = {
-        _plain_name(key): tensor.detach()
+        plain_name(key): tensor.detach()
         for key, tensor in tensors.items()
         if isinstance(tensor, Tensor) and tensor.ndim >= 2
     }

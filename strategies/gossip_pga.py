@@ -289,7 +289,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
             )
         self._periods[replica.index].update(replica.num_steps, loss)
 
-    def _finish_training(self) -> None:
+    def prepare_train_end(self) -> None:
         """Receive pending messages, which do not change the mean."""
         # A rank that ended earlier would close the connections of its neighbours.
         for mixer in self._mixers:
@@ -304,7 +304,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
 
     def own_state(self) -> dict[str, Any]:
         """Return rounds with received messages, adaptive periods, losses and control variates."""
-        if not self._has_failed:
+        if not self.has_failed_rank:
             for mixer in self._mixers:
                 mixer.receive()
         return {

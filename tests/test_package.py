@@ -23,7 +23,7 @@ from support.once import once, shared_folder
 
 import lightning_sgd
 from lightning_sgd._system.commands import fast_imports
-from lightning_sgd.cli.methods import _GUIDES
+from lightning_sgd.cli.methods import GUIDES
 
 MODULES = sorted(
     module.name
@@ -181,7 +181,7 @@ def test_a_checkout_without_links_builds_the_same_wheel(
         names = set(wheel.namelist())
         assert names == set(usual.namelist())
         wheel.extractall(tmp_path / "site")
-    guides = {f"lightning_sgd/{page}.md" for page in _GUIDES.values()}
+    guides = {f"lightning_sgd/{page}.md" for page in GUIDES.values()}
     assert {name for name in names if name.startswith("lightning_sgd/")} == guides | {
         Path(folder, file).relative_to(root).as_posix()
         for folder, _, files in os.walk(root / "lightning_sgd", followlinks=True)

@@ -19,17 +19,17 @@ from torch.utils._python_dispatch import (
 )
 
 from lightning_sgd._lightning.namespaces import KNOWN_PACKAGES
-from lightning_sgd.callbacks._monitoring.copy_on_write import _Watcher, restore_all
+from lightning_sgd.callbacks._monitoring.copy_on_write import Watcher, restore_all
 from lightning_sgd.callbacks._monitoring.module_state import (
-    _ATOMS,
-    _COLLECTIONS,
-    _GENERATORS,
+    ATOMS,
+    COLLECTIONS,
+    GENERATORS,
     MAX_ENTRIES,
-    _is_no_state,
-    _undo_generator,
+    is_no_state,
+    undo_generator,
 )
 
-_ATOM_TYPES = frozenset(_ATOMS)
+_ATOM_TYPES = frozenset(ATOMS)
 _WRAPPERS = MethodType, BuiltinMethodType, partial
 
 
@@ -41,7 +41,7 @@ def generators_kept(module: nn.Module, *others: object) -> Iterator[None]:
     class attributes.
     """
     package = type(module).__module__.partition(".")[0]
-    named = list(map(_undo_generator, _named_generators([module, *others], package)))
+    named = list(map(undo_generator, _named_generators([module, *others], package)))
     watcher = _DrawWatcher()
     try:
         with watcher:
@@ -57,7 +57,7 @@ def draws_unwatched() -> AbstractContextManager[Any]:
     return _pop_mode_temporarily() if is_watching else nullcontext()
 
 
-class _DrawWatcher(_Watcher):
+class _DrawWatcher(Watcher):
     def __init__(self) -> None:
         super().__init__()
         self.undo: dict[int, Callable[[], object]] = {}
@@ -68,7 +68,7 @@ class _DrawWatcher(_Watcher):
         for each in (*args, kwargs and kwargs.get("generator")):
             if type(each) is torch.Generator:  # one generator may come in several Python objects
                 address = each._cdata  # type: ignore[attr-defined]  # missing from torch's stub
-                self.undo[address] = self.undo.get(address) or _undo_generator(each)
+                self.undo[address] = self.undo.get(address) or undo_generator(each)
         return func(*args, **(kwargs or {}))
 
 
@@ -79,7 +79,7 @@ def _named_generators(roots: list[Any], package: str) -> Iterator[Any]:
         if id(value) in seen:
             continue
         seen[id(value)] = value
-        if not issubclass(type(value), _GENERATORS):
+        if not issubclass(type(value), GENERATORS):
             roots += _referents(value, package)
         elif not isinstance(value, random.SystemRandom):  # has no state
             yield value
@@ -93,14 +93,13 @@ def _referents(value: Any, package: str) -> Iterable[Any]:
     if issubclass(kind, type):
         is_users = _is_users(value.__module__, package)
         return (*vars(value).values(), *value.__bases__) if is_users else ()
-    if issubclass(kind, _COLLECTIONS):
+    if issubclass(kind, COLLECTIONS):
         # By the built-in method, since that of a subclass may do anything.
-        base: Any = next(x for x in kind.__mro__ if x in _COLLECTIONS)
+        base: Any = next(x for x in kind.__mro__ if x in COLLECTIONS)
         if base.__len__(value) > MAX_ENTRIES:
             return ()
     elif kind not in _WRAPPERS and (
-        issubclass(kind, Tensor)
-        or (_is_no_state(value) and not _is_users(kind.__module__, package))
+        issubclass(kind, Tensor) or (is_no_state(value) and not _is_users(kind.__module__, package))
     ):
         return ()
     held = gc.get_referents(value)  # entries, attributes and slots, without running the user's code

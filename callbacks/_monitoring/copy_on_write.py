@@ -59,7 +59,7 @@ def copy_on_write(tensors: Sequence[Tensor]) -> Iterator[None]:
         )
 
 
-class _Watcher(TorchDispatchMode):
+class Watcher(TorchDispatchMode):
     """A mode that only observes calls."""
 
     supports_higher_order_operators = True
@@ -73,7 +73,7 @@ class _Watcher(TorchDispatchMode):
         return True
 
 
-class _WriteWatcher(_Watcher):
+class _WriteWatcher(Watcher):
     """Watch storages rather than tensors, to catch writes through views and ``.data``."""
 
     def __init__(self, tensors: Iterable[Tensor]) -> None:

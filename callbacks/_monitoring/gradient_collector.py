@@ -39,7 +39,7 @@ from lightning_sgd.callbacks._monitoring.module_state import snapshot_bytes, tra
 from lightning_sgd.callbacks._monitoring.recorders.recorder import count_samples
 from lightning_sgd.callbacks._monitoring.replicas import common_weights, ranks_agree
 from lightning_sgd.callbacks._monitoring.step_gradients import StepGradients, gather_interleaved
-from lightning_sgd.functional.layers import _plain_name
+from lightning_sgd.functional.layers import plain_name
 from lightning_sgd.functional.noise.gradient_sample import (
     Columns,
     Coordinates,
@@ -208,7 +208,7 @@ class GradientCollector:
         width = self.num_coordinates or 0
         hashed = {x._parameters.get("weight") for x in tables if x.sparse and self.sketch and width}
         sizes = {
-            _plain_name(name): min(num_reals(param), width) if param in hashed else num_reals(param)
+            plain_name(name): min(num_reals(param), width) if param in hashed else num_reals(param)
             for name, param in pl_module.named_parameters()
             if param.requires_grad
         }

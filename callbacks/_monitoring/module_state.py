@@ -31,7 +31,7 @@ MAX_ENTRIES = 10_000
 SMALL_BYTES = 2**24
 """Trainable parameters up to this total are copied outright, which is faster than watching them."""
 
-_ATOMS = (type(None), bool, int, float, complex, str, bytes, torch.dtype, torch.device, torch.Size)
+ATOMS = (type(None), bool, int, float, complex, str, bytes, torch.dtype, torch.device, torch.Size)
 _NOT_STATE = (
     type,
     ModuleType,
@@ -54,8 +54,8 @@ _HOOKS = vars(nn.Module()).keys() - {"_parameters", "_buffers", "_modules"}
 _COMPILED = "_orig_mod", "_compiled_call_impl"
 """Attributes that ``torch.compile`` and ``Module.compile`` set on a compiled module."""
 _CONTAINERS = (list, dict, set, deque, bytearray)
-_COLLECTIONS = (list, tuple, set, deque, dict)
-_GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
+COLLECTIONS = (list, tuple, set, deque, dict)
+GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 
 
 @contextmanager
@@ -134,7 +134,7 @@ def _reached(roots: Iterable[Any], seen: dict[int, Any]) -> Iterator[Any]:
     waiting = list(roots)
     while waiting:
         value = waiting.pop()
-        if isinstance(value, _ATOMS) or id(value) in seen or _is_no_state(value):
+        if isinstance(value, ATOMS) or id(value) in seen or is_no_state(value):
             continue
         seen[id(value)] = value
         yield value
@@ -142,10 +142,10 @@ def _reached(roots: Iterable[Any], seen: dict[int, Any]) -> Iterator[Any]:
             # Its content is restored through dense views.
             nested = value.detach()
             waiting += [nested.values()] if nested.layout == torch.jagged else nested.unbind()
-        if isinstance(value, (Tensor, np.ndarray, *_GENERATORS)):
+        if isinstance(value, (Tensor, np.ndarray, *GENERATORS)):
             continue
         # By the methods of the built-in type, since those of a subclass may do anything.
-        kind: Any = next((x for x in type(value).__mro__ if x in _COLLECTIONS), None)
+        kind: Any = next((x for x in type(value).__mro__ if x in COLLECTIONS), None)
         if kind is not None and kind.__len__(value) <= MAX_ENTRIES:
             waiting += dict.values(value) if kind is dict else kind.__iter__(value)
         attributes = getattr(value, "__dict__", {})
@@ -153,10 +153,11 @@ def _reached(roots: Iterable[Any], seen: dict[int, Any]) -> Iterator[Any]:
         waiting += [content for name, content in attributes.items() if name not in hooks]
 
 
-def _is_no_state(value: object) -> bool:
+def is_no_state(value: object) -> bool:
+    """Return whether an object is infrastructure, such as a logger, and so is not restored."""
     if isinstance(value, (nn.Module, Tensor, Dataset, Sampler, DataLoader, *_CONTAINERS)):
         return False
-    if isinstance(value, (LRScheduler, *_GENERATORS)):
+    if isinstance(value, (LRScheduler, *GENERATORS)):
         return False
     return is_instance(value, _NOT_STATE) or type(value).__module__.partition(".")[0] in _LIBRARIES
 
@@ -172,8 +173,8 @@ def _undo(
         elif isinstance(value, np.ndarray):
             if with_tensors and value.flags.writeable:
                 yield partial(_restore_array, value, value.copy())
-        elif isinstance(value, _GENERATORS):
-            yield _undo_generator(value)
+        elif isinstance(value, GENERATORS):
+            yield undo_generator(value)
         else:
             if isinstance(value, _CONTAINERS):
                 yield partial(_restore_container, value, value.copy())
@@ -181,7 +182,8 @@ def _undo(
                 yield partial(_restore_container, attributes, attributes.copy())
 
 
-def _undo_generator(generator: Any) -> Undo:
+def undo_generator(generator: Any) -> Undo:
+    """Return a function that restores the current state of a random generator."""
     if isinstance(generator, np.random.Generator):
         bits = generator.bit_generator
         return partial(setattr, bits, "state", bits.state)

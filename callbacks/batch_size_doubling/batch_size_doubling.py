@@ -45,8 +45,8 @@ from lightning_sgd.callbacks.batch_size_doubling.requirements import (
     refuse_unsupported,
 )
 from lightning_sgd.data.effective_batch import (
-    _only_train_loader,
     effective_batch_size,
+    only_train_loader,
     samples_per_step,
 )
 from lightning_sgd.functional.noise.noise_scale import steps_ratio
@@ -388,7 +388,7 @@ class BatchSizeDoubling(TrainerCallback):
         """Compute the batch sizes, once per training; another callback may ask for them first."""
         if self._growth is None:
             # Until the first batch is counted, a loader that declares no size has batches of one sample.
-            is_declared = self.mode == "reload" or loader_batch_size(_only_train_loader(trainer))
+            is_declared = self.mode == "reload" or loader_batch_size(only_train_loader(trainer))
             self._is_counted = bool(is_declared) or self._counted > 1 or trainer.global_step > 0
             size = effective_batch_size(trainer) if is_declared else samples_per_step(trainer, 1)
             self._batch_size = self._counted * size // self._loaded_factor

@@ -41,9 +41,9 @@ from lightning_sgd.functional.spectra.spectral_stats import (
 from lightning_sgd.functional.spectra.weight_matrices import (
     LoRAUpdate,
     WeightMatrix,
-    _find_matrices,
-    _without_unreadable,
+    search_matrices,
     without_frozen,
+    without_unreadable,
 )
 
 if TYPE_CHECKING:
@@ -222,7 +222,7 @@ class RankMonitor(Monitor):
         super().on_fit_start(trainer, pl_module)
         refuse_flattened_model(pl_module, "RankMonitor")
         self._is_sharded = any(map(is_sharded, pl_module.parameters()))
-        self._selected = _find_matrices(pl_module, self.include, self.exclude, self.min_side)
+        self._selected = search_matrices(pl_module, self.include, self.exclude, self.min_side)
         self.matrices = self._wanted()
         patterns = {"include": self.include, "exclude": self.exclude}
         given = "".join(f", `{k}`={v!r}" for k, v in patterns.items() if v is not None)
@@ -306,7 +306,7 @@ class RankMonitor(Monitor):
 
     def _readable(self, matrices: list[WeightMatrix]) -> list[WeightMatrix]:
         """Return those that can be read, and forget the others."""
-        kept = _without_unreadable(matrices)
+        kept = without_unreadable(matrices)
         dropped = {each.name for each in matrices} - {each.name for each in kept}
         self._selected = [each for each in self._selected if each.name not in dropped]
         return kept
@@ -320,7 +320,7 @@ class RankMonitor(Monitor):
                 warnings.simplefilter(
                     "ignore", NoEffectWarning
                 )  # said below; these are not the user's patterns
-                factors = _find_matrices(pl_module, missing, None, 1, lora_updates=False)
+                factors = search_matrices(pl_module, missing, None, 1, lora_updates=False)
             known |= {matrix.name: matrix for matrix in factors}
         restored = self._readable([known[name] for name in self._names if name in known])
         if len(restored) < len(self._names):

@@ -5,25 +5,25 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
-from lightning_sgd.functional.layers import _plain_name
+from lightning_sgd.functional.layers import plain_name
 
 
 def renamer(names: Collection[str], moved: Mapping[str, str]) -> Callable[[str], str]:
     """Return a function from a saved name to one of ``names``, across ``torch.compile`` and pruning; else to itself."""
     # `torch.nn.utils.prune` renames `weight` to `weight_orig`, and back when the pruning is made permanent.
-    by_plain_name = {f"{_plain_name(name)}_orig": name for name in names}
-    pruned = (name for name in names if _mask_name(name) in names)
-    by_plain_name |= {_plain_name(name).removesuffix("_orig"): name for name in pruned}
-    by_plain_name |= {_plain_name(name): name for name in names}
+    by_plain_name = {f"{plain_name(name)}_orig": name for name in names}
+    pruned = (name for name in names if mask_name(name) in names)
+    by_plain_name |= {plain_name(name).removesuffix("_orig"): name for name in pruned}
+    by_plain_name |= {plain_name(name): name for name in names}
 
     def rename(name: str) -> str:
         name = moved.get(name, name)
-        return name if name in names else by_plain_name.get(_plain_name(name), name)
+        return name if name in names else by_plain_name.get(plain_name(name), name)
 
     return rename
 
 
-def _mask_name(name: str) -> str:
+def mask_name(name: str) -> str:
     """Return the name that the pruning mask of a parameter would have; empty if it cannot have one."""
     return f"{name.removesuffix('_orig')}_mask" if name.endswith("_orig") else ""
 

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from lightning_sgd._tensors.distributed import reduce_mean
 from lightning_sgd._tensors.shards import free_gathered_weights, is_sharded
-from lightning_sgd.callbacks.tail_averaging._renaming import _mask_name, renamer
+from lightning_sgd.callbacks.tail_averaging._renaming import mask_name, renamer
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
 from lightning_sgd.functional.optim.averaging import AverageKind, IterateAverage, combine
 from lightning_sgd.functional.precision import accumulation_dtype
@@ -52,9 +52,9 @@ class AveragedWeights:
         parts = self.state_dict()["parts"]
         return any(is_sharded(value) for part in parts for value in part["values"])
 
-    def _is_finite(self) -> bool:
+    def is_finite(self) -> bool:
         """Tell whether the average has no NaN, and no infinity that the weights did not begin with."""
-        return self._average is None or all(part._is_finite() for part in self._average.parts)
+        return self._average is None or all(part.is_finite() for part in self._average.parts)
 
     def __contains__(self, tensor: Tensor) -> bool:
         """Return whether the tensor is selected."""
@@ -113,7 +113,7 @@ class AveragedWeights:
         values = read_average(self._state)
         return all(name in named and named[name].shape == x.shape for name, x in values.items())
 
-    def _follow_names(self, module: nn.Module) -> None:
+    def follow_names(self, module: nn.Module) -> None:
         """Follow the parameters that pruning has renamed."""
         rename = renamer(named_tensors(module), {})
         self._names = [list(map(rename, tied)) for tied in self._names]
@@ -121,22 +121,22 @@ class AveragedWeights:
             self._state["names"] = [list(map(rename, tied)) for tied in self._state["names"]]
 
     @torch.no_grad()
-    def _prune(self, module: nn.Module) -> None:
+    def prune(self, module: nn.Module) -> None:
         """Zero the entries that the module's pruning masks remove, so that they stay zero without the masks."""
-        self._follow_names(module)
+        self.follow_names(module)
         state, named = self.state_dict(), named_tensors(module)
         for index, tied in enumerate(state["names"]):
-            for mask in (named[key] for key in map(_mask_name, tied) if key in named):
+            for mask in (named[key] for key in map(mask_name, tied) if key in named):
                 for value in (part["values"][index] for part in state["parts"]):
                     value.masked_fill_(mask.to(value.device) == 0, 0)
 
-    def _take_over(self, module: nn.Module) -> None:
+    def take_over(self, module: nn.Module) -> None:
         """Replace the average by the module's values, and drop the tensors that the module no longer has."""
-        self._follow_names(module)
+        self.follow_names(module)
         state, named = self.state_dict(), named_tensors(module)
         names = [kept for tied in state["names"] if (kept := [x for x in tied if x in named])]
         self.reset()
-        values = [_copy_to_host(named[x[0]], accumulation_dtype(named[x[0]].dtype)) for x in names]
+        values = [copy_to_host(named[x[0]], accumulation_dtype(named[x[0]].dtype)) for x in names]
         parts = [{"count": part["count"], "values": values} for part in state["parts"]]
         self.load_state_dict({**state, "names": names, "parts": parts})
 
@@ -181,7 +181,7 @@ def named_tensors(module: nn.Module) -> dict[str, Tensor]:
     return dict(chain(params, module.named_buffers(remove_duplicate=False)))
 
 
-def _copy_to_host(tensor: Tensor, dtype: torch.dtype | None = None) -> Tensor:
+def copy_to_host(tensor: Tensor, dtype: torch.dtype | None = None) -> Tensor:
     """Copy a tensor to the CPU, where Lightning moves the module after a run; shards stay on their device."""
     return tensor.detach().to(tensor.device if is_sharded(tensor) else "cpu", dtype, copy=True)
 

@@ -89,14 +89,14 @@ class AverageStatistics:
     def is_due(self, trainer: Trainer, num_updates: int) -> bool:
         """Return whether the estimates are out of date and can be recomputed now."""
         return (
-            self._is_stale(num_updates)
+            self.is_stale(num_updates)
             and trainer.state.fn == TrainerFn.FITTING
             and not trainer.interrupted  # other ranks may not come
             and trainer.train_dataloader is not None
             and bool(batch_norms(trainer.lightning_module, self._frozen))
         )
 
-    def _is_stale(self, num_updates: int) -> bool:
+    def is_stale(self, num_updates: int) -> bool:
         """Return whether estimates are needed, and are missing or those of an earlier average."""
         has_layers = any(name not in self._frozen for name in self._norms)
         return self._policy == "recalibrate" and has_layers and self.num_updates != num_updates

@@ -32,7 +32,7 @@ def has_weights(tensors: Mapping[str, Tensor], samples: Mapping[str, Tensor]) ->
     return all(_is_cast_of(_sample(tensors[name]), old) for name, old in samples.items())
 
 
-def _has_all_values(tensors: Mapping[str, Tensor], values: Mapping[str, Tensor]) -> bool:
+def has_all_values(tensors: Mapping[str, Tensor], values: Mapping[str, Tensor]) -> bool:
     """Compare every element, as :func:`has_weights` does some; a collective if the tensors are sharded."""
     pairs = ((full_tensor(tensors[name].detach()), full_tensor(x)) for name, x in values.items())
     return values.keys() <= tensors.keys() and all(starmap(_has_all, pairs))
@@ -46,7 +46,7 @@ def _has_all(tensor: Tensor, value: Tensor) -> bool:
     )
 
 
-def _comparable(module: nn.Module) -> list[str]:
+def comparable_names(module: nn.Module) -> list[str]:
     """Name the parameters that can be sampled, which lazy, offloaded and quantized ones cannot."""
     plain = (
         (k, x) for k, x in module.named_parameters() if type(x) is nn.Parameter or is_sharded(x)

@@ -32,7 +32,7 @@ def describe_result(weights: AveragedWeights, first_step: int, last_step: int, h
             "`start` or `every_n_steps` to a smaller number."
         )
     what = f"average of {count_iterates(weights.num_updates)}"
-    if not weights._is_finite():
+    if not weights.is_finite():
         return f"{what}, which is not finite: training diverged. Lower the learning rate or check the data."
     if weights.kind == "ema" and (weight := weights.decay ** (weights.num_updates - 1)) > 0.5:
         what += f", {weight:.0%} of it the first one (lower `decay` for a run this short)"

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from lightning_sgd._tensors.shards import copy_into, free_gathered_weights
-from lightning_sgd.callbacks.tail_averaging.averaged_weights import _copy_to_host, named_tensors
+from lightning_sgd.callbacks.tail_averaging.averaged_weights import copy_to_host, named_tensors
 
 
 class SwappedTensors:
@@ -41,9 +41,9 @@ class SwappedTensors:
         """Restore into these tensors later, because moving or casting a module replaces its buffers."""
         self._copies = {tensors[name]: own for name, own in self._own.items() if name in tensors}
 
-    def _release(self) -> dict[str, Tensor]:
+    def release(self) -> dict[str, Tensor]:
         """Leave the replaced contents for good, and return :attr:`own` on the CPU."""
-        own, copies = self._own, {x: _copy_to_host(x) for x in set(self._own.values())}
+        own, copies = self._own, {x: copy_to_host(x) for x in set(self._own.values())}
         self._own, self._copies, self._module = {}, {}, None
         return {name: copies[x] for name, x in own.items()}
 

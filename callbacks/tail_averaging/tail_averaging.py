@@ -43,8 +43,8 @@ from lightning_sgd.callbacks.tail_averaging._own_average import OwnAverage
 from lightning_sgd.callbacks.tail_averaging._renaming import renamed, renamer
 from lightning_sgd.callbacks.tail_averaging.averaged_weights import (
     AveragedWeights,
-    _copy_to_host,
     average_over_ranks,
+    copy_to_host,
     named_tensors,
 )
 from lightning_sgd.callbacks.tail_averaging.batch_statistics import (
@@ -53,8 +53,8 @@ from lightning_sgd.callbacks.tail_averaging.batch_statistics import (
 )
 from lightning_sgd.callbacks.tail_averaging.checkpoints import averages_in
 from lightning_sgd.callbacks.tail_averaging.last_weights import (
-    _comparable,
-    _has_all_values,
+    comparable_names,
+    has_all_values,
     has_weights,
     sample_weights,
 )
@@ -67,11 +67,11 @@ from lightning_sgd.callbacks.tail_averaging.requirements import refuse_other_ave
 from lightning_sgd.callbacks.tail_averaging.swapped_tensors import SwappedTensors
 from lightning_sgd.callbacks.tail_averaging.weights_only import (
     WeightsOnlyCheckpoints,
-    _write_average,
     as_saved,
     check_saves_after_fit,
     gathered,
     warn_unless_average,
+    write_average,
 )
 from lightning_sgd.functional.optim.averaging import AverageKind
 
@@ -229,7 +229,7 @@ class TailAveraging(TrainerCallback):
                 "`in_place` has no effect: averaging has not started. Lower `start`, or, if a library has copied this "
                 "callback, use the copy."
             )
-        self._weights._follow_names(pl_module)
+        self._weights.follow_names(pl_module)
         tensors, values = named_tensors(pl_module), self._values
         missing = [name for name in values if name not in tensors]
         got = Words(f"one without {missing[:3]}")
@@ -286,7 +286,7 @@ class TailAveraging(TrainerCallback):
         """Compute where the average begins, and announce it."""
         preflight(trainer, self)
         self._before_fit = None
-        self._weights._follow_names(pl_module)
+        self._weights.follow_names(pl_module)
         goes_on = 0 < trainer.global_step == self._last_step and self._weights.is_of(pl_module)
         if goes_on and self._has_other_weights(pl_module):
             goes_on = False
@@ -408,10 +408,10 @@ class TailAveraging(TrainerCallback):
         if any(map(is_sharded, named_tensors(pl_module).values())):  # other ranks may not come
             return
         if not self._last_weights:
-            self._weights._prune(pl_module)
+            self._weights.prune(pl_module)
             self._note_weights(pl_module)
         is_kept = self._saves_average(trainer) and self._keep(pl_module)
-        if is_kept and self._statistics._is_stale(self._weights.num_updates):
+        if is_kept and self._statistics.is_stale(self._weights.num_updates):
             rank_zero_info(
                 "TailAveraging: the module holds the average, but its batch statistics were not recomputed after the "
                 "interruption. Resume the run, or call `torch.optim.swa_utils.update_bn`."
@@ -434,7 +434,7 @@ class TailAveraging(TrainerCallback):
         is_training = trainer.state.fn == TrainerFn.FITTING and not self._last_iterate
         if is_training and self._saves_average(trainer):
             values = self._values_to_save(trainer, pl_module)
-            state["last_iterate"] = _write_average(checkpoint, values, trainer)
+            state["last_iterate"] = write_average(checkpoint, values, trainer)
         elif self._last_iterate and self._has_other_weights(pl_module):
             del state["last_iterate"]  # a resume continues from what the user has loaded
         if has_shards and not isinstance(trainer.strategy, HasReplicas):
@@ -527,10 +527,10 @@ class TailAveraging(TrainerCallback):
         self._own_average.check(pl_module, is_validation=False)
         if not (self.keep_average and self._weights.is_of(pl_module)):
             averaged = self._averaged_names
-            others = [name for name in _comparable(pl_module) if name not in averaged]
+            others = [name for name in comparable_names(pl_module) if name not in averaged]
             self._last_weights = sample_weights(named_tensors(pl_module), others)
             run_hooks()
-            self._weights._follow_names(pl_module)
+            self._weights.follow_names(pl_module)
             # Else the average does not fit the other weights any more, as after adapters were merged into them.
             if not self._has_other_weights(pl_module):
                 self._note_weights(pl_module)
@@ -543,7 +543,7 @@ class TailAveraging(TrainerCallback):
         finally:
             self._is_held = self._is_ending = False
         self._accept_edits(pl_module)
-        self._last_iterate = self._swapped._release()
+        self._last_iterate = self._swapped.release()
 
     def _is_attached(self, trainer: Trainer) -> bool:
         """Tell whether this callback takes part in the run, which it does not while a finder trains."""
@@ -559,17 +559,17 @@ class TailAveraging(TrainerCallback):
         if self._is_ending:
             self._accept_edits(pl_module)
         elif trainer.state.fn == TrainerFn.FITTING and not trainer.state.finished:
-            self._weights._prune(pl_module)
+            self._weights.prune(pl_module)
         else:
-            self._weights._follow_names(pl_module)
+            self._weights.follow_names(pl_module)
 
     def _accept_edits(self, pl_module: LightningModule) -> None:
         """Make the module's weights the average if hooks have changed them; the last iterate then fits no more."""
         named = named_tensors(pl_module)
-        if self._has_samples(named) and _has_all_values(named, self._values):
+        if self._has_samples(named) and has_all_values(named, self._values):
             return
-        self._swapped._release()
-        self._weights._take_over(pl_module)
+        self._swapped.release()
+        self._weights.take_over(pl_module)
         kept = self._statistics.values.keys() & named.keys()
         self._statistics.values = {name: named[name].clone() for name in kept}
         self._note_weights(pl_module)
@@ -581,7 +581,7 @@ class TailAveraging(TrainerCallback):
             return False
         # On the CPU, because the device may have run out of memory.
         named, values = named_tensors(pl_module), self._values
-        copies = {x: _copy_to_host(x) for x in {named[name] for name in values}}
+        copies = {x: copy_to_host(x) for x in {named[name] for name in values}}
         self._last_iterate = {name: copies[named[name]] for name in values}
         _load(pl_module, values)
         self._note_weights(pl_module)
@@ -593,7 +593,7 @@ class TailAveraging(TrainerCallback):
             return
         named = named_tensors(pl_module)
         rename = renamer(named, {})
-        self._weights._follow_names(pl_module)
+        self._weights.follow_names(pl_module)
         self._last_iterate, self._last_weights = (
             {rename(name): x for name, x in each.items()}
             for each in (self._last_iterate, self._last_weights)
@@ -627,7 +627,9 @@ class TailAveraging(TrainerCallback):
     ) -> None:
         """Remember the weights that the average stands in for; not buffers, which any forward pass may change."""
         if self._weights.is_of(pl_module):
-            wanted = self._averaged_names.union(_comparable(pl_module) if self.keep_average else ())
+            wanted = self._averaged_names.union(
+                comparable_names(pl_module) if self.keep_average else ()
+            )
             names = [name for name, _ in pl_module.named_parameters() if name in wanted]
             self._last_weights = sample_weights(tensors or self._own_tensors(pl_module), names)
 
@@ -641,7 +643,7 @@ class TailAveraging(TrainerCallback):
         buffers = dict(pl_module.named_buffers(remove_duplicate=False))
         kept = self._weights.values() if self._last_iterate else {}
         kept = {name: x for name, x in kept.items() if name not in buffers}
-        return not (self._has_samples(own) and _has_all_values(own, kept))
+        return not (self._has_samples(own) and has_all_values(own, kept))
 
     def _counts_batches(self, pl_module: LightningModule) -> bool:
         """Tell whether the share is one of batches, each of which may make any number of steps."""

@@ -20,7 +20,7 @@ from lightning_sgd._lightning.checkpoints import (
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._tensors.shards import full_tensor, is_sharded, local_part
-from lightning_sgd.callbacks.tail_averaging._renaming import _mask_name
+from lightning_sgd.callbacks.tail_averaging._renaming import mask_name
 
 T = TypeVar("T")
 
@@ -41,7 +41,7 @@ class WeightsOnlyCheckpoints:
                 patches.replace(trainer, "callbacks", callbacks)
                 checkpoint = original(weights_only)
             if weights_only and (values := get_values()):
-                _write_average(checkpoint, values, trainer)
+                write_average(checkpoint, values, trainer)
             return checkpoint
 
         self.detach()
@@ -90,9 +90,9 @@ def as_saved(
         dict(values),
         dict(trainer.lightning_module.named_buffers(remove_duplicate=False)),
     )
-    for name in [name for name in values if name not in state and _mask_name(name) in masks]:
+    for name in [name for name in values if name not in state and mask_name(name) in masks]:
         value = values.pop(name)  # the checkpoint has made the pruning permanent
-        values[name.removesuffix("_orig")] = value * masks[_mask_name(name)].to(value)
+        values[name.removesuffix("_orig")] = value * masks[mask_name(name)].to(value)
     return (
         values if any(map(is_sharded, state.values())) else gathered(values, trainer.is_global_zero)
     )
@@ -108,7 +108,7 @@ def warn_unless_average(state: Mapping[str, Any], values: Mapping[str, Tensor]) 
         )
 
 
-def _write_average(
+def write_average(
     checkpoint: dict[str, Any], values: Mapping[str, Tensor], trainer: Trainer
 ) -> dict[str, Tensor]:
     """Replace entries of ``state_dict``, and return what they held; a collective."""

@@ -124,7 +124,7 @@ def is_accumulating(trainer: Trainer) -> bool:
     return bool(require(trainer.fit_loop.epoch_loop, "_should_accumulate")())
 
 
-def _skips_backward(trainer: Trainer) -> bool:
+def skips_backward(trainer: Trainer) -> bool:
     """Return whether this is the epoch in which ``StochasticWeightAveraging`` estimates batch norm statistics."""
     return bool(require(trainer.fit_loop, "_skip_backward"))
 

@@ -95,7 +95,7 @@ class LoadedChecksums:
 
     def verify(self, path: str | Path, loaded: object = None, used: object = None) -> None:
         """Raise an ``InputError`` if the file is damaged, except in tensors ``loaded`` but not ``used``."""
-        unused = set() if loaded is used else _Storages(loaded).found - _Storages(used).found
+        unused = set() if loaded is used else Storages(loaded).found - Storages(used).found
         storages = [each for each in self._loaded if each.nbytes()]
         with get_filesystem(path).open(str(path), "rb") as stream:
             if stream.read(2) != b"PK":
@@ -115,7 +115,7 @@ def _crc(storage: torch.UntypedStorage) -> int:
     return zlib.crc32(torch.empty(0, dtype=torch.uint8, device="cpu").set_(storage).numpy().data)
 
 
-class _Storages(Pickler):
+class Storages(Pickler):
     """Finds the storages, and their addresses, in objects of any class, as ``torch.save`` does."""
 
     def __init__(self, root: object) -> None:

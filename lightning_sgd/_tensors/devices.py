@@ -60,7 +60,7 @@ def to_host(tensors: Sequence[Tensor]) -> list[Tensor]:
         if not tensor.is_cpu:
             by_device[tensor.device].append(index)
     for indices in by_device.values():
-        contents = [_bytes(found[index]) for index in indices]
+        contents = [copy_as_bytes(found[index]) for index in indices]
         parts = torch.cat(contents).cpu().split([len(each) for each in contents])
         for index, part in zip(indices, parts, strict=True):
             # A clone is aligned for any dtype.
@@ -68,7 +68,8 @@ def to_host(tensors: Sequence[Tensor]) -> list[Tensor]:
     return found
 
 
-def _bytes(tensor: Tensor) -> Tensor:
+def copy_as_bytes(tensor: Tensor) -> Tensor:
+    """Return a flat ``uint8`` copy of a tensor."""
     # Not `contiguous`, which keeps the stride of a single element.
     return tensor.clone(memory_format=torch.contiguous_format).flatten().view(torch.uint8)
 

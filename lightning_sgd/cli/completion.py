@@ -12,7 +12,7 @@ from lightning_sgd._claims import CLAIMS
 from lightning_sgd.catalogue import CATALOGUE
 from lightning_sgd.cli.checks import strategy_names
 from lightning_sgd.cli.class_names import known_classes
-from lightning_sgd.cli.methods import _GUIDES
+from lightning_sgd.cli.methods import GUIDES
 from lightning_sgd.cli.training import CommandLine
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ def print_completion(own: Mapping[str, argparse.ArgumentParser]) -> None:
     parsers = {**lightnings, **own}
     options = {name: _options(parser) for name, parser in parsers.items()}
     options["explain"] = [text for one in CATALOGUE for text in (one.key, *one.symbols)]
-    options["explain"] += [name for name in _GUIDES if name not in options["explain"]]
+    options["explain"] += [name for name in GUIDES if name not in options["explain"]]
     options["reproduce"] += [claim.method for claim in CLAIMS]
     values = {}
     for action in lightnings["fit"]._actions:

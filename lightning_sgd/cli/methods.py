@@ -23,7 +23,7 @@ from lightning_sgd.cli.errors import UsageError, did_you_mean
 
 UNLIMITED = 10_000
 """Columns; wider than every table."""
-_GUIDES = {
+GUIDES = {
     "HardSampleMonitor": "hard_samples",
     "CommunicationMonitor": "communication_monitor",
     **dict.fromkeys(("ethernet", "slow network", "bandwidth", "local_sgd_int2"), "slow_network"),
@@ -133,7 +133,7 @@ def named_method(name: str) -> Method:
 
 def print_card(name: str) -> None:
     """Print the guide or card for this name or keyword, or list the methods that share the keyword."""
-    guide = next((page for key, page in _GUIDES.items() if key.casefold() == name.casefold()), None)
+    guide = next((page for key, page in GUIDES.items() if key.casefold() == name.casefold()), None)
     matches = [] if guide or find(name) else search(name)
     if len(matches) > 1:
         _print_entries(matches)

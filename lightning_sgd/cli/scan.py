@@ -50,8 +50,8 @@ from lightning_sgd.functional.noise.titration import (
 )
 from lightning_sgd.functional.noise.trigger_search import (
     TriggerScan,
-    _channel_dim,
-    _describe_lead,
+    describe_lead,
+    find_channel_dim,
     trigger_scan,
 )
 from lightning_sgd.report.files import ReportError
@@ -191,7 +191,7 @@ def _noise_like(samples: Tensor) -> Tensor:
     """Draw noise images in the shape and the range of the samples, by channel."""
     generator = torch.Generator().manual_seed(0)
     noise = noise_probes(NUM_IMAGES, tuple(samples.shape[1:]), generator).to(samples)
-    others = [dim for dim in range(samples.ndim) if dim != _channel_dim(samples.shape)]
+    others = [dim for dim in range(samples.ndim) if dim != find_channel_dim(samples.shape)]
     low, high = samples.amin(dim=others, keepdim=True), samples.amax(dim=others, keepdim=True)
     return low + noise * (high - low)
 
@@ -254,7 +254,7 @@ def _search(classifier: ModelCall, samples: Tensor, name: str) -> tuple[TriggerS
     said = {
         "suspicious": f"{name} is suspicious: {seen}. Check for a backdoor that targets class {found.target}.",
         "nothing found": f"nothing found in {name}: at most, {seen}. That does not rule out every kind of backdoor.",
-        "inconclusive": f"inconclusive for {name}, because {found.reason}. {_describe_lead(found.target, score)}",
+        "inconclusive": f"inconclusive for {name}, because {found.reason}. {describe_lead(found.target, score)}",
     }
     return found, f"Trigger search: {said[found.verdict]}"
 

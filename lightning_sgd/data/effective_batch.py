@@ -34,7 +34,7 @@ def effective_batch_size(trainer: Trainer) -> int:
 
             lr = base_lr * min(effective_batch_size(self.trainer), critical) / critical
     """
-    size = loader_batch_size(_only_train_loader(trainer))
+    size = loader_batch_size(only_train_loader(trainer))
     remedy = "Let a torch DataLoader make the batches, or give the loader this attribute."
     expect(size is not None, "train_dataloader.batch_size", "an integer", size, remedy)
     return samples_per_step(trainer, size or 0)
@@ -46,7 +46,8 @@ def samples_per_step(trainer: Trainer, batch_size: int) -> int:
     return batch_size * trainer.accumulate_grad_batches * int(sharding["num_replicas"])
 
 
-def _only_train_loader(trainer: Trainer) -> object:
+def only_train_loader(trainer: Trainer) -> object:
+    """Return the training loader, and raise unless there is exactly one."""
     loaders: Any = trainer.train_dataloader
     source = data_source(trainer)
     if loaders is None and source.instance is not None and source.is_defined():

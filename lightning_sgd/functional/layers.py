@@ -25,6 +25,6 @@ def is_linear_or_convolution(module: nn.Module) -> bool:
     return is_linear(module) or isinstance(module, _ConvNd)
 
 
-def _plain_name(name: str) -> str:
+def plain_name(name: str) -> str:
     """Return the name without the prefix of ``torch.compile``, so that patterns and logs do not depend on it."""
     return name.replace("_orig_mod.", "")

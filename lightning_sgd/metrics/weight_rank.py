@@ -15,9 +15,9 @@ from lightning_sgd.functional.spectra._quantization import dequantize
 from lightning_sgd.functional.spectra.experts import as_matrices
 from lightning_sgd.functional.spectra.spectral_stats import Measure, SpectralMeasures, StatsMethod
 from lightning_sgd.functional.spectra.weight_matrices import (
-    _find_matrices,
-    _without_unreadable,
+    search_matrices,
     without_frozen,
+    without_unreadable,
 )
 from lightning_sgd.metrics._base import FullPrecisionMetric
 
@@ -137,8 +137,8 @@ class WeightRank(FullPrecisionMetric):
         self, weights: nn.Module | Tensor | Mapping[str, Tensor]
     ) -> tuple[tuple[str, ...], Iterator[Tensor]]:
         if isinstance(weights, nn.Module):
-            found = _find_matrices(weights, **self.choice)
-            found = _without_unreadable(found if self.include_frozen else without_frozen(found))
+            found = search_matrices(weights, **self.choice)
+            found = without_unreadable(found if self.include_frozen else without_frozen(found))
             return tuple(each.name for each in found), (each.read_compact() for each in found)
         if isinstance(weights, Tensor):
             weights = {"weight": weights}

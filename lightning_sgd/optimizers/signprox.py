@@ -19,10 +19,10 @@ from lightning_sgd.functional.optim.kernels import Lists, portions
 from lightning_sgd.functional.optim.signprox import (
     BOUNDS,
     STRENGTH,
+    Operators,
     Penalty,
     Regularizer,
     SignProxSettings,
-    _Operators,
     checked_penalty,
     fused_signprox_works,
     loss_gradient,
@@ -122,7 +122,7 @@ class SignProx(GroupwiseOptimizer):
         self,
         params: ParamsT,
         lr: float | Tensor = 1e-3,
-        regularizer: Regularizer | _Operators = "l1",
+        regularizer: Regularizer | Operators = "l1",
         strength: float = STRENGTH,
         *,
         l2_strength: float = 0.0,
@@ -217,9 +217,9 @@ class SignProx(GroupwiseOptimizer):
         penalty = Penalty(
             group["regularizer"], group["strength"], group["l2_strength"], tuple(group["bounds"])
         )
-        if penalty._has_components:
+        if penalty.has_components:
             group["step"] = group.get("step", 0) + 1
-            penalty = penalty._sample(group["num_sampled"], group["step"])
+            penalty = penalty.sample(group["num_sampled"], group["step"])
         settings = SignProxSettings(
             penalty,
             clamp=group["clamp_at_zero"],
@@ -241,7 +241,7 @@ class SignProx(GroupwiseOptimizer):
             step = self.select_kernel(_KERNELS, group, kind, obstacle)
             is_group = penalty.regularizer == "group"
             parts = portions(lists, None if is_group else _PORTION, whole_rows=is_group)
-            if penalty._has_components:
+            if penalty.has_components:
                 parts = (([], tuple([x] for x in row)) for row in zip(*lists, strict=True))
             for _, part in parts:
                 params, grads, *averages = part
@@ -252,7 +252,7 @@ class SignProx(GroupwiseOptimizer):
         super().check_group(group)
         checked_penalty(
             *(group[key] for key in ("regularizer", "strength", "l2_strength", "bounds"))
-        )._check_num_sampled(group["num_sampled"])
+        ).check_num_sampled(group["num_sampled"])
         momentum = group["momentum"]
         fits = is_finite_at_least(momentum, 0) and momentum < 1
         expect(fits, "momentum", "in [0, 1)", momentum, "Try 0.9.")
@@ -260,7 +260,7 @@ class SignProx(GroupwiseOptimizer):
             warn_no_effect("`decoupled_weight_decay` has no effect while `weight_decay` is 0.")
 
 
-def _saved(regularizer: str | _Operators) -> str | int:
+def _saved(regularizer: str | Operators) -> str | int:
     """Return what a checkpoint holds: functions would have to be pickled, which ``weights_only`` rejects."""
     return regularizer if isinstance(regularizer, str) else len(regularizer)
 

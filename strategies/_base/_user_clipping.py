@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from lightning_sgd.strategies._base.replica import Replica
 
 
-class _UserClipping:
+class UserClipping:
     """Defers ``clip_gradients`` calls between backward pass and step, and warns of other edits there.
 
     Corrections of gradients that are clipped already only balance the clipped gradients, which leaves the drift.

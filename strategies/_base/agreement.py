@@ -65,7 +65,7 @@ def start_equal(
         broadcast_weights(exchange, module, keep=dict(state).keys() - omitted)
 
 
-def _equalize_parameters(exchange: Collectives, module: torch.nn.Module, *, verify: bool) -> None:
+def equalize_parameters(exchange: Collectives, module: torch.nn.Module, *, verify: bool) -> None:
     """Give all ranks the same parameters, or only ``verify`` that; buffers stay as they are."""
     if not exchange.differing(list(module.parameters()), 0):
         return
@@ -103,7 +103,7 @@ def broadcast_weights(
             flat.unpack()
             skipped.add(name)
         elif tensor.dtype not in _BACKEND_DTYPES and name not in skipped:
-            exchange._broadcast_(tensor, Purpose.WEIGHTS, 0)
+            exchange.broadcast_(tensor, Purpose.WEIGHTS, 0)
             skipped.add(name)
     _sync_module_states(module, exchange.group, BUCKET_BYTES, 0, skipped)
 

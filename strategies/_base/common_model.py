@@ -18,10 +18,10 @@ from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, eleme
 from lightning_sgd.functional.robust.robust_statistics import finite_median, most_frequent
 from lightning_sgd.strategies._base.hook_edits import (
     FollowedBuffers,
-    _combine_,
-    _discrete,
-    _is_mask,
     add_edit_,
+    combine_,
+    discrete_tensors,
+    is_mask,
     is_unedited,
     refuse_sparse,
 )
@@ -62,8 +62,8 @@ class CommonModel(ABC):
 
     def __init__(self, buffers: Callable[[], Mapping[str, Tensor]]) -> None:
         self._named_buffers, self._has_buffers = buffers, bool(buffers())
-        self._combines_weights = True  # that hooks have edited on all ranks
-        self._adopts_buffers = True
+        self.combines_weights = True  # that hooks have edited on all ranks
+        self.adopts_buffers = True
         # This rank's values of the replaced tensors, while the common values are in place.
         self._own: dict[Tensor, Tensor] | None = None
         self._placed: dict[Tensor, Tensor] = {}  # the common values, to recognize edits of hooks
@@ -98,12 +98,12 @@ class CommonModel(ABC):
     def _step(self) -> int:
         """Optimizer steps so far."""
 
-    def _follow_new_buffers(self) -> None:
+    def follow_new_buffers(self) -> None:
         """Combine the buffers that were registered since the last call too; all ranks call this together."""
         buffers, exchange = self._named_buffers, self.exchange
         if self.is_closed or exchange is None or not isinstance(buffers, FollowedBuffers):
             return
-        if buffers._adopt(exchange, self.roll_call if self._adopts_buffers else None, self._step):
+        if buffers.adopt(exchange, self.roll_call if self.adopts_buffers else None, self._step):
             self._has_buffers = True
             self.mark_diverged()
 
@@ -161,7 +161,7 @@ class CommonModel(ABC):
 
     def watch_edits(self) -> None:
         """Note the checksums of the model; :meth:`combine_edits` acts from now until the next :meth:`swap_out`."""
-        is_watched = self._combines_weights and self.roll_call is not None
+        is_watched = self.combines_weights and self.roll_call is not None
         self._unedited = checksums(self._weights()) if is_watched else []
 
     def combine_edits(self) -> None:
@@ -172,7 +172,7 @@ class CommonModel(ABC):
 
     def _combine_edits(self) -> dict[Tensor, Tensor]:
         """Combine the edited tensors, and return their previous values."""
-        if self.exchange is None or self.roll_call is None or not self._combines_weights:
+        if self.exchange is None or self.roll_call is None or not self.combines_weights:
             return {}
         weights = self._weights()
         if checksums(weights) == self._unedited:
@@ -181,7 +181,7 @@ class CommonModel(ABC):
         if self.roll_call.find_absent():  # what only some ranks do stays with them, as under DDP
             return {}
         edited = {x: x.detach().clone() for x in self.exchange.differing(weights, self._step)}
-        _combine_(self.exchange, list(edited), Purpose.CONSENSUS, self._step)
+        combine_(self.exchange, list(edited), Purpose.CONSENSUS, self._step)
         return edited
 
     def restore_edits(self) -> None:
@@ -204,7 +204,7 @@ class CommonModel(ABC):
         """Put the common values in place for good, at the end of training."""
         if self._own is None and self.is_diverged:
             self._load()
-        self._follow_new_buffers()
+        self.follow_new_buffers()
         self.combine_edits()
         if self.reloads is not None:
             self.reloads.keep_common()
@@ -339,7 +339,7 @@ class MeanModel(CommonModel):
         assert self.exchange is not None
         trainable, step = set(replica.tensors), replica.num_steps
         frozen = [tensor for tensor in before if tensor not in trainable]
-        _combine_(self.exchange, self.exchange.differing(frozen, step), Purpose.ROUND, step)
+        combine_(self.exchange, self.exchange.differing(frozen, step), Purpose.ROUND, step)
         if frozen and self.buffer_policy != "local":
             trained = {tensor for each in self.replicas for tensor in each.tensors}
             layers = [part for part in module.modules() if trained.isdisjoint(part.parameters())]
@@ -370,7 +370,7 @@ class MeanModel(CommonModel):
         """Continue with buffers and optimizer state as the policies say; the weights stay as they are."""
         if self.exchange is not None:
             if replica.index == 0 and self.buffer_policy != "local":
-                self._follow_new_buffers()
+                self.follow_new_buffers()
                 self._compare_in_round(_without(self._buffers, self._varying_buffers))
                 self._average_buffers(self._varying_buffers, Purpose.ROUND)
                 self._buffers_diverged = False
@@ -434,7 +434,7 @@ class MeanModel(CommonModel):
         if self.buffer_policy != "local":
             self._take_discrete(buffers, Purpose.CONSENSUS)
             self._average_buffers(self._varying_buffers, Purpose.CONSENSUS)
-        _combine_(self.exchange, _without(differing, buffers), Purpose.CONSENSUS, self._step)
+        combine_(self.exchange, _without(differing, buffers), Purpose.CONSENSUS, self._step)
 
     def _compare_in_round(self, buffers: Sequence[Tensor]) -> list[Tensor]:
         """Take masks that differ from rank 0, and return the buffers that must be averaged; integers stay local."""
@@ -445,9 +445,9 @@ class MeanModel(CommonModel):
     def _take_discrete(self, differing: Sequence[Tensor], purpose: Purpose) -> list[Tensor]:
         """Take integers and masks from rank 0; note and return the other buffers."""
         assert self.exchange is not None
-        discrete = _discrete(self.exchange, differing, self._named_buffers(), self._step)
+        discrete = discrete_tensors(self.exchange, differing, self._named_buffers(), self._step)
         for buffer in discrete:
-            self.exchange._broadcast_(buffer, purpose, self._step)
+            self.exchange.broadcast_(buffer, purpose, self._step)
         others = _without(differing, discrete)
         self._varying_names |= self._names(others)
         return others
@@ -507,7 +507,7 @@ class AgreedBuffers(CommonModel):
     ) -> None:
         super().__init__(buffers)
         self.exchange, self.rule, self.step, self.parameters = exchange, rule, step, parameters
-        self.buffers, self._is_diverged, self._combines_weights = buffers, False, False
+        self.buffers, self._is_diverged, self.combines_weights = buffers, False, False
 
     @property
     def is_diverged(self) -> bool:
@@ -559,7 +559,7 @@ class AgreedBuffers(CommonModel):
         mine = torch.cat([tensor.reshape(-1).to(dtype) for tensor in tensors])
         parts = self._gather(self.exchange, mine, tensors).split([x.numel() for x in tensors], 1)
         for tensor, rows in zip(tensors, parts, strict=True):
-            is_discrete = not dtype.is_floating_point or _is_mask(rows)
+            is_discrete = not dtype.is_floating_point or is_mask(rows)
             rule = most_frequent if is_discrete and self.rule != "rank0" else RULES[self.rule]
             tensor.copy_(rule(rows).view(tensor.shape))
 

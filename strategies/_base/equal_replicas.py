@@ -89,7 +89,7 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
         """Create the buffers on which all ranks agree; weights are equal anyway."""
         buffers, params = FollowedBuffers(self._module), list(self._module.parameters())
         return AgreedBuffers(
-            self.exchange, buffers, self.buffer_rule, lambda: self._num_steps, params
+            self.exchange, buffers, self.buffer_rule, lambda: self.num_replica_steps, params
         )
 
     # Training.
@@ -107,19 +107,21 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
     def can_exchange(self) -> bool:
         """Whether all ranks are in training together."""
         is_open = self.common_model is not None and not self.common_model.is_closed
-        return self.exchange is not None and is_open and not self._has_failed
+        return self.exchange is not None and is_open and not self.has_failed_rank
 
     def agree(self) -> None:
         """Compare the weights of all ranks, and give those of the majority to the others."""
         if self.can_exchange and self.exchange is not None:
-            agree_on_weights(self.exchange, self._module, self.equal_optimizers, self._num_steps)
+            agree_on_weights(
+                self.exchange, self._module, self.equal_optimizers, self.num_replica_steps
+            )
 
     @contextmanager
-    def _paused(self) -> Iterator[None]:
+    def paused_for_hooks(self) -> Iterator[None]:
         self.agree()
         yield
 
-    def _finish_training(self) -> None:
+    def prepare_train_end(self) -> None:
         self.agree()
 
     def finalize(self) -> None:

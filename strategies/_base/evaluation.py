@@ -70,16 +70,19 @@ class Evaluation:
             return
         if not to_common:
             common.swap_out()
-        elif self.method._validates_common_model:
-            with self.method._paused():
+        elif self.method.validates_common_model:
+            with self.method.paused_for_hooks():
                 common.swap_in()
 
     def common_state(self, module: Module) -> dict[str, Any]:
         """Return the state dictionary of the common model; after a failure, that of this rank."""
         self.layout.reshard(module)
-        if (common := self.method.common_model) is None or self.method._has_failed:
+        if (common := self.method.common_model) is None or self.method.has_failed_rank:
             return module.state_dict()
-        with nullcontext() if self.is_active else self.method._paused(), common.swapped_in():
+        with (
+            nullcontext() if self.is_active else self.method.paused_for_hooks(),
+            common.swapped_in(),
+        ):
             return common.snapshot(module.state_dict())
 
     def own_state(
@@ -89,18 +92,18 @@ class Evaluation:
         common, own = self._common, {}
         if common.is_diverged or self.is_active:
             # The optimizer's state may belong to the edited weights. A hook that replaces them has undone its edits.
-            has_failed, keeps_edits = self.method._has_failed, written.is_intact
+            has_failed, keeps_edits = self.method.has_failed_rank, written.is_intact
             reloaded = set() if has_failed else common.find_reloaded(keeps_edits=keeps_edits)
             with common.own(keeps_edits=keeps_edits and not has_failed, reloaded=reloaded):
                 own = common.snapshot(module.state_dict())
-        if self.layout.is_sharded and not self.method._has_failed:
+        if self.layout.is_sharded and not self.method.has_failed_rank:
             written.gather_copied(checkpoint, own, self.layout.inside)
         return written.for_rank(checkpoint, own, common.identical)
 
     def withholds(self, filepath: object) -> bool:
         """Tell whether a checkpoint must not replace an earlier one, because a failure has spoiled the weights."""
         weights = [tensor for replica in self.method.replicas for tensor in replica.tensors]
-        if not self.method._has_failed:
+        if not self.method.has_failed_rank:
             return False
         has_nan = has_met_nan(self.method.exchange, weights)
         if not (has_nan or self.is_updating):
@@ -132,7 +135,7 @@ class Evaluation:
         if self.method.step_clock is not None:
             self.method.step_clock.pause()
         self.layout.reshard(self._module)
-        self._common._follow_new_buffers()
+        self._common.follow_new_buffers()
         self.is_active = True
         try:
             yield
@@ -144,7 +147,7 @@ class Evaluation:
         original()
         if not self._common.is_closed:  # no step was left, so Lightning has called no hook
             self.layout.reshard(self._module)
-            self.method._finish_without_steps()
+            self.method.finish_without_steps()
 
     def _begin_update(
         self, run_hooks: Callable[..., None], model: Module, optimizer: Optimizer
@@ -158,8 +161,8 @@ class Evaluation:
         can_stop = self.method.exchange is not None and not trainer.sanity_checking
         self._validation = OpenValidation(trainer) if can_stop else None
         # After an exception the strategy swaps out, once the callbacks have undone their own swaps.
-        with self.method._paused(), self._active():
-            if self.method._validates_common_model:
+        with self.method.paused_for_hooks(), self._active():
+            if self.method.validates_common_model:
                 self._common.swap_in()
                 self._common.watch_edits()
             results = original()
@@ -185,7 +188,7 @@ class Evaluation:
         with self._active():
             if self.method.reloads is not None:  # for a checkpoint after `fit`
                 self.method.reloads.sample()
-            self.method._finish_training()
+            self.method.prepare_train_end()
             self._common.swap_in_finally()
             self._common.watch_edits()
             # The final average belongs to no step, so monitors must not see it in their last interval.
@@ -194,7 +197,7 @@ class Evaluation:
             original()
 
     def _dump(self, original: Callable[..., Checkpoint], *args: Any, **kwargs: Any) -> Checkpoint:
-        if self.method._has_failed:
+        if self.method.has_failed_rank:
             return original(*args, **kwargs)
         common = self._common
         if common.combined_shapes and not self._has_warned:
@@ -204,7 +207,7 @@ class Evaluation:
             self.layout.reshard(self._module)
             with common.swapped_in(), common.edits_combined():
                 return self._detached(original(*args, **kwargs))
-        with self.method._paused(), self._active(), common.swapped_in(keeps_edits=True):
+        with self.method.paused_for_hooks(), self._active(), common.swapped_in(keeps_edits=True):
             return self._detached(original(*args, **kwargs))
 
     def _detached(self, checkpoint: Checkpoint) -> Checkpoint:

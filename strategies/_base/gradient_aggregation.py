@@ -130,8 +130,8 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         """Compare the weights of all ranks, and give those of the majority to the others."""
         if self.can_exchange and self._layout.inside is not None and self._peers is not None:
             # A rank that is still training waits on one of these levels, and not in the group of all ranks.
-            self._layout.inside.meet(Purpose.WEIGHTS, self._num_steps)
-            self._peers.gather_hashes(0, Purpose.WEIGHTS, self._num_steps)
+            self._layout.inside.meet(Purpose.WEIGHTS, self.num_replica_steps)
+            self._peers.gather_hashes(0, Purpose.WEIGHTS, self.num_replica_steps)
         super().agree()
 
     def begin(self) -> None:

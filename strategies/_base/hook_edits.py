@@ -40,7 +40,7 @@ class FollowedBuffers:
                 self._lose(self._persistent([name]))
         return self._buffers
 
-    def _adopt(self, exchange: Collectives, roll_call: RollCall | None, step: int) -> bool:
+    def adopt(self, exchange: Collectives, roll_call: RollCall | None, step: int) -> bool:
         """Follow new buffers, such as pruning masks, if all ranks have them; tell whether there are any.
 
         All ranks call this together, and communicate only if they have a new buffer.
@@ -81,40 +81,38 @@ def refuse_sparse(differing: Iterable[Tensor], named: Mapping[str, Tensor]) -> N
     expect(not sparse, name, "dense, or the same on all ranks", got, remedy)
 
 
-def _is_mask(tensor: Tensor) -> Tensor:
+def is_mask(tensor: Tensor) -> Tensor:
     """Tell whether all elements are 0 or 1, as a scalar on the tensor's device."""
     values = elements(tensor)
     return ((values == 0) | (values == 1)).all()
 
 
-def _have_means(tensors: Sequence[Tensor], named: Mapping[str, Tensor]) -> list[bool]:
+def have_means(tensors: Sequence[Tensor], named: Mapping[str, Tensor]) -> list[bool]:
     """Tell which of this rank's tensors are floating-point and not masks."""
     refuse_sparse(tensors, named)
     # Batch norm statistics are never masks, and reading them would synchronize with the device.
     known = {x for name, x in named.items() if name.endswith(("running_mean", "running_var"))}
     floating = [x for x in tensors if elements(x).is_floating_point() and x not in known]
-    is_mask = dict(zip(floating, to_host(list(map(_is_mask, floating))), strict=True))
-    return [x in known or is_sharded(x) or not is_mask.get(x, True) for x in tensors]
+    masks = dict(zip(floating, to_host(list(map(is_mask, floating))), strict=True))
+    return [x in known or is_sharded(x) or not masks.get(x, True) for x in tensors]
 
 
-def _discrete(
+def discrete_tensors(
     exchange: Collectives, tensors: Sequence[Tensor], named: Mapping[str, Tensor], step: int
 ) -> list[Tensor]:
     """Return the tensors that have no mean: integers, and masks on every rank. All ranks call this together."""
     if not tensors:
         return []
-    flags = exchange.wait_any(exchange.start_any(_have_means(tensors, named), step))
+    flags = exchange.wait_any(exchange.start_any(have_means(tensors, named), step))
     return [x for x, has_mean in zip(tensors, flags, strict=True) if not has_mean]
 
 
-def _combine_(
-    exchange: Collectives, tensors: Sequence[Tensor], purpose: Purpose, step: int
-) -> None:
+def combine_(exchange: Collectives, tensors: Sequence[Tensor], purpose: Purpose, step: int) -> None:
     """Replace tensors by their mean over the ranks; integers and masks by those of rank 0, as DDP does."""
-    discrete = set(_discrete(exchange, tensors, {}, step))
+    discrete = set(discrete_tensors(exchange, tensors, {}, step))
     for tensor in tensors:  # one by one: a float64 buffer for a whole model may not fit
         if tensor in discrete:
-            exchange._broadcast_(tensor, purpose, step)
+            exchange.broadcast_(tensor, purpose, step)
         else:
             exchange.average_([tensor], purpose, step)
 

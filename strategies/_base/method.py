@@ -112,11 +112,12 @@ class Method(ABC):
 
     @property
     @abstractmethod
-    def _has_failed(self) -> bool:
+    def has_failed_rank(self) -> bool:
         """Whether a rank has failed, so that nothing can be exchanged."""
 
     @property
-    def _num_steps(self) -> int:
+    def num_replica_steps(self) -> int:
+        """Steps that the first optimizer has taken on this rank."""
         return self.replicas[0].num_steps if self.replicas else 0
 
     @cached_property
@@ -167,15 +168,15 @@ class Method(ABC):
         return False
 
     @property
-    def _validates_common_model(self) -> bool:
+    def validates_common_model(self) -> bool:
         """Whether validation uses the common model, rather than each rank's own."""
         return True
 
-    def _paused(self) -> AbstractContextManager[None]:
+    def paused_for_hooks(self) -> AbstractContextManager[None]:
         """Prepare all ranks for hooks that read and swap the weights: those of a validation or checkpoint."""
         return nullcontext()
 
-    def _finish_training(self) -> None:
+    def prepare_train_end(self) -> None:
         """Prepare all ranks for the hooks of the end of training."""
 
     @property
@@ -183,9 +184,9 @@ class Method(ABC):
         """Whether weights that hooks initialize differently on each rank must be made equal."""
         return True
 
-    def _finish_without_steps(self) -> None:
+    def finish_without_steps(self) -> None:
         """Leave the common model on every rank, after a resume with no step left."""
-        self._finish_training()
+        self.prepare_train_end()
         self.finalize()
 
     def _is_empty_step(self, replica: Replica) -> bool:

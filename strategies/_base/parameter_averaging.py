@@ -20,7 +20,7 @@ from lightning_sgd._inputs.validation import (
     expect_whole,
     warn_no_effect,
 )
-from lightning_sgd._lightning.loops import _skips_backward
+from lightning_sgd._lightning.loops import skips_backward
 from lightning_sgd._run._message import action
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
@@ -35,7 +35,7 @@ from lightning_sgd.functional.distributed.outer_optimizer import (
 )
 from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.functional.distributed.traffic import PeakBytes
-from lightning_sgd.strategies._base._user_clipping import _UserClipping
+from lightning_sgd.strategies._base._user_clipping import UserClipping
 from lightning_sgd.strategies._base.agreement import verify_trainable
 from lightning_sgd.strategies._base.checkpoints import contents
 from lightning_sgd.strategies._base.common_model import (
@@ -96,7 +96,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         remedy = "The default is 'keep'."
         expect_one_of(optimizer_state, OptimizerStatePolicy, "optimizer_state", remedy)
         self.buffer_policy, self.state_policy = buffers, optimizer_state
-        self._rounds, self._clipping = Rounds([], RoundSettings()), _UserClipping()
+        self._rounds, self._clipping = Rounds([], RoundSettings()), UserClipping()
         self._peak_bytes = PeakBytes()
 
     def _set_rounds(
@@ -225,7 +225,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             return {}
         norm = math.hypot(*norms)
         if self._layout.inside is not None and self._layout.is_sharded:
-            norm = math.sqrt(self._layout.inside.add_up(norm**2, self._num_steps))
+            norm = math.sqrt(self._layout.inside.add_up(norm**2, self.num_replica_steps))
         return {key: norm}
 
     @property
@@ -274,11 +274,11 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
 
     def _is_empty_step(self, replica: Replica) -> bool:
         """Tell whether no rank has a gradient, unless training never had any; only ranks without one wait."""
-        if _skips_backward(self._trainer):
+        if skips_backward(self._trainer):
             return True
         has_gradients = any(param.grad is not None for param in replica.listed)
-        replica._had_gradients |= has_gradients
-        is_empty = replica._had_gradients and not has_gradients
+        replica.had_gradients |= has_gradients
+        is_empty = replica.had_gradients and not has_gradients
         if self.common_model is None or (roll_call := self.common_model.roll_call) is None:
             return is_empty and self.exchange is None
         if not is_empty:
@@ -292,7 +292,12 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     def on_train_start(self) -> None:
         """Say if a further ``fit`` starts the method anew, and write the start message."""
         trainer, has_outer = self._trainer, self.make_outer is not None
-        if has_outer and trainer.global_step and not trainer.ckpt_path and not self._num_steps:
+        if (
+            has_outer
+            and trainer.global_step
+            and not trainer.ckpt_path
+            and not self.num_replica_steps
+        ):
             rank_zero_info(
                 f"{type(self).__name__}: a further `fit` resets the outer optimizer, like the inner one. Pass "
                 "`ckpt_path` to resume exactly."
@@ -348,7 +353,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     def restart(self, reloaded: list[Tensor]) -> None:
         """Start the rounds anew from the reloaded weights, or from their mean if the ranks have loaded their own."""
         exchange = self.exchange
-        differ = exchange is not None and bool(exchange.differing(reloaded, self._num_steps))
+        differ = exchange is not None and bool(exchange.differing(reloaded, self.num_replica_steps))
         self._rounds.restart(set(reloaded), differ and not self._rounds.settings.is_elastic)
         super().restart(reloaded)
         for replica in self.replicas:
@@ -461,7 +466,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         self, state: Mapping[str, Any], exchange: Collectives
     ) -> Mapping[str, Any]:
         """Combine the tensors of a state dictionary over the ranks."""
-        return contents.mean_over_ranks(state, exchange, self._num_steps)
+        return contents.mean_over_ranks(state, exchange, self.num_replica_steps)
 
     def start_from_common(self) -> None:
         """Start every rank from the mean."""

@@ -49,7 +49,7 @@ class Replica:
     def __init__(self, index: int, optimizer: Optimizer) -> None:
         self.index, self.optimizer = index, optimizer
         self.num_steps, self.num_since = 0, 0
-        self.is_shared, self._had_gradients = True, False
+        self.is_shared, self.had_gradients = True, False
         self.loss: Tensor | None = None
         self.extra_tensors: list[Tensor] = []
         self._params: list[Tensor] = []
@@ -146,14 +146,14 @@ class Replica:
             "num_steps": self.num_steps,
             "num_since": self.num_since,
             "is_shared": self.is_shared,
-            "had_gradients": self._had_gradients,
+            "had_gradients": self.had_gradients,
             "trainable": positions(self.tensors, self.listed),
         }
 
     def load_state_dict(self, state: dict[str, Any], tensors: list[Tensor] | None = None) -> None:
         """Restore the counts, and the parameters that the saved state belongs to: ``tensors``, or else by position."""
         self.num_steps, self.num_since = state["num_steps"], state["num_since"]
-        self.is_shared, self._had_gradients = state["is_shared"], state.get("had_gradients", False)
+        self.is_shared, self.had_gradients = state["is_shared"], state.get("had_gradients", False)
         # Without the key, the saved state covers frozen parameters too; the next `update` drops them.
         listed = self.listed
         self.tensors = tensors or [listed[i] for i in state.get("trainable", range(len(listed)))]

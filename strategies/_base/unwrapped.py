@@ -252,7 +252,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
             self.exchange.traffic,
             Traffic(),
         )  # as uncounted as in `setup`
-        agreement._equalize_parameters(
+        agreement.equalize_parameters(
             self.exchange, self._module, verify=self.initial_weights == "verify"
         )
         self.exchange.traffic = setup
@@ -300,7 +300,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         kept, traffic = (self.shared_stop, self._traffic_log), self.traffic
         num_steps = max(replica.num_steps for replica in self.replicas)
         self._layout.reshard(self._module)
-        self._finish_without_steps()
+        self.finish_without_steps()
         self._begin_with_optimizers()
         self.shared_stop, self._traffic_log = kept
         if self.exchange is not None and traffic is not None:
@@ -510,17 +510,17 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
 
     def barrier(self, *args: Any, **kwargs: Any) -> None:
         """Wait for the others, unless a rank has failed and will never come."""
-        if not self._has_failed:
+        if not self.has_failed_rank:
             super().barrier(*args, **kwargs)
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:  # noqa: A002  # as in the base
         """Combine the decisions of all ranks, unless a rank has failed; ``save_on_exception`` asks for one."""
-        return decision if self._has_failed else super().reduce_boolean_decision(decision, all)
+        return decision if self.has_failed_rank else super().reduce_boolean_decision(decision, all)
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """Send an object from one rank to all, unless a rank has failed; no code in it is run."""
         # Lightning would unpickle it. By the time of `teardown` there may be no process group any more.
-        if self._has_failed or not dist.is_initialized():
+        if self.has_failed_rank or not dist.is_initialized():
             return obj
         return broadcast_value(obj, src, self.root_device)
 
@@ -535,10 +535,10 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
     @property
     def is_connected(self) -> bool:
         """Whether there are other ranks, and none of them is known to have failed."""
-        return self.exchange is not None and not self._has_failed
+        return self.exchange is not None and not self.has_failed_rank
 
     @property
-    def _has_failed(self) -> bool:
+    def has_failed_rank(self) -> bool:
         return failure_handling.has_failed(self.lightning_module, self.shared_stop)
 
     # Shorthands.

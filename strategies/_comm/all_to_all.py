@@ -99,7 +99,7 @@ class AllToAll(Collectives):
             early = None
             if self._is_gloo:
                 # Saves a round trip. NCCL ignores tags, and would mix up the payloads of different exchanges.
-                early = self._start(send, receive, step, _payload_tag(purpose, step, layout))
+                early = self._start(send, receive, step, payload_tag(purpose, step, layout))
             # Before the payload is waited for: that of a rank in another exchange would never come.
             self._finish(pending_metadata)
             self._check(metadata)
@@ -156,7 +156,7 @@ class AllToAll(Collectives):
 
         The tensors must not be changed before :meth:`wait_parts`.
         """
-        tag = _payload_tag(purpose, step, layout) + number
+        tag = payload_tag(purpose, step, layout) + number
         with self.timed(purpose, step):
             return self._start(send, receive, step, tag)
 
@@ -277,6 +277,6 @@ class AllToAll(Collectives):
         )
 
 
-def _payload_tag(purpose: Purpose, step: int, layout: int) -> int:
-    # Of this exchange alone: a payload of another one could be longer than the buffer that receives it.
+def payload_tag(purpose: Purpose, step: int, layout: int) -> int:
+    """Return a tag of this exchange alone: a payload of another could be longer than the buffer that receives it."""
     return 1 + short_hash(f"{purpose} {step} {layout}".encode()) % 2**30

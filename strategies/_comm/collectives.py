@@ -283,7 +283,7 @@ class Collectives:
         self._broadcast(flat.buffers, purpose, step)
 
     @torch.no_grad()
-    def _broadcast_(self, tensor: Tensor, purpose: Purpose, step: int) -> None:
+    def broadcast_(self, tensor: Tensor, purpose: Purpose, step: int) -> None:
         """Replace a tensor of any dtype by that of rank 0."""
         copy = tensor.clone(memory_format=torch.contiguous_format)
         self._broadcast([copy.view(-1).view(torch.uint8)], purpose, step)

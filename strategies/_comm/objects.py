@@ -20,7 +20,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from lightning_sgd._run.checkpoint_checks import _Storages
+from lightning_sgd._run.checkpoint_checks import Storages
 from lightning_sgd._system.files import Archive
 
 MAX_BROADCAST_BYTES = 2**36
@@ -112,7 +112,7 @@ def from_file(file: Path | io.BytesIO, limit: int, *, mmap: bool = False) -> Any
         with allowing(HARMLESS), torch.sparse.check_sparse_tensor_invariants():
             thing = torch.load(file, map_location="cpu", weights_only=True, mmap=mmap)
         # torch maps as many bytes as the pickle claims, whatever the record holds.
-        mapped = _Storages(thing).storages.values() if mmap else ()
+        mapped = Storages(thing).storages.values() if mmap else ()
         is_beyond = Counter(x.nbytes() for x in mapped if x.nbytes()) - records
         if is_beyond or any(map(is_expanded, tree_leaves(thing))):
             raise UnreadableError("it holds a tensor that is larger than its content")

@@ -15,7 +15,7 @@ from lightning_sgd._tensors.devices import block_size
 from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers
 from lightning_sgd.functional.distributed.quantization import BLOCK
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic, send_traffic
-from lightning_sgd.strategies._comm.all_to_all import _payload_tag, all_gather_single
+from lightning_sgd.strategies._comm.all_to_all import all_gather_single, payload_tag
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import short_hash
 from lightning_sgd.strategies._comm.in_flight import (
@@ -241,7 +241,7 @@ class Counterparts(Collectives):
         pending: PendingPacked,
     ) -> None:
         """All-reduce over gloo in two hops, where its all-gather alone takes one per rank."""
-        received, tag = torch.empty_like(packed), _payload_tag(pending.purpose, pending.step, 0)
+        received, tag = torch.empty_like(packed), payload_tag(pending.purpose, pending.step, 0)
         peers = [(self.rank + shift) % self.num_ranks for shift in range(1, self.num_ranks)]
         rows = {peer: [packed[peer]] for peer in peers}
         # Tagged, so that the payload can leave together with the check that all ranks are in this exchange.

@@ -563,7 +563,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:  # noqa: A002  # as in the base
         """Decide by majority if metrics are robust; else as DDP does."""
-        if self.robust_metrics and self.world_size > 1 and not self._has_failed:
+        if self.robust_metrics and self.world_size > 1 and not self.has_failed_rank:
             return RobustReduce().decide(decision, self.root_device)
         return super().reduce_boolean_decision(decision, all)
 

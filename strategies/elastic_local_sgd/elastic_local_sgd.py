@@ -24,7 +24,7 @@ from lightning_sgd._lightning.checkpoints import (
     guard_model_checkpoints,
     space_requeue_versions,
 )
-from lightning_sgd._lightning.loops import _skips_backward
+from lightning_sgd._lightning.loops import skips_backward
 from lightning_sgd._lightning.modules import attached_trainer
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
@@ -371,7 +371,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
 
     def _is_empty_step(self, replica: Replica) -> bool:
         """Recognize only what all replicas do alike, since they cannot ask each other."""
-        return _skips_backward(self._trainer)
+        return skips_backward(self._trainer)
 
     def _after_empty_step(self, replica: Replica) -> None:
         super()._after_empty_step(replica)
@@ -454,7 +454,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         """Take the final average, again if a callback has changed the weights since, and tell whether that worked."""
         self._layout.reshard(self._module)
         if self._layout.inside is not None:
-            self._layout.inside.meet(Purpose.CONSENSUS, self._num_steps)
+            self._layout.inside.meet(Purpose.CONSENSUS, self.num_replica_steps)
         if self._running.anywhere(self._averaged != self._checksum(with_buffers=True)):
             self._averaged = None
         while not self._has_ended:
@@ -462,10 +462,11 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
                 return False
         return True
 
-    def _finish_training(self) -> None:
+    def prepare_train_end(self) -> None:
+        """Take the final average."""
         self._average_finally()
 
-    def _finish_without_steps(self) -> None:
+    def finish_without_steps(self) -> None:
         """Take the model that the checkpoint holds, since the other replicas may have left."""
         if self._resumed_from is not None and self._resumed_from[0] == self._trainer.ckpt_path:
             checkpoint = self._checkpoints.load(self._rank, *self._resumed_from, is_common=True)
@@ -476,7 +477,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
     def on_train_end(self) -> None:
         """Leave the same weights in all replicas."""
         self._layout.reshard(self._module)
-        self._committed._continue_from_edits(self._running.anywhere)
+        self._committed.continue_from_edits(self._running.anywhere)
         if not self._average_finally():
             self._raise_if_timed_out()
             raise sigterm_exception(self._trainer)
@@ -498,7 +499,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         coordinator, traffic = self._running, self._committed.link.traffic
         num_lost = sum(event["kind"] == "lost" for event in self.events)
         return (
-            f"{self._num_steps} steps{self._traffic_log.pace()}; "
+            f"{self.num_replica_steps} steps{self._traffic_log.pace()}; "
             + detail(f"{coordinator.num_commits} rounds, ")
             + f"replicas lost: {num_lost}; {coordinator.committed.fraction:.0%} of all replicas' steps were committed"
             + detail(f"; replica {self.replica_id} sent {format_bytes(traffic.num_bytes)}")
@@ -537,7 +538,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         """Tell whether a checkpoint could be resumed from, so that it may replace an earlier one."""
         self._layout.reshard(self._module)
         has_nan = not self._committed.is_finite()
-        has_nan = has_nan if self._has_failed else self._running.anywhere(has_nan)
+        has_nan = has_nan if self.has_failed_rank else self._running.anywhere(has_nan)
         if has_nan and self.is_global_zero:
             warn_at_user_line(
                 f"The weights of replica {self.replica_id} are not finite. Earlier checkpoints are kept, "

@@ -115,11 +115,11 @@ class Link:
             if wire is not buffer:
                 self.slices.put(wire[HEADER:], buffer, purpose, step)
 
-    def _first_of(self, tensor: Tensor, purpose: Purpose, step: int) -> Tensor:
+    def first_of(self, tensor: Tensor, purpose: Purpose, step: int) -> Tensor:
         """Return the tensor of the first contributing replica's rank 0, of any dtype."""
         wire = tensor.detach().to("cpu", copy=True, memory_format=torch.contiguous_format)
         if self.inside is not None:
-            self.inside._broadcast_(wire, purpose, step)
+            self.inside.broadcast_(wire, purpose, step)
         if self.num_ranks > 1:
             content = wire.view(-1).view(torch.uint8).mul_(self.rank == self.contributors[0])
             self._run("allreduce", ([content], dist.AllreduceOptions()))

@@ -16,7 +16,7 @@ from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, elements, real
 from lightning_sgd.functional.distributed.outer_optimizer import fragment_of
 from lightning_sgd.strategies._base.common_model import BufferPolicy, MeanModel
-from lightning_sgd.strategies._base.hook_edits import _have_means, is_unedited
+from lightning_sgd.strategies._base.hook_edits import have_means, is_unedited
 from lightning_sgd.strategies._base.replica import Replica, copy_all_
 from lightning_sgd.strategies._base.rounds import Rounds, RoundSettings
 from lightning_sgd.strategies._base.views import is_plain
@@ -159,10 +159,10 @@ class CommittedModel(MeanModel):
     def _mean_of(self, tensors: Sequence[Tensor]) -> dict[Tensor, Tensor]:
         """Average tensors over all ranks, in float64; integers and masks are those of the first replica."""
         is_contributor = self.link.rank in self.link.contributors
-        mine = [x and is_contributor for x in _have_means(tensors, self._named_buffers())]
+        mine = [x and is_contributor for x in have_means(tensors, self._named_buffers())]
         flags = self.link.largest(mine) if tensors else []
         discrete = [x for x, has_mean in zip(tensors, flags, strict=True) if not has_mean]
-        means = {x: self.link._first_of(x, Purpose.ROUND, self._step) for x in discrete}
+        means = {x: self.link.first_of(x, Purpose.ROUND, self._step) for x in discrete}
         tensors = list(compress(tensors, flags))
         for sharded in (False, True):
             flat = FlatBuffers([x for x in tensors if is_sharded(x) == sharded], exact=True)
@@ -198,7 +198,7 @@ class CommittedModel(MeanModel):
     def _compare_places(self) -> None:
         """Do nothing: the quorum has compared them."""
 
-    def _continue_from_edits(self, anywhere: Callable[[bool], bool]) -> None:
+    def continue_from_edits(self, anywhere: Callable[[bool], bool]) -> None:
         """Restore this rank's own weights, unless hooks have edited the final ones: then these are averaged anew."""
         edits = (not is_unedited(x, placed).all() for x, placed in self._placed.items())
         if anywhere(any(edits)):

@@ -41,7 +41,7 @@ from lightning_sgd.strategies._base.unwrapped import StartMethod
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import weights_fingerprint
 from lightning_sgd.strategies.hogwild.board import Board
-from lightning_sgd.strategies.hogwild.shared_model import SharedModel, _refuse_unfreezing
+from lightning_sgd.strategies.hogwild.shared_model import SharedModel, refuse_unfreezing
 
 LOOK_SECONDS = 0.5
 """How often a rank looks whether the others still run."""
@@ -207,7 +207,7 @@ class HogwildStrategy(EqualReplicasStrategy):
         self._filters = torch.Generator().manual_seed(torch.initial_seed() + self.global_rank)
         super().begin()
         if self.share_buffers and self.common_model is not None:
-            self.common_model._adopts_buffers = False  # the shared memory cannot grow
+            self.common_model.adopts_buffers = False  # the shared memory cannot grow
 
     def take_over(self, replica: Replica) -> None:
         """Watch the first steps of an optimizer for master weights, and for updates that it sends to other ranks."""
@@ -239,10 +239,10 @@ class HogwildStrategy(EqualReplicasStrategy):
     def _share(self, exchange: Collectives) -> None:
         assert self.common_model is not None
         # Ranks see different iterates, so the averages that their hooks keep differ.
-        self.common_model._combines_weights = True
+        self.common_model.combines_weights = True
         # Not earlier: checkpoints are loaded by now, and a sanity check has its own copy.
         optimizers = self.optimizers if self.share_optimizer_state else []
-        _refuse_unfreezing(self._trainer, optimizers)
+        refuse_unfreezing(self._trainer, optimizers)
         self.shared = SharedModel(exchange, self._module, optimizers, buffers=self.share_buffers)
         self.delays = DelayRecord(self.shared.board.counts, exchange.rank)
         for schedule in self._schedules():
@@ -284,7 +284,7 @@ class HogwildStrategy(EqualReplicasStrategy):
             and self.shared.presence.find_lost()
         ):
             # All that still run come here, and the exchange finds out why one does not.
-            self.exchange.meet(Purpose.WEIGHTS, self._num_steps)
+            self.exchange.meet(Purpose.WEIGHTS, self.num_replica_steps)
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Record when the parameters are read, and return the loss."""
@@ -360,7 +360,7 @@ class HogwildStrategy(EqualReplicasStrategy):
         if self.can_exchange and self.exchange is not None:
             if self.shared is not None:
                 self.shared.refuse_replaced()
-            self.exchange.meet(Purpose.WEIGHTS, self._num_steps)
+            self.exchange.meet(Purpose.WEIGHTS, self.num_replica_steps)
             if self.shared is not None:
                 self.shared.initial_states.adopt()  # state that only other ranks have used is saved too
             verify_trainable(
@@ -383,7 +383,7 @@ class HogwildStrategy(EqualReplicasStrategy):
             shared.attach()
 
     @contextmanager
-    def _paused(self) -> Iterator[None]:
+    def paused_for_hooks(self) -> Iterator[None]:
         """Give the hooks of each rank a copy of the weights, and continue from that of rank 0."""
         self.agree()
         with self.private_weights():
@@ -415,7 +415,7 @@ class HogwildStrategy(EqualReplicasStrategy):
         assert self._filters is not None
         self._filters.set_state(state["filters"])
 
-    def _finish_training(self) -> None:
+    def prepare_train_end(self) -> None:
         """Leave the shared memory when all updates are made, each rank with a copy of the model."""
         if self.shared is not None:
             self.agree()
@@ -429,12 +429,12 @@ class HogwildStrategy(EqualReplicasStrategy):
 
     def finalize(self) -> None:
         """Make the weights identical on all ranks, even if a callback replaced them."""
-        self._finish_training()
+        self.prepare_train_end()
         can_exchange = self.can_exchange
         super().finalize()  # averages what hooks have swapped in on all ranks, as for validation
         if can_exchange and self.exchange is not None:
             mine = weights_fingerprint(self._module)
-            if not self.exchange.all_equal(mine, self._num_steps):
+            if not self.exchange.all_equal(mine, self.num_replica_steps):
                 broadcast_weights(self.exchange, self._module)
 
     def on_train_end(self) -> None:

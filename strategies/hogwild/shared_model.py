@@ -104,7 +104,7 @@ def _refuse_added_parameters() -> None:
     expect(False, "share_optimizer_state", expected, True, remedy)
 
 
-def _refuse_unfreezing(trainer: Trainer, optimizers: Sequence[Optimizer]) -> None:
+def refuse_unfreezing(trainer: Trainer, optimizers: Sequence[Optimizer]) -> None:
     """Raise now if ``BackboneFinetuning`` is going to add parameters to an optimizer whose state is shared."""
     callbacks = trainer.callbacks if optimizers else ()  # type: ignore[attr-defined]  # set by a connector
     listed = {

@@ -222,7 +222,8 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
             expect(given == default, name, expected, given, remedy)
 
     @property
-    def _validates_common_model(self) -> bool:
+    def validates_common_model(self) -> bool:
+        """Whether validation uses the common model, rather than each rank's own."""
         return self.eval_model != "local"
 
     @property
@@ -303,11 +304,13 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         return self._rounds.origin_of(replica.tensors)
 
     @contextmanager
-    def _paused(self) -> Iterator[None]:
+    def paused_for_hooks(self) -> Iterator[None]:
+        """Wait for the exchanges in flight."""
         self._rounds.wait()
         yield
 
-    def _finish_training(self) -> None:
+    def prepare_train_end(self) -> None:
+        """Wait for the exchanges in flight."""
         # A rank that ended earlier would close the connections of the others.
         self._rounds.wait()
 
@@ -319,7 +322,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
 
     def own_state(self) -> dict[str, Any]:
         """Finish pending averages, and return anchors with their velocities."""
-        if not self._has_failed:
+        if not self.has_failed_rank:
             self._rounds.wait()
         return self._rounds.own_state(self.own_keys[0])
 

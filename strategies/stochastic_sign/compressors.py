@@ -29,8 +29,8 @@ from lightning_sgd.functional.optim.signprox import (
     BOUNDS,
     CONSTRAINTS,
     STRENGTH,
+    Operators,
     Regularizer,
-    _Operators,
     checked_penalty,
     signprox_direction,
 )
@@ -244,7 +244,7 @@ class ProxSign(Sign):
 
     def __init__(
         self,
-        regularizer: Regularizer | _Operators = "l1",
+        regularizer: Regularizer | Operators = "l1",
         strength: float = STRENGTH,
         l2_strength: float = 0.0,
         bounds: tuple[float, float] = BOUNDS,
@@ -253,7 +253,7 @@ class ProxSign(Sign):
     ) -> None:
         self.penalty = checked_penalty(regularizer, strength, l2_strength, bounds)
         expect_switch(clamp_at_zero, "clamp_at_zero")
-        self.penalty._check_num_sampled(num_sampled)
+        self.penalty.check_num_sampled(num_sampled)
         self.clamp_at_zero, self._num_sampled = clamp_at_zero, num_sampled
         self._signs: list[Tensor] = []
 
@@ -268,7 +268,7 @@ class ProxSign(Sign):
             id(p): group["lr"] for group in replica.optimizer.param_groups for p in group["params"]
         }
         tensors = replica.gradients.tensors
-        penalty = self.penalty._sample(self._num_sampled, replica.num_steps + 1)
+        penalty = self.penalty.sample(self._num_sampled, replica.num_steps + 1)
         for row in rows:
             for param, view in zip(tensors, replica.gradients.views(row), strict=True):
                 view.copy_(signprox_direction(param.detach(), view, lrs[id(param)], penalty))

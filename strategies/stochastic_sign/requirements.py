@@ -55,7 +55,7 @@ def warn_of_few_voters(vote_weights: str, num_ranks: int) -> None:
         )
 
 
-def _warn_of_failed_weights(vote_weights: str) -> None:
+def warn_of_failed_weights(vote_weights: str) -> None:
     """Warn of the weights that failed in ``examples/reproductions``."""
     if vote_weights != "equal":
         when = (

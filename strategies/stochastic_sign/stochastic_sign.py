@@ -45,12 +45,12 @@ from lightning_sgd.strategies.stochastic_sign.compressors import (
     get_compressor,
 )
 from lightning_sgd.strategies.stochastic_sign.requirements import (
-    _warn_of_failed_weights,
     refuse_leaks,
     refuse_missing_rows,
     refuse_momentum,
     refuse_unnamed_votes,
     warn_of_clipping,
+    warn_of_failed_weights,
     warn_of_few_voters,
     warn_of_other_steps,
 )
@@ -256,7 +256,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             # A scheduler sets the number of micro-batches only when an epoch starts.
             if not (self._micro_batches_vote and per_rank == 1 and accumulates(self._trainer)):
                 warn_of_few_voters(self.vote_weights, self.num_ranks * per_rank)
-            _warn_of_failed_weights(self.vote_weights)
+            warn_of_failed_weights(self.vote_weights)
         self._votes = [self._make_vote() for _ in self.replicas]
         self._widths = [None] * len(self._votes)
         # `seed_everything` gives all ranks one seed, from which each makes its own.

@@ -237,7 +237,7 @@ FAULTS = {
     "in a hook on a gradient": ({}, STRIDED),
     "after a measurement's last collective": (
         {},
-        "lightning_sgd.callbacks.critical_batch_size_monitor._pooled_scale",
+        "lightning_sgd.callbacks.critical_batch_size_monitor.pooled_scale",
     ),
     "between extra passes": (
         {"source": "extra", "num_batches": 4},

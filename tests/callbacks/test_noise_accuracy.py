@@ -15,7 +15,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_sgd import CriticalBatchSizeMonitor, TailIndexMonitor
-from lightning_sgd.functional.noise.noise_scale import GradientNoise, NoiseScale, _pooled_scale
+from lightning_sgd.functional.noise.noise_scale import GradientNoise, NoiseScale, pooled_scale
 
 
 class Model(LightningModule):
@@ -91,7 +91,7 @@ def test_batches_of_one_epoch_are_corrected_for_sharing_no_sample():
 def test_the_interval_covers_the_spread_between_points():
     """With exact points and a constant trace, it is the inverse of the interval of the mean ‖G‖²."""
     squares = torch.tensor([1.0, 3.0, 2.0, 6.0, 2.0, 4.0])
-    scale = _pooled_scale([GradientNoise(30.0, float(x), 0, 0, 0, 15) for x in squares])
+    scale = pooled_scale([GradientNoise(30.0, float(x), 0, 0, 0, 15) for x in squares])
     error = 2 * (5 / 4) ** 0.5 * float(squares.std()) / 6**0.5
     assert (scale.low, scale.high) == pytest.approx((30 / (3 + error), 30 / (3 - error)))
 

@@ -30,7 +30,7 @@ from torch.utils.data import DataLoader
 
 from lightning_sgd import CriticalBatchSizeMonitor, NovoGrad, TailIndexMonitor, dyadic_tail_index
 from lightning_sgd.functional.noise.example_gradients import Block
-from lightning_sgd.functional.noise.gradient_tail_index import _over_pair_orders
+from lightning_sgd.functional.noise.gradient_tail_index import over_pair_orders
 
 
 def mlp(*middle):
@@ -232,7 +232,7 @@ def test_averaging_over_pair_orders_reduces_the_error_of_one_dimensional_noise()
     generator = torch.Generator().manual_seed(0)
     windows = torch.randn(60, 64, 1, generator=generator)
     single = [dyadic_tail_index(x[0::2] - x[1::2], dim=0).alpha for x in windows]
-    averaged = [_over_pair_orders(x, generator)[0] for x in windows]
+    averaged = [over_pair_orders(x, generator)[0] for x in windows]
     single, averaged = (1 / torch.tensor(x) - 0.5 for x in (single, averaged))
     assert averaged.norm() < 0.8 * single.norm()
     assert abs(averaged.mean()) < 0.04

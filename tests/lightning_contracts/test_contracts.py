@@ -793,7 +793,7 @@ def test_only_the_statistics_epoch_of_swa_skips_the_backward_pass():
     seen, model = [], BoringModel()
     model.layer = torch.nn.Sequential(torch.nn.BatchNorm1d(32), model.layer)
     model.train_dataloader = lambda: DataLoader(torch.randn(4, 32), 2)
-    reader = LambdaCallback(on_train_batch_end=lambda x, *_: seen.append(loops._skips_backward(x)))
+    reader = LambdaCallback(on_train_batch_end=lambda x, *_: seen.append(loops.skips_backward(x)))
     callbacks = [StochasticWeightAveraging(0.1, 1, device=None), reader]
     Trainer(**QUIET, callbacks=callbacks).fit(model)
     assert seen == [False, False, True, True]

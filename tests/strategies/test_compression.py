@@ -222,7 +222,7 @@ class Wire(Callback):
         if trainer.global_step == 1:
             self.start(trainer)
         if trainer.global_step == 5:
-            with trainer.strategy._paused():
+            with trainer.strategy.paused_for_hooks():
                 self.counted = trainer.strategy.traffic - self.before
             self.patch.undo()
 

@@ -20,7 +20,7 @@ from lightning_sgd._tensors.devices import upload
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._monitoring.recorders.recorder import ModuleIndex, flat_gradient
 from lightning_sgd.callbacks._monitoring.recorders.taps import Taps
-from lightning_sgd.functional.noise._sparse import _sketch
+from lightning_sgd.functional.noise._sparse import count_sketch
 from lightning_sgd.functional.noise.gradient_sample import flattened, num_reals
 from lightning_sgd.functional.noise.step_noise import (
     batch_terms,
@@ -124,7 +124,7 @@ class Source(ABC):
     def _part(self, name: str, gradient: Tensor) -> Tensor:
         stride = self._strides[name]
         if gradient.is_sparse and stride > 1:
-            return _sketch(gradient, self.widths[name], self._draw) / math.sqrt(stride)
+            return count_sketch(gradient, self.widths[name], self._draw) / math.sqrt(stride)
         return strided(flattened(gradient) if gradient.is_sparse else gradient, stride, self._draw)
 
     def _record(self, name: str, gradient: Tensor) -> None:

@@ -24,7 +24,7 @@ from lightning_sgd.callbacks._monitoring.recorders.taps import Taps
 from lightning_sgd.functional.layers import is_linear
 from lightning_sgd.functional.noise._example_blocks import AffineBlock, random_block
 from lightning_sgd.functional.noise.example_gradients import Block, num_groups
-from lightning_sgd.functional.noise.step_noise import _group_terms
+from lightning_sgd.functional.noise.step_noise import group_terms
 
 ASSUMPTION = ", assuming independent rows"
 _TOLERANCE = 0.02
@@ -94,7 +94,7 @@ class Examples(Source):
             shape, device = (2, sum(self.widths.values())), trainer.strategy.root_device
             is_needed = has_stepped and trainer.world_size > 1
             return torch.full(shape, math.nan, device=device) if is_needed else None
-        terms, squares = _group_terms(row[:-1], row[-1], size)
+        terms, squares = group_terms(row[:-1], row[-1], size)
         squares = squares.where(squares.isfinite().all(), 0.0)
         self._squares = upload(self._squares, squares.device) + squares
         return terms

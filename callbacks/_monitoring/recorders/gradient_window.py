@@ -26,10 +26,10 @@ from lightning_sgd.callbacks._monitoring.recorders.recorder import (
     inverse_loss_scale,
     trained_by,
 )
-from lightning_sgd.functional.noise._sparse import _select
+from lightning_sgd.functional.noise._sparse import select_entries
 from lightning_sgd.functional.noise.gradient_sample import GradientSample, flattened, num_reals
 from lightning_sgd.functional.noise.spikes import NormHistory
-from lightning_sgd.functional.noise.step_noise import _noisy_columns, stride_for, strided
+from lightning_sgd.functional.noise.step_noise import noisy_columns, stride_for, strided
 
 NUM_STEPS, MIN_STEPS, MIN_FINAL_STEPS = 64, 16, 4
 
@@ -128,7 +128,7 @@ class GradientWindow(Recorder):
         sample = GradientSample(rows, 0, layers, trainer.global_step).finite()
         if len(sample.rows) < (MIN_FINAL_STEPS if is_final else MIN_STEPS):
             return None
-        return replace(sample, rows=sample.rows * _noisy_columns(sample.rows))
+        return replace(sample, rows=sample.rows * noisy_columns(sample.rows))
 
     def state_dict(self) -> dict[str, Any]:
         device = self._squares[-1].device if self._squares else torch.device("cpu")
@@ -213,7 +213,7 @@ def _strided(flat: Tensor, stride: int, offset: int) -> Tensor:
     if not flat.is_sparse:
         return strided(flat, stride, offset)
     index = torch.arange(num_reals(flat) // stride, device=flat.device) * stride + offset % stride
-    return _select(flat, index)
+    return select_entries(flat, index)
 
 
 def gives_votes(trainer: Trainer) -> bool:

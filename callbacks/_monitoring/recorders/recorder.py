@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 from lightning_sgd._run._message import detail
 from lightning_sgd._tensors.batches import batch_size_of
 from lightning_sgd._tensors.shards import is_fsdp_unit, local_part
-from lightning_sgd.functional.layers import _plain_name
+from lightning_sgd.functional.layers import plain_name
 from lightning_sgd.functional.noise.gradient_sample import flattened
 
 _AFFINE = "weight", "bias"
@@ -118,7 +118,7 @@ class ModuleIndex:
     """
 
     def __init__(self, module: nn.Module) -> None:
-        self.parameters = {_plain_name(name): param for name, param in module.named_parameters()}
+        self.parameters = {plain_name(name): param for name, param in module.named_parameters()}
         parts = {f"{name}.".lstrip("."): part for name, part in module.named_modules()}
         self.batch_norms = [part for part in parts.values() if isinstance(part, _BatchNorm)]
         names = {id(param): name for name, param in self.parameters.items()}
@@ -127,7 +127,7 @@ class ModuleIndex:
             for part in parts.values()
             if part._parameters.get("weight") is not None
         }
-        self.fsdp_units = {_plain_name(key): x for key, x in parts.items() if is_fsdp_unit(x)}
+        self.fsdp_units = {plain_name(key): x for key, x in parts.items() if is_fsdp_unit(x)}
 
     def trainable(self) -> dict[str, nn.Parameter]:
         """Return the parameters that are trainable now."""

@@ -13,7 +13,7 @@ from torch.utils.hooks import RemovableHandle
 
 from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.callbacks._monitoring.recorders.recorder import ModuleIndex
-from lightning_sgd.functional.layers import _plain_name
+from lightning_sgd.functional.layers import plain_name
 
 _Result = TypeVar("_Result")
 _Keep: TypeAlias = "Callable[[Tensor, Tensor], Callable[[Tensor], None] | None]"
@@ -44,7 +44,7 @@ class Taps:
                     self._handles.append(param.register_hook(hook))
 
         def tap_unit(prefix: str, unit: nn.Module, _: Any) -> None:
-            tap((prefix + _plain_name(name), param) for name, param in unit.named_parameters())
+            tap((prefix + plain_name(name), param) for name, param in unit.named_parameters())
 
         tap(index.parameters.items())
         # FSDP2 differentiates other tensors than its shards: those that it puts in their place for the forward pass.

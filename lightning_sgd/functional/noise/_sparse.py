@@ -24,11 +24,11 @@ def _entries(tensor: Tensor) -> tuple[Tensor, Tensor]:
     return positions.flatten(), values.flatten().to(accumulation_dtype(values.dtype))
 
 
-def _select(tensor: Tensor, index: Tensor) -> Tensor:
+def select_entries(tensor: Tensor, index: Tensor) -> Tensor:
     """Return ``tensor.to_dense().flatten()[index]`` for an ascending index.
 
     Example:
-        >>> _select(torch.eye(3).to_sparse(1), torch.tensor([0, 5, 8]))
+        >>> select_entries(torch.eye(3).to_sparse(1), torch.tensor([0, 5, 8]))
         tensor([1., 0., 1.])
     """
     positions, values = _entries(tensor)
@@ -38,7 +38,7 @@ def _select(tensor: Tensor, index: Tensor) -> Tensor:
     return sums[torch.searchsorted(index, index)]  # the index may repeat, too
 
 
-def _sketch(tensor: Tensor, width: int, seed: int) -> Tensor:
+def count_sketch(tensor: Tensor, width: int, seed: int) -> Tensor:
     """Return a count sketch, which keeps inner products on average; a subset of coordinates would miss most rows."""
     positions, values = _entries(tensor)
     hashes = (positions + seed % _PRIME) % _PRIME

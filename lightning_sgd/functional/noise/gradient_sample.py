@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from lightning_sgd.functional.noise._sparse import _select
+from lightning_sgd.functional.noise._sparse import select_entries
 
 
 @dataclass(frozen=True)
@@ -125,7 +125,7 @@ class Coordinates(Columns):
             return flattened(tensor)
         # Kept where the gradients are, so that it is copied once.
         self.indices[number] = index = index.to(tensor.device)
-        return _select(tensor, index) if tensor.is_sparse else flattened(tensor)[index]
+        return select_entries(tensor, index) if tensor.is_sparse else flattened(tensor)[index]
 
 
 def pair_differences(rows: Tensor) -> Tensor:

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import embedding_bag
 
-from lightning_sgd.functional.noise._sparse import _sketch
+from lightning_sgd.functional.noise._sparse import count_sketch
 from lightning_sgd.functional.noise.gradient_sample import Columns, flattened, num_reals, wide_dtype
 
 BLOCK = 16
@@ -88,7 +88,7 @@ class CountSketch(Columns):
         # A table with sparse gradients may be declared smaller than it is, which saves drawing its buckets.
         if num_reals(tensor) > self._sizes[number]:
             width = self._sizes[number] if bags is None else len(bags[1]) // 2 * BLOCK
-            return _sketch(tensor, width, self._seed)
+            return count_sketch(tensor, width, self._seed)
         flat = flattened(tensor)
         if bags is None:
             return flat

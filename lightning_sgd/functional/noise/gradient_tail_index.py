@@ -17,9 +17,9 @@ from lightning_sgd.functional.noise.gradient_sample import GradientSample, pair_
 from lightning_sgd.functional.noise.tail_index import (
     MIN_ROW_BLOCKS,
     TailIndexResult,
-    _inverse,
     default_levels,
     dyadic_tail_index,
+    inverse_slope,
     largest_divisor,
     log_moment_tail_index,
 )
@@ -103,9 +103,7 @@ def _by_nonzero_entries(rows: Tensor) -> TailIndexResult:
     return replace(found, zero_fraction=float((pair_differences(rows) == 0).float().mean()))
 
 
-def _over_pair_orders(
-    rows: Tensor, generator: torch.Generator, num: int = 8
-) -> tuple[float, float]:
+def over_pair_orders(rows: Tensor, generator: torch.Generator, num: int = 8) -> tuple[float, float]:
     """Return the index by coordinate and its standard error, averaged over random orders and signs of the pairs.
 
     If the noise has few dimensions, much of the error depends on which pairs share a sum, and the spread over one set
@@ -117,7 +115,7 @@ def _over_pair_orders(
         order = 2 * pairs + torch.rand(num_pairs, 2, generator=generator).argsort(dim=1)
         found.append(_by_nonzero_entries(rows[order.flatten()]))
     variance = sum((each.standard_error / each.alpha**2) ** 2 for each in found) / num
-    return _inverse(sum(1 / each.alpha for each in found) / num, math.sqrt(variance))
+    return inverse_slope(sum(1 / each.alpha for each in found) / num, math.sqrt(variance))
 
 
 def _paper(entries: Tensor) -> TailIndexResult:

@@ -155,7 +155,7 @@ def noise_scale(noise: GradientNoise) -> NoiseScale:
     return NoiseScale(value, max(low, 0.0), math.inf)
 
 
-def _pooled_scale(estimates: Sequence[GradientNoise]) -> NoiseScale:
+def pooled_scale(estimates: Sequence[GradientNoise]) -> NoiseScale:
     """Pool points along a run, with an interval that also covers their spread: ‖G‖² varies much between points."""
     pooled, num = weighted_noise(estimates), len(estimates)
     within = noise_scale(pooled)
@@ -173,7 +173,7 @@ def _pooled_scale(estimates: Sequence[GradientNoise]) -> NoiseScale:
     return NoiseScale(within.value, min(within.low, between.low), max(within.high, between.high))
 
 
-def _with_replacement(noise: GradientNoise, num_samples: float) -> GradientNoise:
+def with_replacement(noise: GradientNoise, num_samples: float) -> GradientNoise:
     """Correct for batches of one epoch, which share no sample: their products have the mean ‖G‖² − Tr(Σ)/N."""
     a = 1 / num_samples
     return replace(

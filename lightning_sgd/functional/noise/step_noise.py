@@ -57,7 +57,7 @@ def batch_terms(total: Tensor, squares: Tensor, count: Tensor, inverse_sizes: Te
     return torch.stack([(squares - count * signal) / inverse_sizes, signal])
 
 
-def _group_terms(groups: Tensor, gradient: Tensor, batch_size: int) -> tuple[Tensor, Tensor]:
+def group_terms(groups: Tensor, gradient: Tensor, batch_size: int) -> tuple[Tensor, Tensor]:
     """Estimate the terms from what equal groups of examples add to a batch's gradient, shapes (m, s) and (s,).
 
     Also returns two squared norms: of the difference between their sum and the gradient, and of all inputs.
@@ -85,7 +85,7 @@ def successive_terms(rows: Sequence[Tensor], momentum: float, batch_size: int) -
     return torch.stack([batch_size * (last.square() - signal), signal])
 
 
-def _noisy_columns(rows: Tensor) -> Tensor:
+def noisy_columns(rows: Tensor) -> Tensor:
     """Return a mask of the coordinates whose successive gradients, shape (m, s), differ by noise.
 
     Others follow the weights, as a dead unit does under an L2 penalty. Their differences add up, which looks like a

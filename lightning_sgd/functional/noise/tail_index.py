@@ -107,7 +107,7 @@ def log_moment_tail_index(
     # The spread over blocks and not the formula for independent stable samples, which gradients are not.
     each = sums[usable] - (logs.sum(1) / nonzero.sum(1))[usable]
     spread = float(each.std() / math.sqrt(len(each))) if len(each) > 1 else math.nan
-    alpha, error = _inverse(float(growth) / math.log(length), spread / math.log(length))
+    alpha, error = inverse_slope(float(growth) / math.log(length), spread / math.log(length))
     zeros = 1.0 - float(nonzero.double().mean())
     return TailIndexResult(alpha, error, zero_fraction=zeros, num_samples=blocks.numel())
 
@@ -173,9 +173,9 @@ def default_levels(num_samples: int, min_blocks: int = MIN_BLOCKS) -> int:
 def tail_index_of(sums: LadderSums) -> TailIndexResult:
     """Compute the index from the sums of a ladder."""
     fit = LadderFit(sums)
-    profile = [_inverse(*fit.combine(row)) for row in fit.local_weights()]
+    profile = [inverse_slope(*fit.combine(row)) for row in fit.local_weights()]
     return TailIndexResult(
-        *_inverse(*fit.combine(fit.slope_weights())),
+        *inverse_slope(*fit.combine(fit.slope_weights())),
         tuple(value for value, _ in profile),
         tuple(spread for _, spread in profile),
         fit.judge(),
@@ -184,7 +184,7 @@ def tail_index_of(sums: LadderSums) -> TailIndexResult:
     )
 
 
-def _inverse(slope: float, error: float) -> tuple[float, float]:
+def inverse_slope(slope: float, error: float) -> tuple[float, float]:
     """Return 1/slope and its standard error, to first order."""
     alpha = 1 / slope if slope else math.inf
     return alpha, alpha**2 * error

@@ -155,7 +155,7 @@ def trigger_scan(
     is_suspicious = bool(scores[target] > threshold)
     if reason := search.outside_validated_range():
         warn_outside_intended_use(
-            f"trigger_scan is inconclusive, because {reason}. {_describe_lead(target, float(scores[target]))}"
+            f"trigger_scan is inconclusive, because {reason}. {describe_lead(target, float(scores[target]))}"
         )
     return TriggerScan(
         is_suspicious,
@@ -169,7 +169,7 @@ def trigger_scan(
     )
 
 
-def _describe_lead(target: int, score: float) -> str:
+def describe_lead(target: int, score: float) -> str:
     """Say what the highest score shows where the threshold does not apply."""
     lead = f"Class {target} leads with the score {score:.2f}"
     clean = f"every clean model that we measured (at most {_HIGHEST_CLEAN_SCORE:.2f})"
@@ -199,7 +199,7 @@ class _Search:
 
     def __init__(self, model: Callable[[Tensor], object], inputs: Tensor, progress: bool) -> None:
         self.model, self.inputs, self.progress = model, inputs, progress
-        channel_dim = _channel_dim(inputs.shape)
+        channel_dim = find_channel_dim(inputs.shape)
         others = [dim for dim in range(inputs.ndim) if dim != channel_dim]
         self.low, self.high = (
             f(inputs, others, keepdim=True).float() for f in (torch.amin, torch.amax)
@@ -354,7 +354,7 @@ class _Search:
         return model.for_rows(rows, len(self.inputs)) if isinstance(model, ModelCall) else model
 
 
-def _channel_dim(shape: Sequence[int]) -> int | None:
+def find_channel_dim(shape: Sequence[int]) -> int | None:
     """Return the channel dimension of a batch of images; a last one of up to four must be the shortest."""
     if len(shape) < 4:
         return None

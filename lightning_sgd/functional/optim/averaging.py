@@ -120,7 +120,7 @@ class RunningMean:
         self._values = [self._values[places[tensor]] for tensor in after]
         self._has_infinity = [self._has_infinity[places[tensor]] for tensor in after]
 
-    def _is_finite(self) -> bool:
+    def is_finite(self) -> bool:
         """Tell whether the mean is finite, apart from infinities in tensors that had some from the start."""
         pairs = zip(self.values, self._has_infinity, strict=True)
         return all((x.eq(x) if has_infinity else x.isfinite()).all() for x, has_infinity in pairs)

@@ -37,7 +37,7 @@ from lightning_sgd.functional.precision import widest_dtype
 
 Regularizer: TypeAlias = Literal["l1", "elastic_net", "group", "nonnegative", "box"]
 # They return tensors; with that type, jsonargparse would reject functions that have no annotations.
-_Operators: TypeAlias = Sequence[Callable[[Tensor, float], Any]]
+Operators: TypeAlias = Sequence[Callable[[Tensor, float], Any]]
 
 CONSTRAINTS = ("nonnegative", "box")
 """Regularisers that are zero within a set and infinite outside, and so have no strength."""
@@ -57,7 +57,7 @@ class Penalty:
         bounds: Lower and upper end of a box.
     """
 
-    regularizer: Regularizer | _Operators = "l1"
+    regularizer: Regularizer | Operators = "l1"
     strength: float = 0.0
     l2_strength: float = 0.0
     bounds: tuple[float, float] = (-1.0, 1.0)
@@ -65,7 +65,7 @@ class Penalty:
     @property
     def is_zero(self) -> bool:
         """Whether there is nothing to regularise."""
-        may_constrain = self.regularizer in CONSTRAINTS or self._has_components
+        may_constrain = self.regularizer in CONSTRAINTS or self.has_components
         return not (may_constrain or self.strength or self.l2_strength)
 
     @property
@@ -74,24 +74,26 @@ class Penalty:
         return self.bounds if self.regularizer == "box" else (0.0, None)
 
     @property
-    def _has_components(self) -> bool:
+    def has_components(self) -> bool:
+        """Whether the regularizer is a list of proximal operators."""
         return not isinstance(self.regularizer, str)
 
-    def _sample(self, num: int, step: int) -> Penalty:
+    def sample(self, num: int, step: int) -> Penalty:
         """Draw components with replacement, by the step alone: ranks and resumed runs then draw the same."""
         if isinstance(self.regularizer, str):
             return self
         generator = random.Random(step)  # noqa: S311  # the draws need not be secret
         return replace(self, regularizer=generator.choices(self.regularizer, k=num))
 
-    def _check_num_sampled(self, num: int) -> None:
+    def check_num_sampled(self, num: int) -> None:
+        """Validate the number of components that a step draws."""
         expect_whole(num, 1, "num_sampled", "It is a number of proximal operators.")
-        if num != 1 and not self._has_components:
+        if num != 1 and not self.has_components:
             warn_no_effect("`num_sampled` has no effect unless `regularizer` is a list.")
 
 
 def checked_penalty(
-    regularizer: Regularizer | _Operators,
+    regularizer: Regularizer | Operators,
     strength: float,
     l2_strength: float,
     bounds: Sequence[float],
@@ -166,7 +168,7 @@ def _difference(param: Tensor, grad: Tensor, lr: float | Tensor, penalty: Penalt
 
 
 def _summed_differences(
-    param: Tensor, grad: Tensor, lr: float, strength: float, operators: _Operators
+    param: Tensor, grad: Tensor, lr: float, strength: float, operators: Operators
 ) -> Tensor:
     # In float32, neither γg nor γλ would survive next to a weight of 1.
     weights = param.to(widest_dtype(param.device))
@@ -309,7 +311,7 @@ def _move_(
 ) -> None:
     """Move the parameters; one long vector is faster where their shapes do not matter."""
     penalty, clamp = settings.penalty, settings.clamp
-    if len(params) == 1 or penalty.regularizer == "group" or penalty._has_components:
+    if len(params) == 1 or penalty.regularizer == "group" or penalty.has_components:
         points = [
             signprox_point(param, grad, lr, penalty, clamp=clamp)
             for param, grad in zip(params, grads, strict=True)

@@ -26,7 +26,7 @@ from lightning_sgd._inputs.validation import (
     warn_outside_intended_use,
 )
 from lightning_sgd._tensors.shards import full_tensor, local_part
-from lightning_sgd.functional.layers import _plain_name, is_transposed_linear
+from lightning_sgd.functional.layers import is_transposed_linear, plain_name
 from lightning_sgd.functional.spectra._quantization import (
     SCALE,
     dequantize,
@@ -169,7 +169,7 @@ def without_frozen(matrices: Sequence[WeightMatrix]) -> list[WeightMatrix]:
     return [matrix for matrix in matrices if matrix.is_trainable] or list(matrices)
 
 
-def _without_unreadable(matrices: Sequence[WeightMatrix]) -> list[WeightMatrix]:
+def without_unreadable(matrices: Sequence[WeightMatrix]) -> list[WeightMatrix]:
     """Warn of the matrices that cannot be read, and return the others; a collective if they are sharded."""
     # As strings, since a traceback would keep the matrix in memory.
     failures = {each.name: str(error) for each in matrices if (error := _try_reading(each))}
@@ -256,10 +256,10 @@ def find_weight_matrices(
         >>> find_weight_matrices(net)
         [WeightMatrix(name='0.weight', shape=(16, 72)), WeightMatrix(name='2.weight', shape=(10, 64))]
     """
-    return _find_matrices(module, include, exclude, min_side, lora_updates, tolerant=False)
+    return search_matrices(module, include, exclude, min_side, lora_updates, tolerant=False)
 
 
-def _find_matrices(
+def search_matrices(
     module: nn.Module,
     include: Sequence[str] | None,
     exclude: Sequence[str] | None,
@@ -342,7 +342,7 @@ def _lora_candidates(root: nn.Module) -> Iterator[_Candidate]:
     shapes = {name: param.shape for name, param in params.items() if not is_lazy(param)}
     for pair in pair_factors(shapes):
         left, right = params[pair.left], params[pair.right]
-        update = LoRAUpdate(_plain_name(pair.name), pair.shape, root, "", pair.expert, factors=pair)
+        update = LoRAUpdate(plain_name(pair.name), pair.shape, root, "", pair.expert, factors=pair)
         yield _Candidate(update, (id(left), id(right)), False, left.is_complex())
     configs = (c for each in root.modules() for c in vars(each).get("peft_config", {}).values())
     for caveat in {describe_nonzero_start(getattr(c, "init_lora_weights", "")) for c in configs}:
@@ -389,7 +389,7 @@ def _weights(root: nn.Module) -> Iterator[tuple[str, nn.Module, str, tuple[nn.Pa
             continue
         if parametrize.is_parametrized(module):
             hidden.update(module.get_submodule("parametrizations").modules())
-        prefix = _plain_name(f"{path}.").removeprefix(".")
+        prefix = plain_name(f"{path}.").removeprefix(".")
         has_scales = any(map(is_quantized, module.parameters(recurse=False)))
         for name, sources in _sources(module).items():
             # A parametrized buffer has no sources.

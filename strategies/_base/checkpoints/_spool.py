@@ -14,7 +14,7 @@ from torch import Tensor
 
 from lightning_sgd._system.files import temporary_beside
 from lightning_sgd._system.memory import available_bytes
-from lightning_sgd._tensors.devices import _bytes
+from lightning_sgd._tensors.devices import copy_as_bytes
 from lightning_sgd.strategies._base.checkpoints.deferred import Deferred
 from lightning_sgd.strategies._base.checkpoints.trees import Place, map_leaves
 from lightning_sgd.strategies._comm.objects import from_file
@@ -63,7 +63,7 @@ class Spool:
                 if id(leaf) not in places and _is_stored(leaf):
                     value = leaf.read() if isinstance(leaf, Deferred) else leaf.cpu()
                     places[id(leaf)] = stream.tell(), value.shape, value.dtype
-                    stream.write(_bytes(value.detach()).numpy().data)
+                    stream.write(copy_as_bytes(value.detach()).numpy().data)
                     stream.write(bytes(-stream.tell() % ALIGNMENT))
                 return leaf
 

@@ -21,7 +21,7 @@ from lightning_sgd._inputs.validation import InputError
 from lightning_sgd.functional.distributed.flat_buffers import unique
 from lightning_sgd.strategies._base.checkpoints.deferred import ALONE, Deferred, Mean, Readers
 from lightning_sgd.strategies._base.checkpoints.trees import Place
-from lightning_sgd.strategies._base.hook_edits import _combine_
+from lightning_sgd.strategies._base.hook_edits import combine_
 from lightning_sgd.strategies._base.views import with_copies
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 
@@ -113,7 +113,7 @@ def mean_over_ranks(state: Mapping[str, Any], exchange: Collectives, step: int) 
     names = sorted(name for name, x in state.items() if isinstance(x, Tensor))
     mean = with_copies(dict(state), exchange.differing([state[name] for name in names], step))
     copies = unique([mean[name] for name in names if mean[name] is not state[name]])
-    _combine_(exchange, copies, Purpose.CONSENSUS, step)
+    combine_(exchange, copies, Purpose.CONSENSUS, step)
     return mean
 
 

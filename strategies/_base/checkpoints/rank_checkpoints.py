@@ -129,7 +129,7 @@ class RankCheckpoints:
         is_dumped, self.written = bool(self.written.state), SavedWeights({})
         if exchange is None and rank.global_rank:
             return
-        step = self.method._num_steps
+        step = self.method.num_replica_steps
         if self.method.save_distributed_checkpoint:
             remedy = "Distributed checkpoints take no options."
             expect(options is None, "storage_options", "None", options, remedy)
@@ -191,7 +191,9 @@ class RankCheckpoints:
             common["state_dict"] = {**common["state_dict"], **average}
         part, is_folder = contents.rank_part(mine, state), method.save_distributed_checkpoint
         if rank.exchange:
-            part = without_objects(part, rank.exchange, method._num_steps, is_folder=is_folder)
+            part = without_objects(
+                part, rank.exchange, method.num_replica_steps, is_folder=is_folder
+            )
         return common, part
 
     # Loading.
