@@ -15,8 +15,8 @@ from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd._run._message import action, detail, returns_str
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
-from lightning_sgd._tensors.batches import has_plain_batches, loader_batch_size
 from lightning_sgd._tensors.distributed import reduce_max
+from lightning_sgd._tensors.samples import has_plain_batches, loader_batch_size
 from lightning_sgd.callbacks._monitoring.extra_batches import can_draw, draws_from_all_rows
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector
 from lightning_sgd.callbacks._monitoring.history import TimeSeries

@@ -18,8 +18,9 @@ from lightning_sgd._inputs.validation import Words, expect, expect_one_of, expec
 from lightning_sgd._run._message import action, detail
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors._rendezvous import collective
-from lightning_sgd._tensors.batches import ModelCall, find_continuous_inputs, value_at
+from lightning_sgd._tensors.batches import find_continuous_inputs, value_at
 from lightning_sgd._tensors.distributed import reduce_sum
+from lightning_sgd._tensors.model_calls import ModelCall
 from lightning_sgd._tensors.shards import refuse_sharded_model
 from lightning_sgd.callbacks._monitoring.extra_batches import (
     draws_from_all_rows,

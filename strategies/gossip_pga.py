@@ -11,12 +11,7 @@ from lightning.pytorch import Trainer
 from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
-from lightning_sgd._inputs.validation import (
-    expect,
-    expect_one_of,
-    expect_whole,
-    warn_no_effect,
-)
+from lightning_sgd._inputs.validation import expect, expect_one_of, expect_whole, warn_no_effect
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, elements
 from lightning_sgd.functional.distributed.gossip_pga import (
     AdaptivePeriod,
@@ -26,7 +21,7 @@ from lightning_sgd.functional.distributed.gossip_pga import (
 )
 from lightning_sgd.functional.distributed.mixing import Mixing
 from lightning_sgd.functional.distributed.topologies import NAMED, Topology
-from lightning_sgd.strategies._base.common_model import BufferPolicy, OptimizerStatePolicy
+from lightning_sgd.strategies._base.mean_model import BufferPolicy, OptimizerStatePolicy
 from lightning_sgd.strategies._base.parameter_averaging import (
     InitialWeights,
     ParameterAveragingStrategy,

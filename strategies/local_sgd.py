@@ -14,7 +14,7 @@ from lightning_sgd._run.tail_start import expect_tail_start, num_steps_before_ta
 from lightning_sgd.functional.distributed.outer_optimizer import MakeOptimizer, OuterOptimizerName
 from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.functional.optim.averaging import RunningMean
-from lightning_sgd.strategies._base.common_model import BufferPolicy, OptimizerStatePolicy
+from lightning_sgd.strategies._base.mean_model import BufferPolicy, OptimizerStatePolicy
 from lightning_sgd.strategies._base.parameter_averaging import (
     InitialWeights,
     ParameterAveragingStrategy,

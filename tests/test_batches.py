@@ -14,6 +14,8 @@ from torch.nn.utils.rnn import pack_sequence, unpack_sequence
 from torch.utils.data import BatchSampler, DataLoader
 
 from lightning_sgd._tensors import batches
+from lightning_sgd._tensors.model_calls import ModelCall
+from lightning_sgd._tensors.samples import batch_size_of, take_rows
 from lightning_sgd.callbacks.tangent_kernel_monitor.samples import pose_problem
 
 X, Y = torch.arange(12.0).view(4, 3), torch.arange(4)
@@ -53,8 +55,8 @@ CONTAINERS = [
 @pytest.mark.parametrize("batch", CONTAINERS, ids=lambda batch: type(batch).__name__)
 def test_containers_are_read_and_rebuilt_without_changing_the_original(batch):
     places = batches.find_places(batch)
-    assert batches.batch_size_of(batch) == 4
-    taken = batches.take_rows(batch, torch.tensor([3, 1]), 4)
+    assert batch_size_of(batch) == 4
+    taken = take_rows(batch, torch.tensor([3, 1]), 4)
     replaced = batches.with_value_at(batch, places.inputs, -X)
     cloned = batches.clone_batch(batch)
     assert type(taken) is type(replaced) is type(cloned) is type(batch)
@@ -78,7 +80,7 @@ def test_containers_are_read_and_rebuilt_without_changing_the_original(batch):
     ],
 )
 def test_batch_size(batch, size):
-    assert batches.batch_size_of(batch, loader_of(99)) == size
+    assert batch_size_of(batch, loader_of(99)) == size
 
 
 class Wrapper(DataLoader):
@@ -117,7 +119,7 @@ def graphs(num):
     ],
 )
 def test_declared_and_actual_batch_sizes_are_reconciled(batch, loader, size):
-    assert batches.batch_size_of(batch, loader) == size
+    assert batch_size_of(batch, loader) == size
 
 
 def test_a_batch_that_can_clone_itself_does():
@@ -130,7 +132,7 @@ def test_a_batch_that_can_clone_itself_does():
 
 def test_rows_of_packed_sequences_and_strings():
     batch = pack_sequence([Y[:1], Y, Y[:2]], enforce_sorted=False), ("a", "b", "c")
-    packed, names = batches.take_rows(batch, torch.tensor([2, 0]), 3)
+    packed, names = take_rows(batch, torch.tensor([2, 0]), 3)
     assert [each.tolist() for each in unpack_sequence(packed)] == [[0, 1], [0]]
     assert names == ("c", "a")
 
@@ -146,7 +148,7 @@ def test_regression_targets_and_masks_are_not_taken_for_inputs(batch):
 
 def call(forward):
     module = type("Module", (LightningModule,), {"forward": forward} if forward else {})()
-    return batches.ModelCall.of(module, {"x": X, "mask": X > 4, "labels": Y}, ("x",))
+    return ModelCall.of(module, {"x": X, "mask": X > 4, "labels": Y}, ("x",))
 
 
 @pytest.mark.parametrize(
@@ -204,5 +206,5 @@ def test_lists_of_samples_are_told_from_lists_of_fields(num):
         ragged = [torch.ones(row + 1) for row in rows]
         return x, {"views": (x, -x), "ragged": ragged, "meta": [{"id": row} for row in rows]}
 
-    taken = batches.take_rows(batch(range(num)), torch.tensor([1]), num, ragged=True)
+    taken = take_rows(batch(range(num)), torch.tensor([1]), num, ragged=True)
     torch.testing.assert_close(taken, batch([1]))

@@ -35,14 +35,11 @@ from lightning_sgd._lightning.namespaces import copies
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._run.observer import TRAIN, VALIDATION, observer_of
 from lightning_sgd._run.random_states import random_states, set_random_states
-from lightning_sgd._tensors.batches import (
-    clone_batch,
-    has_plain_batches,
-    loader_batch_size,
-    loss_of,
-)
+from lightning_sgd._tensors.batches import clone_batch
 from lightning_sgd._tensors.devices import seed_torch, to_host
 from lightning_sgd._tensors.distributed import reduce_max
+from lightning_sgd._tensors.model_calls import loss_of
+from lightning_sgd._tensors.samples import has_plain_batches, loader_batch_size
 from lightning_sgd.callbacks._monitoring._generators import draws_unwatched, generators_kept
 from lightning_sgd.callbacks._monitoring.module_state import iterator_in, module_state_kept
 from lightning_sgd.data.resumable import RepeatableSampler, ResumableDataLoader

@@ -20,8 +20,8 @@ from torch.nn.parameter import is_lazy
 from lightning_sgd._inputs.validation import expect, expect_one_of, warn_no_effect
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run._message import detail, returns_str
-from lightning_sgd._tensors.batches import batch_size_of, has_plain_batches, loader_batch_size
 from lightning_sgd._tensors.devices import seed_torch
+from lightning_sgd._tensors.samples import batch_size_of, has_plain_batches, loader_batch_size
 from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.callbacks._monitoring._kept_batches import KeptBatches
 from lightning_sgd.callbacks._monitoring.extra_batches import (

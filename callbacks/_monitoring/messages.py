@@ -44,6 +44,16 @@ def describe_cost(seconds: float, num_bytes: float) -> str:
     )
 
 
+def describe_rejection(error: Exception) -> str:
+    """Return the obstacle that a failed check stands for, which quotes its message."""
+    return f"a check failed. {error}".removesuffix(".")
+
+
+def describe_obstacle(reason: str) -> str:
+    """Return the start message of a monitor that cannot measure."""
+    return f"nothing can be measured, because {reason}."
+
+
 def describe_idle(reason: str, was_warned: bool) -> str:
     """Return the end message of a monitor without results, which does not repeat its warning."""
     message = f"nothing was measured, because {reason}."

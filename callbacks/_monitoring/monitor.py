@@ -5,35 +5,33 @@ from __future__ import annotations
 import math
 import time
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
-from functools import partial, wraps
-from inspect import isfunction
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 import torch
-from lightning.pytorch import Callback, LightningModule, Trainer
+from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.callbacks import Timer
 from lightning.pytorch.utilities import rank_zero_info
 from torch.nn.parameter import is_lazy
 
-from lightning_sgd._compat.aliases import without_duplicates
+from lightning_sgd._compat.aliases import old_idle_reason, without_duplicates
 from lightning_sgd._inputs._errors import is_deliberate
 from lightning_sgd._inputs.validation import expect, warn_no_effect
-from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
+from lightning_sgd._lightning.bases import expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._run._message import action, detail, returns_str
+from lightning_sgd._run._message import action, detail
 from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._run.log import announce, keep_metrics, log_metrics, logger_names
 from lightning_sgd._run.observer import observe
-from lightning_sgd._run.preflight import ENOUGH_LOOKS, preflight
+from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors._rendezvous import meet
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._monitoring import messages
-from lightning_sgd.callbacks._monitoring._guard import Guard
 from lightning_sgd.callbacks._monitoring.figures import Logged, draw_logged
+from lightning_sgd.callbacks._monitoring.guarded_callback import GuardedCallback
 from lightning_sgd.callbacks._monitoring.look_schedule import NUM_PARTS, LookKind, LookSchedule
 from lightning_sgd.callbacks._monitoring.module_state import training_devices
 from lightning_sgd.callbacks._monitoring.replicas import common_weights
@@ -45,48 +43,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-def _guarded_hook(name: str, hook: Callable[..., None]) -> Callable[..., None]:
-    @wraps(hook)
-    def call(self: Monitor, trainer: Trainer, *args: Any, **kwargs: Any) -> None:
-        if self._guard.is_active:  # through `super()`
-            return hook(self, trainer, *args, **kwargs)
-        # A subclass may have replaced `setup`.
-        if name == "setup" or (name == "on_fit_start" and not self._guard.is_set_up):
-            self._guard, self._has_cleaned_up = Guard(self, trainer), False
-        elif name == "on_train_start":
-            preflight(trainer, self)  # all ranks take part, also one whose monitor has stopped
-        bound = partial(hook, self, trainer, *args, **kwargs)
-        self._guard.call_hook(name, trainer.global_step, bound)
-        return self._after_stop(trainer, name) if self._guard.cause else None
-
-    return call
-
-
-def _guarded_method(method: Callable[..., Any]) -> Callable[..., Any]:
-    @wraps(method)
-    def call(self: Monitor, *args: Any, **kwargs: Any) -> Any:
-        result = self._guard.attempt(method, self, *args, **kwargs)
-        return {} if result is None and method.__name__ == "state_dict" else result
-
-    return call
-
-
-def _guard_hooks(cls: type[T]) -> type[T]:
-    """Run the hooks that one of our classes defines through the monitor's guard, and keep its messages plain."""
-    for name, hook in list(vars(cls).items()):
-        if name in ("state_dict", "on_fit_end", "teardown"):  # also after the monitor has stopped
-            setattr(cls, name, _guarded_method(hook))
-        elif (
-            name.startswith(("setup", "on_")) and hasattr(Callback, name) and name != "on_exception"
-        ):
-            setattr(cls, name, _guarded_hook(name, hook))
-        elif isfunction(hook) and name[0] != "_" and hook.__annotations__.get("return") == "str":
-            setattr(cls, name, returns_str(hook))
-    return cls
-
-
-@_guard_hooks
-class Monitor(TrainerCallback):
+class Monitor(GuardedCallback):
     """Measure training at intervals, without changing it.
 
     A subclass measures in :meth:`look`, describes itself in :meth:`describe_start` and :meth:`describe_end`, and clears
@@ -96,9 +53,6 @@ class Monitor(TrainerCallback):
     An expensive measurement can shrink in two ways: through :meth:`cheap_look`, or by setting ``self.schedule.sizes``
     and processing only ``self.size`` units in :meth:`look`. If training stops right after such a measurement,
     :meth:`look` is called again at the same step, and should replace its result.
-
-    After an internal error in a hook, the monitor warns and stops on all ranks, and ``on_exception`` removes its
-    patches. Hooks on tensors and modules go through ``self._guard.attempt``.
 
     ``full_every`` counts the intervals between full measurements, if there is a cheap one. Without an interval and
     without ``default_every_n_steps``, it measures after every epoch.
@@ -112,11 +66,6 @@ class Monitor(TrainerCallback):
     """Whether the final measurement needs the model that training returns, such as the average of Local SGD."""
     takes_passes: bool = False
     """Whether it runs the module on extra batches, and so needs to observe the real steps."""
-
-    def __init_subclass__(cls, **kwargs: Any) -> None:
-        super().__init_subclass__(**kwargs)
-        if cls.__module__.startswith("lightning_sgd."):  # a user's hooks stay as they are written
-            _guard_hooks(cls)
 
     def __init__(
         self,
@@ -160,7 +109,7 @@ class Monitor(TrainerCallback):
         self._is_waiting = False  # for the first step, whose hooks prepare batch and module
         self._logged: Logged = {}
         self._worker_results = WorkerResults()
-        self._guard, self._has_cleaned_up = Guard(self), False
+        super().__init__()
 
     # For subclasses.
 
@@ -196,15 +145,13 @@ class Monitor(TrainerCallback):
         except (ValueError, RuntimeError) as error:
             if not is_deliberate(error) or any(each is not None for each in arguments):
                 raise
-            self._unsupported = str(error).replace("Expected", "it expected", 1).removesuffix(".")
+            self._unsupported = messages.describe_rejection(error)
 
     def idle_reason(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return why this run has nothing to measure, once training has started; empty if it has."""
         if obstacle := self.obstacle(trainer, pl_module):
-            return f"nothing can be measured, because {obstacle}."
-        # Subclasses written for earlier releases give the reason as a whole sentence from `describe_start`.
-        sentence = self.describe_start(trainer, pl_module)
-        return sentence if sentence.endswith(".") else ""
+            return messages.describe_obstacle(obstacle)
+        return old_idle_reason(self.describe_start(trainer, pl_module))
 
     def expect_cost(
         self, trainer: Trainer, seconds: float, num_bytes: float, step_seconds: float = 0.0
@@ -250,7 +197,8 @@ class Monitor(TrainerCallback):
     def conclude(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Save the figure or table, and return the whole end message; called on all ranks."""
         if not self._last_values and (obstacle := self.obstacle(trainer, pl_module)):
-            return messages.describe_idle(obstacle, was_warned=obstacle in self._warning)
+            was_warned = self._warning == messages.describe_obstacle(obstacle)
+            return messages.describe_idle(obstacle, was_warned)
         found = self.describe_end(trainer, pl_module)
         return found + detail(self._describe_overhead()) + self.publish(trainer)
 
@@ -434,26 +382,6 @@ class Monitor(TrainerCallback):
         return f"every {self.unit}" if every == 1 else f"every {every} {self.unit}s"
 
     # Mechanism.
-
-    def _before_step(self, trainer: Trainer, function: Callable[..., None], *args: Any) -> None:
-        """Call a function once, when the hooks of the user have prepared the module and the next batch."""
-        request = partial(
-            self._guard.call, f"after {self._guard.position}", partial(function, *args)
-        )
-        observe(trainer).requests.append(request)
-
-    def _after_stop(self, trainer: Trainer, hook: str) -> None:
-        rendezvous = self._guard.rendezvous
-        if rendezvous is not None and rendezvous.awaited_in == f"after {self._guard.position}":
-            self._before_step(trainer, lambda: None)
-        if not self._has_cleaned_up:
-            self._has_cleaned_up, error = True, RuntimeError(self._guard.cause)
-            with suppress(Exception):  # the state may be inconsistent, and the cause is reported
-                self.on_exception(trainer, trainer.lightning_module, error)
-        if hook == "on_train_end":
-            cause = detail(f": {self._guard.cause}.", "; see the warning.")
-            sentence = "stopped after an internal error" + cause
-            announce(trainer, type(self).__name__, "end", sentence)
 
     def _start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Make the first measurement, unless there is one, and say what is measured, or warn that nothing is."""

@@ -12,8 +12,8 @@ from torch import Tensor
 
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._tensors.batches import batch_size_of
 from lightning_sgd._tensors.distributed import gather
+from lightning_sgd._tensors.samples import batch_size_of
 from lightning_sgd.callbacks._monitoring.extra_batches import loss_scale
 from lightning_sgd.callbacks._monitoring.messages import UNCOUNTED, Trouble
 from lightning_sgd.callbacks._monitoring.recorders.recorder import ModuleIndex

@@ -19,14 +19,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lightning_sgd._inputs.validation import Words, expect, warn_at_user_line
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd._tensors.batches import (
-    BatchPlaces,
-    ModelCall,
-    find_places,
-    value_at,
-    with_value_at,
-)
+from lightning_sgd._tensors.batches import BatchPlaces, find_places, value_at, with_value_at
 from lightning_sgd._tensors.devices import upload
+from lightning_sgd._tensors.model_calls import ModelCall
 from lightning_sgd.functional.adversarial.criterion import Criterion, model_outputs
 from lightning_sgd.functional.adversarial.frozen import frozen
 from lightning_sgd.functional.adversarial.lp_attack import LpAttack, criterion_of, perturbation_set

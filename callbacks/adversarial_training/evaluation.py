@@ -9,8 +9,9 @@ import torch
 from lightning.pytorch import Trainer
 from torch import Tensor
 
-from lightning_sgd._tensors.batches import ModelCall, value_at
+from lightning_sgd._tensors.batches import value_at
 from lightning_sgd._tensors.distributed import reduce_sum
+from lightning_sgd._tensors.model_calls import ModelCall
 from lightning_sgd.callbacks.adversarial_training.adversarial_step import AdversarialStep
 from lightning_sgd.functional.adversarial.lp_attack import LpAttack
 from lightning_sgd.functional.adversarial.robustness import (

@@ -26,8 +26,8 @@ from lightning_sgd._run._message import detail
 from lightning_sgd._run.length import count_steps
 from lightning_sgd._run.log import announce, log_metrics
 from lightning_sgd._run.preflight import preflight
-from lightning_sgd._tensors.batches import batch_size_of, loader_batch_size
 from lightning_sgd._tensors.distributed import reduce_max
+from lightning_sgd._tensors.samples import batch_size_of, loader_batch_size
 from lightning_sgd.callbacks._training.scheduled_lrs import keep_scheduled_lrs, restore_lr
 from lightning_sgd.callbacks.batch_size_doubling.growth import (
     Growth,

@@ -20,8 +20,8 @@ from lightning_sgd._run._message import action, detail, path
 from lightning_sgd._run.log import log_folder, reporting, save_file
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._system.terminal import printable
-from lightning_sgd._tensors.batches import batch_size_of
 from lightning_sgd._tensors.distributed import gather_numbers, gather_texts
+from lightning_sgd._tensors.samples import batch_size_of
 from lightning_sgd._tensors.shards import free_gathered_weights
 from lightning_sgd.callbacks._monitoring.gradient_collector import holds_whole_model
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
@@ -44,10 +44,7 @@ from lightning_sgd.callbacks.communication_monitor.rank_table import (
     rank_table,
     work_of,
 )
-from lightning_sgd.callbacks.communication_monitor.standstill import (
-    StandstillWatch,
-    watch_progress,
-)
+from lightning_sgd.callbacks.communication_monitor.standstill import StandstillWatch, watch_progress
 from lightning_sgd.callbacks.communication_monitor.traffic_source import (
     CountedTraffic,
     TrafficSource,

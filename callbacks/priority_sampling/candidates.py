@@ -10,14 +10,8 @@ from typing import Any
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import Words, expect
-from lightning_sgd._tensors.batches import (
-    children,
-    clone_batch,
-    packed_lengths,
-    take_rows,
-    tensors_in,
-    value_at,
-)
+from lightning_sgd._tensors.batches import children, clone_batch, tensors_in, value_at
+from lightning_sgd._tensors.samples import packed_lengths, take_rows
 
 
 def check_selectable(batch: Any, num_rows: int) -> None:

@@ -7,7 +7,6 @@ from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
-import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
 from torch import Tensor
@@ -17,22 +16,20 @@ from lightning_sgd._capture.batch_rows import BatchRows
 from lightning_sgd._capture.loss_recorder import ScoreFunction, ScoreName
 from lightning_sgd._capture.transfer import around_transfer, has_transfer_hooks
 from lightning_sgd._inputs.arguments import check_arguments
-from lightning_sgd._inputs.validation import (
-    warn_no_effect,
-)
+from lightning_sgd._inputs.validation import warn_no_effect
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._lightning.loops import discard_train_dataloader
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd._run._message import detail
 from lightning_sgd._run.length import num_training_epochs, num_training_steps, run_progress
-from lightning_sgd._run.log import announce, is_log_due, log_metrics, logger_names
+from lightning_sgd._run.log import announce, is_log_due, log_metrics
 from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._tensors.distributed import gather_numbers
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks.priority_sampling.borrowed import replace_train_dataloader
 from lightning_sgd.callbacks.priority_sampling.fingerprint import differ, fingerprint_of
+from lightning_sgd.callbacks.priority_sampling.messages import describe_start, warn_of_run_length
 from lightning_sgd.callbacks.priority_sampling.report import STEM, draw_priorities
 from lightning_sgd.callbacks.priority_sampling.rescore import refreshed_scores
 from lightning_sgd.callbacks.priority_sampling.run import PriorityRun
@@ -286,8 +283,9 @@ class PrioritySampling(TrainerCallback):
             return
         expect_equal_sizes(trainer, self._running.sampler.num_in_dataset)
         self._check_data(trainer)
-        self._warn_of_run_length(trainer)
-        announce(trainer, "PrioritySampling", "start", self._announcement(trainer, pl_module))
+        settings, sampler = self._everything(), self._running.sampler
+        warn_of_run_length(trainer, settings)
+        announce(trainer, "PrioritySampling", "start", describe_start(trainer, sampler, settings))
 
     # Training.
 
@@ -530,50 +528,8 @@ class PrioritySampling(TrainerCallback):
             "priority/never_drawn": self._running.sampler.table.never_drawn,
         }
 
-    def _announcement(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        sampler = self._running.sampler
-        score = self.score if isinstance(self.score, str) else self.score.__name__
-        size = sampler.batch_size * sampler.num_replicas
-        if self.selection is not None:
-            what = self.selection.describe()
-        else:
-            end = "" if self.beta_end is None else f", beta_end={self.beta_end:g}"
-            what = (
-                f"warmup_epochs={sampler.warmup_epochs}, order={self.settings['order']}, "
-                f"uniform_mix={self.settings['uniform_mix']:g}, beta={self.beta:g}{end}"
-            )
-        ranks = sampler.num_replicas
-        exchange = f"{8 * size} bytes gathered per batch, " if ranks > 1 else ""
-        norms = any(
-            isinstance(m, torch.nn.modules.batchnorm._BatchNorm) for m in pl_module.modules()
-        )
-        bias = "batch norm statistics are biased towards hard samples; " if norms else ""
-        rest = f": {what}; {exchange}{bias}values go to {logger_names(trainer)}."
-        printed = "; this biases batch norm statistics." if norms else "."
-        return f"{sampler.num_in_dataset} samples in batches of {size} by {score}" + detail(
-            rest, printed
-        )
-
     def _save_figure(self, trainer: Trainer) -> str:
         """Publish the figure, and return the sentence that says where it is."""
         if not self.save_figure or not self._running.history.steps:
             return ""
         return publish_if_possible(trainer, self.plot, STEM, "priority/spread")
-
-    def _warn_of_run_length(self, trainer: Trainer) -> None:
-        epochs, warmup = num_training_epochs(trainer), self.settings["warmup_epochs"]
-        trial = getattr(trainer, "fast_dev_run", False) or self.selection is not None
-        if not trial and 0 < epochs <= warmup:
-            warn_no_effect(
-                f"PrioritySampling has no effect: all {epochs:.3g} epochs are warm-up. Lower `warmup_epochs`."
-            )
-        schedules = {
-            "beta_end": self.beta_end,
-            "pressure_end": self.pressure_end,
-            "selection.start": getattr(self.selection, "start", None) or None,
-        }
-        for name, value in schedules.items():
-            if value is not None and math.isinf(epochs):
-                warn_no_effect(
-                    f"`{name}` is never reached in a run without a limit. Set `max_steps` or `max_epochs`."
-                )

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from lightning.pytorch import Trainer
+from lightning.pytorch.trainer.states import TrainerFn
 from torch import Tensor, nn
 
 from lightning_sgd._tensors.distributed import reduce_mean
@@ -24,6 +25,7 @@ class AveragedWeights:
 
     def __init__(self, kind: AverageKind, decay: float) -> None:
         self.kind, self.decay = kind, decay
+        self.has_diverged = False  # whether ranks have averages of their own
         self.reset()
 
     def reset(self) -> None:
@@ -40,6 +42,11 @@ class AveragedWeights:
         if self._state is not None:
             return int(self._state["num_updates"])
         return 0 if self._average is None else self._average.num_updates
+
+    @property
+    def names(self) -> set[str]:
+        """The names of the averaged tensors."""
+        return {name for tied in self.state_dict()["names"] for name in tied}
 
     @property
     def is_detached(self) -> bool:
@@ -144,12 +151,24 @@ class AveragedWeights:
         """Return the average by name, which later updates may change in place."""
         return read_average(self.state_dict())
 
+    def common_values(self, trainer: Trainer) -> dict[str, Tensor]:
+        """Return the average over steps and ranks, which call this together."""
+        values = self.values()
+        if self.has_diverged and trainer.state.fn == TrainerFn.FITTING:
+            # Tied weights once. A restored average is on the CPU until training starts.
+            device = trainer.lightning_module.device
+            copies = {x: x.to(device, copy=True) for x in set(values.values())}
+            values = {name: copies[value] for name, value in values.items()}
+            average_over_ranks(list(values.values()), trainer)
+        return values
+
     def share(self, trainer: Trainer) -> None:
         """Replace the average by its mean over the ranks, which call this together."""
-        if self._average is not None:
+        if self.has_diverged and self._average is not None:
             for part in self._average.parts:
                 part.merge()
                 average_over_ranks(part.values, trainer)
+        self.has_diverged = False
 
     def state_dict(self) -> dict[str, Any]:
         """Return names, counts and means."""
@@ -171,7 +190,7 @@ class AveragedWeights:
     def __getstate__(self) -> dict[str, Any]:
         """Leave the module out of copies."""
         copy = AveragedWeights(self.kind, self.decay)
-        return {**vars(copy), "_state": self.state_dict()}
+        return {**vars(copy), "_state": self.state_dict(), "has_diverged": self.has_diverged}
 
 
 def named_tensors(module: nn.Module) -> dict[str, Tensor]:

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Literal, TypeAlias
 
-import torch
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities import rank_zero_info
@@ -17,7 +16,6 @@ from torch.optim import Optimizer
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import (
-    Words,
     expect,
     expect_one_of,
     expect_whole,
@@ -35,36 +33,25 @@ from lightning_sgd._run.log import announce
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import HasReplicas, SharesWeights
 from lightning_sgd._run.tail_start import expect_tail_start, is_before_tail, num_steps_before_tail
-from lightning_sgd._tensors.distributed import reduce_max
-from lightning_sgd._tensors.shards import copy_into, is_sharded, refuse_flattened_model
+from lightning_sgd._tensors.shards import is_sharded, refuse_flattened_model
 from lightning_sgd.callbacks._monitoring.worker_results import WorkerResults
 from lightning_sgd.callbacks._training._renamed_keys import RenamedKeys
 from lightning_sgd.callbacks.tail_averaging._own_average import OwnAverage
 from lightning_sgd.callbacks.tail_averaging._renaming import renamed, renamer
-from lightning_sgd.callbacks.tail_averaging.averaged_weights import (
-    AveragedWeights,
-    average_over_ranks,
-    copy_to_host,
-    named_tensors,
-)
+from lightning_sgd.callbacks.tail_averaging.averaged_weights import AveragedWeights, named_tensors
 from lightning_sgd.callbacks.tail_averaging.batch_statistics import (
     AverageStatistics,
     BatchNormPolicy,
 )
 from lightning_sgd.callbacks.tail_averaging.checkpoints import averages_in
-from lightning_sgd.callbacks.tail_averaging.last_weights import (
-    comparable_names,
-    has_all_values,
-    has_weights,
-    sample_weights,
-)
+from lightning_sgd.callbacks.tail_averaging.last_weights import has_weights, sample_weights
 from lightning_sgd.callbacks.tail_averaging.messages import (
     count_iterates,
     describe_average,
     describe_result,
 )
+from lightning_sgd.callbacks.tail_averaging.module_weights import Hold, ModuleWeights, load_weights
 from lightning_sgd.callbacks.tail_averaging.requirements import refuse_other_averages
-from lightning_sgd.callbacks.tail_averaging.swapped_tensors import SwappedTensors
 from lightning_sgd.callbacks.tail_averaging.weights_only import (
     WeightsOnlyCheckpoints,
     as_saved,
@@ -176,16 +163,12 @@ class TailAveraging(TrainerCallback):
         self.use_for, self.keep_average = entries, keep_average
         self._weights = AveragedWeights(kind, decay)
         self._statistics = AverageStatistics()
-        self._swapped, self._patches = SwappedTensors(), Patches()
+        self._module_weights = ModuleWeights(self._weights, self._statistics)
         self._worker_results = WorkerResults()
         self._weights_only = WeightsOnlyCheckpoints()
         self._own_average, self._renamed_keys = OwnAverage(), RenamedKeys()
         self._is_resumed = False
-        self._is_held = False  # inside `in_place`
-        self._is_ending = False  # in the hooks of the end of training, with the average to be kept
-        self._loop_patches = _LoopPatches()
-        # Last step and samples from `setup` until training starts, which under a Tuner it never does.
-        self._before_fit: tuple[int, dict[str, Tensor]] | None = None
+        self._patches, self._loop_patches = Patches(), _LoopPatches()
         self._was_trainable: dict[int, bool] = {}  # by `id`, at the last step of its optimizer
         self._reset()
         check_saves_after_fit(_check_saved_weights)
@@ -193,11 +176,20 @@ class TailAveraging(TrainerCallback):
     def _reset(self) -> None:
         self._weights.reset()
         self._statistics.reset()
-        self._first_step, self._last_update, self._last_step = 0, 0, 0
-        self._has_diverged = False  # whether ranks have averages of their own
-        # Samples of the module's weights when it was last trained or restored; never in a checkpoint.
-        self._last_weights: dict[str, Tensor] = {}
-        self._last_iterate: dict[str, Tensor] = {}  # while the module keeps the average
+        self._module_weights.reset()
+        self._first_step, self._last_update, self._weights.has_diverged = 0, 0, False
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Also read the attributes of 0.4.0 and earlier, since some libraries pickle callbacks with their models."""
+        vars(self).update(state)
+        if "_last_step" in state:
+            self._weights.has_diverged = vars(self).pop("_has_diverged")
+            self._module_weights = held = ModuleWeights(self._weights, self._statistics)
+            held.step, held.samples = (
+                vars(self).pop("_last_step"),
+                vars(self).pop("_last_weights", {}),
+            )
+            held.last_iterate = vars(self).pop("_last_iterate", {})
 
     @property
     def state_key(self) -> str:
@@ -229,24 +221,8 @@ class TailAveraging(TrainerCallback):
                 "`in_place` has no effect: averaging has not started. Lower `start`, or, if a library has copied this "
                 "callback, use the copy."
             )
-        self._weights.follow_names(pl_module)
-        tensors, values = named_tensors(pl_module), self._values
-        missing = [name for name in values if name not in tensors]
-        got = Words(f"one without {missing[:3]}")
-        expect(
-            not missing, "pl_module", "the trained module", got, "Pass the whole LightningModule."
-        )
-        if self._swapped.own:  # already in place, by an outer block or an evaluation
+        with self._module_weights.in_place(pl_module):
             yield
-            return
-        try:
-            self._is_held = True
-            self._swapped.swap_in(pl_module, values)
-            yield
-        finally:
-            self._is_held = False
-            self._swapped.rebind(named_tensors(pl_module))
-            self._swapped.swap_out()
 
     # Training.
 
@@ -261,8 +237,11 @@ class TailAveraging(TrainerCallback):
         self._is_resumed = False
         if stage == TrainerFn.FITTING:
             # Before a strategy or a checkpoint sets any weights.
-            self._take_average_back(trainer, pl_module)
-            self._before_fit = self._last_step, self._last_weights
+            if not self._module_weights.take_back(trainer, pl_module, keep=self.keep_average):
+                if self._weights.is_of(pl_module) and not trainer.ckpt_path:
+                    rank_zero_info(_RESTARTS)
+                self._reset()
+            self._module_weights.expect_fit()
             # Now, to run inside the wrapper in which a strategy puts the common model in place.
             self._loop_patches.remove()
             end = partial(self._end_training, trainer, pl_module)
@@ -273,9 +252,10 @@ class TailAveraging(TrainerCallback):
         """Remove the patches, and undo what a Tuner's run has done."""
         self._renamed_keys.detach()
         self._loop_patches.remove()
-        if self._before_fit is not None:
-            (self._last_step, self._last_weights), self._before_fit = self._before_fit, None
-            self._keep(pl_module)
+        if self._module_weights.is_fit_pending:
+            self._module_weights.settle_fit(undo=True)
+            if self.keep_average:
+                self._module_weights.keep(pl_module)
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Reject flattened parameters."""
@@ -284,14 +264,15 @@ class TailAveraging(TrainerCallback):
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Compute where the average begins, and announce it."""
+        held = self._module_weights
         preflight(trainer, self)
-        self._before_fit = None
+        held.settle_fit()
         self._weights.follow_names(pl_module)
-        goes_on = 0 < trainer.global_step == self._last_step and self._weights.is_of(pl_module)
-        if goes_on and self._has_other_weights(pl_module):
+        goes_on = 0 < trainer.global_step == held.step and self._weights.is_of(pl_module)
+        if goes_on and held.have_changed(pl_module):
             goes_on = False
             rank_zero_info(_RESTARTS)
-        self._last_weights = {}
+        held.samples = {}
         is_old = self._is_resumed or goes_on
         # The window of `anytime` begins between a quarter and half of the steps so far.
         is_open = self.kind == "tail" and 0.25 <= self.start <= 0.5
@@ -310,7 +291,7 @@ class TailAveraging(TrainerCallback):
         self._weights.attach(pl_module)
         self._statistics.attach(trainer, self.batch_norm, self.num_batches)
         self._was_trainable = {}
-        values = partial(self._values_to_save, trainer, pl_module)
+        values = partial(held.values_to_save, trainer, pl_module)
         self._weights_only.attach(trainer, values if "validate" in self.use_for else dict)
         if self.use_for or self.keep_average:
             self._own_average.attach(trainer)
@@ -328,44 +309,47 @@ class TailAveraging(TrainerCallback):
         self, trainer: Trainer, pl_module: LightningModule, *args: Any, **kwargs: Any
     ) -> None:
         """Include the weights, if they have made a step and it is time to."""
-        self._last_step = trainer.global_step
+        self._module_weights.step = step = trainer.global_step
         if self._weights.is_detached:  # the state of another replica, loaded during this batch
             self._weights.attach(pl_module)
         if self._counts_batches(pl_module) and is_before_tail(trainer, self.start):
-            self._first_step = self._last_step
-        is_due = self._last_step - max(self._first_step, self._last_update) >= self.every_n_steps
+            self._first_step = step
+        is_due = step - max(self._first_step, self._last_update) >= self.every_n_steps
         if is_due or self._weights.num_updates:
             self._follow_freezing(trainer, pl_module)
         if not is_due:
             return
-        self._last_update = self._last_step
+        self._last_update = step
         strategy = trainer.strategy
         if isinstance(strategy, HasReplicas):
-            self._has_diverged |= any(not replica.is_shared for replica in strategy.replicas)
+            self._weights.has_diverged |= any(
+                not replica.is_shared for replica in strategy.replicas
+            )
         if isinstance(strategy, SharesWeights):  # each rank reads the weights at different times
-            self._has_diverged |= trainer.world_size > 1 and not strategy.lockstep
+            self._weights.has_diverged |= trainer.world_size > 1 and not strategy.lockstep
         self._weights.update()
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Announce what is in the average."""
         first = self._first_step + self.every_n_steps
-        holders = "the module" if self._is_ending else ""
+        holders = "the module" if self._module_weights.hold is Hold.ENDING else ""
         holders += " and its checkpoints" if holders and self._saves_average(trainer) else ""
         result = describe_result(self._weights, first, trainer.global_step, holders)
         announce(trainer, "TailAveraging", "end", result)
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Leave the average to the process that started this one."""
+        held = self._module_weights
         for watcher in (self._weights_only, self._own_average):
             watcher.detach()
         self._loop_patches.remove()
-        if not self._last_weights:
-            self._note_weights(pl_module)
+        if not held.samples:
+            held.note(pl_module, with_frozen=self.keep_average)
         # Also without an average, which supersedes that of an earlier run.
         if self._worker_results.is_in_worker:
             state = gathered(self.state_dict(), keep := trainer.local_rank == 0)
             if keep:
-                self._worker_results.leave({**state, "last_weights": self._last_weights})
+                self._worker_results.leave({**state, "last_weights": held.samples})
 
     # Evaluation. Inside the swaps of a strategy or of the user's EMA, whatever the order of the callbacks; and so that
     # hooks for the end of the epoch still find the average.
@@ -401,16 +385,16 @@ class TailAveraging(TrainerCallback):
         for watcher in (self._weights_only, self._own_average, self._renamed_keys):
             watcher.detach()
         self._loop_patches.remove()
-        self._before_fit = None
+        self._module_weights.settle_fit()
         self._end_evaluation()
         if trainer.state.fn != TrainerFn.FITTING:
             return
         if any(map(is_sharded, named_tensors(pl_module).values())):  # other ranks may not come
             return
-        if not self._last_weights:
+        if not self._module_weights.samples:
             self._weights.prune(pl_module)
-            self._note_weights(pl_module)
-        is_kept = self._saves_average(trainer) and self._keep(pl_module)
+            self._module_weights.note(pl_module, with_frozen=self.keep_average)
+        is_kept = self._saves_average(trainer) and self._module_weights.keep(pl_module)
         if is_kept and self._statistics.is_stale(self._weights.num_updates):
             rank_zero_info(
                 "TailAveraging: the module holds the average, but its batch statistics were not recomputed after the "
@@ -423,25 +407,26 @@ class TailAveraging(TrainerCallback):
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
     ) -> None:
         """Save both the weights as they are trained, also in the middle of a validation, and a complete average."""
-        self._catch_up(trainer, pl_module)
-        is_export = self._is_held and trainer.state.finished  # inside `in_place`, after `fit`
-        if self._swapped.own and not is_export:
+        held = self._module_weights
+        held.catch_up(trainer, pl_module)
+        is_export = held.hold is Hold.BLOCK and trainer.state.finished
+        if held.swapped.own and not is_export:
             weights = checkpoint["state_dict"]
-            own = as_saved(self._swapped.own, weights, trainer)
+            own = as_saved(held.swapped.own, weights, trainer)
             weights.update({name: tensor for name, tensor in own.items() if name in weights})
-        self._recalibrate(trainer, pl_module)
+        held.recalibrate(trainer, pl_module)
         state, has_shards = self.state_dict(), self._weights.is_sharded
-        is_training = trainer.state.fn == TrainerFn.FITTING and not self._last_iterate
+        is_training = trainer.state.fn == TrainerFn.FITTING and not held.is_kept
         if is_training and self._saves_average(trainer):
-            values = self._values_to_save(trainer, pl_module)
+            values = held.values_to_save(trainer, pl_module)
             state["last_iterate"] = write_average(checkpoint, values, trainer)
-        elif self._last_iterate and self._has_other_weights(pl_module):
+        elif held.is_kept and held.have_changed(pl_module):
             del state["last_iterate"]  # a resume continues from what the user has loaded
         if has_shards and not isinstance(trainer.strategy, HasReplicas):
             # ModelParallelStrategy saves the callbacks of rank 0 only.
             state = gathered(state, trainer.is_global_zero)
         # Strategies that save a part of each rank need equal averages once only.
-        if trainer.is_global_zero or self._has_diverged or has_shards:
+        if trainer.is_global_zero or self._weights.has_diverged or has_shards:
             checkpoint["callbacks"][self.state_key] = state
         else:
             del checkpoint["callbacks"][self.state_key]
@@ -456,7 +441,7 @@ class TailAveraging(TrainerCallback):
         if trainer.state.fn == TrainerFn.FITTING:
             only = None
             for each in states.values():  # also of a callback with other settings
-                _load(pl_module, each.pop("last_iterate", {}))
+                load_weights(pl_module, each.pop("last_iterate", {}))
         if (state := states.get(self.state_key, only)) is None:
             return
         named = named_tensors(pl_module)
@@ -472,27 +457,29 @@ class TailAveraging(TrainerCallback):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the average, the statistics that belong to it, and the counts."""
+        held = self._module_weights
         self._restore(self._worker_results.take())
         return {
             **self._weights.state_dict(),
             **self._statistics.state_dict(),
             "start": self._first_step,
             "last_update": self._last_update,
-            "has_diverged": self._has_diverged,
-            **({"last_iterate": self._last_iterate} if self._last_iterate else {}),
+            "has_diverged": self._weights.has_diverged,
+            **({"last_iterate": held.last_iterate} if held.is_kept else {}),
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
+        held = self._module_weights
         self._worker_results.take()  # superseded
         self._is_resumed = True
         self._weights.load_state_dict(state_dict)
         self._statistics.load_state_dict(state_dict)
         self._first_step, self._last_update = state_dict["start"], state_dict["last_update"]
-        self._last_step = 0  # a training without a checkpoint does not go on from here
-        self._has_diverged = state_dict["has_diverged"]
-        self._last_weights = state_dict.get("last_weights", {})
-        self._last_iterate = state_dict.get("last_iterate", {})
+        held.step = 0  # a training without a checkpoint does not go on from here
+        self._weights.has_diverged = state_dict["has_diverged"]
+        held.samples = state_dict.get("last_weights", {})
+        held.last_iterate = state_dict.get("last_iterate", {})
 
     # Mechanism.
 
@@ -506,13 +493,14 @@ class TailAveraging(TrainerCallback):
 
     def _train(self, trainer: Trainer, pl_module: LightningModule, run: Callable[[], None]) -> None:
         run()
-        if self._before_fit is None or not self._is_attached(trainer):
+        if not (self._module_weights.is_fit_pending and self._is_attached(trainer)):
             return
-        self._before_fit = None  # no step was left, so Lightning has called no hook
-        if self._has_diverged and self._weights.is_of(pl_module):
+        self._module_weights.settle_fit()  # no step was left, so Lightning has called no hook
+        if self._weights.has_diverged and self._weights.is_of(pl_module):
             self._weights.attach(pl_module)
-            self._share(trainer)
-        self._keep(pl_module)
+            self._weights.share(trainer)
+        if self.keep_average:
+            self._module_weights.keep(pl_module)
 
     def _end_training(
         self, trainer: Trainer, pl_module: LightningModule, run_hooks: Callable[[], None]
@@ -521,129 +509,15 @@ class TailAveraging(TrainerCallback):
         if not (self._is_attached(trainer) and self._weights.num_updates):
             run_hooks()
             return
-        self._share(trainer)
-        self._catch_up(trainer, pl_module)
-        self._recalibrate(trainer, pl_module)
+        self._weights.share(trainer)
+        self._module_weights.catch_up(trainer, pl_module)
+        self._module_weights.recalibrate(trainer, pl_module)
         self._own_average.check(pl_module, is_validation=False)
-        if not (self.keep_average and self._weights.is_of(pl_module)):
-            averaged = self._averaged_names
-            others = [name for name in comparable_names(pl_module) if name not in averaged]
-            self._last_weights = sample_weights(named_tensors(pl_module), others)
-            run_hooks()
-            self._weights.follow_names(pl_module)
-            # Else the average does not fit the other weights any more, as after adapters were merged into them.
-            if not self._has_other_weights(pl_module):
-                self._note_weights(pl_module)
-            return
-        self._put_in_place(trainer, pl_module)
-        self._note_weights(pl_module, named_tensors(pl_module))
-        try:
-            self._is_held = self._is_ending = True
-            run_hooks()
-        finally:
-            self._is_held = self._is_ending = False
-        self._accept_edits(pl_module)
-        self._last_iterate = self._swapped.release()
+        self._module_weights.end_training(trainer, pl_module, run_hooks, keep=self.keep_average)
 
     def _is_attached(self, trainer: Trainer) -> bool:
         """Tell whether this callback takes part in the run, which it does not while a finder trains."""
         return any(each is self for each in trainer.callbacks)  # type: ignore[attr-defined]  # set by a connector
-
-    def _share(self, trainer: Trainer) -> None:
-        if self._has_diverged:
-            self._weights.share(trainer)
-            self._has_diverged = False
-
-    def _catch_up(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Follow what hooks have done to the module, before the average is read."""
-        if self._is_ending:
-            self._accept_edits(pl_module)
-        elif trainer.state.fn == TrainerFn.FITTING and not trainer.state.finished:
-            self._weights.prune(pl_module)
-        else:
-            self._weights.follow_names(pl_module)
-
-    def _accept_edits(self, pl_module: LightningModule) -> None:
-        """Make the module's weights the average if hooks have changed them; the last iterate then fits no more."""
-        named = named_tensors(pl_module)
-        if self._has_samples(named) and has_all_values(named, self._values):
-            return
-        self._swapped.release()
-        self._weights.take_over(pl_module)
-        kept = self._statistics.values.keys() & named.keys()
-        self._statistics.values = {name: named[name].clone() for name in kept}
-        self._note_weights(pl_module)
-
-    def _keep(self, pl_module: LightningModule) -> bool:
-        """Leave the average in the module, if asked and unless it is that of other weights; tell whether it is left."""
-        is_due = self.keep_average and self._weights.num_updates and not self._last_iterate
-        if not (is_due and self._weights.is_of(pl_module)) or self._has_other_weights(pl_module):
-            return False
-        # On the CPU, because the device may have run out of memory.
-        named, values = named_tensors(pl_module), self._values
-        copies = {x: copy_to_host(x) for x in {named[name] for name in values}}
-        self._last_iterate = {name: copies[named[name]] for name in values}
-        _load(pl_module, values)
-        self._note_weights(pl_module)
-        return True
-
-    def _take_average_back(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Put the last iterate in the module if it still holds the average; by value, since it may be a copy."""
-        if not (self._weights.num_updates and (self.keep_average or self._last_iterate)):
-            return
-        named = named_tensors(pl_module)
-        rename = renamer(named, {})
-        self._weights.follow_names(pl_module)
-        self._last_iterate, self._last_weights = (
-            {rename(name): x for name, x in each.items()}
-            for each in (self._last_iterate, self._last_weights)
-        )
-        last = self._last_iterate
-        is_edited = bool(last) and self._has_other_weights(pl_module)
-        self._last_iterate = {}
-        # Together, because an edit on rank 0 reaches all ranks when the strategy broadcasts its weights.
-        has_last, lacks_last, has_edit = reduce_max(trainer, [bool(last), not last, is_edited])
-        if not (lacks_last or has_edit):
-            _load(pl_module, last)
-            self._note_weights(pl_module)
-        elif has_last:
-            if self._weights.is_of(pl_module) and not trainer.ckpt_path:
-                rank_zero_info(_RESTARTS)
-            self._reset()
-
-    @property
-    def _values(self) -> dict[str, Tensor]:
-        return {**self._weights.values(), **self._statistics.values}
-
-    @property
-    def _averaged_names(self) -> set[str]:
-        return {name for tied in self._weights.state_dict()["names"] for name in tied}
-
-    def _own_tensors(self, pl_module: LightningModule) -> dict[str, Tensor]:
-        return {**named_tensors(pl_module), **self._swapped.own}
-
-    def _note_weights(
-        self, pl_module: LightningModule, tensors: Mapping[str, Tensor] | None = None
-    ) -> None:
-        """Remember the weights that the average stands in for; not buffers, which any forward pass may change."""
-        if self._weights.is_of(pl_module):
-            wanted = self._averaged_names.union(
-                comparable_names(pl_module) if self.keep_average else ()
-            )
-            names = [name for name, _ in pl_module.named_parameters() if name in wanted]
-            self._last_weights = sample_weights(tensors or self._own_tensors(pl_module), names)
-
-    def _has_samples(self, tensors: Mapping[str, Tensor]) -> bool:
-        samples = self._last_weights
-        return samples.keys() <= tensors.keys() and has_weights(tensors, samples)
-
-    def _has_other_weights(self, pl_module: LightningModule) -> bool:
-        """Compare some elements of the weights; all of them where the last iterate may replace the kept average."""
-        own = self._own_tensors(pl_module)
-        buffers = dict(pl_module.named_buffers(remove_duplicate=False))
-        kept = self._weights.values() if self._last_iterate else {}
-        kept = {name: x for name, x in kept.items() if name not in buffers}
-        return not (self._has_samples(own) and has_all_values(own, kept))
 
     def _counts_batches(self, pl_module: LightningModule) -> bool:
         """Tell whether the share is one of batches, each of which may make any number of steps."""
@@ -664,17 +538,18 @@ class TailAveraging(TrainerCallback):
             self._statistics.num_updates = 0
 
     def _evaluate(self, entry: Entry, trainer: Trainer, pl_module: LightningModule) -> None:
+        held = self._module_weights
         is_fit = trainer.state.fn == TrainerFn.FITTING
-        self._catch_up(trainer, pl_module)
+        held.catch_up(trainer, pl_module)
         if not is_fit and trainer.ckpt_path is not None and not self._is_resumed:
             self._reset()  # these weights are of a checkpoint without an average
-        if not is_fit and not self._last_weights:
-            self._note_weights(pl_module)  # just restored, together with the average
-        if entry not in self.use_for and self._last_iterate and not self._is_held:
-            if not self._has_other_weights(pl_module):
-                self._swapped.swap_in(pl_module, self._last_iterate)
+        if not is_fit and not held.samples:
+            # They were just restored, together with the average.
+            held.note(pl_module, with_frozen=self.keep_average)
+        if entry not in self.use_for:
+            held.swap_in_last_iterate(pl_module)
             return
-        if entry not in self.use_for or not self._weights.num_updates:
+        if not self._weights.num_updates:
             return
         if not self._weights.is_of(pl_module):
             rank_zero_info(
@@ -682,7 +557,7 @@ class TailAveraging(TrainerCallback):
                 "  To evaluate the average, pass `ckpt_path`."
             )
             return
-        if not is_fit and self._has_other_weights(pl_module):
+        if not is_fit and held.have_changed(pl_module):
             rank_zero_info(
                 "TailAveraging: the module's weights have changed since they were averaged, so they are evaluated "
                 "as they are.\n  To evaluate the average, pass `ckpt_path`."
@@ -690,9 +565,9 @@ class TailAveraging(TrainerCallback):
             return
         if is_fit:
             self._own_average.check(pl_module, is_validation=True)
-        self._put_in_place(trainer, pl_module)
+        held.swap_in(trainer, pl_module)
         # With the tensor itself, since a hook may prune it, which renames it.
-        first = {name: named_tensors(pl_module)[name] for name in list(self._swapped.own)[:1]}
+        first = {name: named_tensors(pl_module)[name] for name in list(held.swapped.own)[:1]}
         restore = partial(self._restore_weights, pl_module, first, sample_weights(first, first))
         before_end_hooks(trainer, self._patches, restore)
         if not is_fit:
@@ -713,44 +588,7 @@ class TailAveraging(TrainerCallback):
 
     def _end_evaluation(self) -> None:
         self._patches.remove()
-        if not self._is_held:
-            self._swapped.swap_out()
-
-    def _common_average(self, trainer: Trainer, pl_module: LightningModule) -> dict[str, Tensor]:
-        """Return the average over steps and ranks, which call this together."""
-        values = self._weights.values()
-        if self._has_diverged and trainer.state.fn == TrainerFn.FITTING:
-            # Tied weights once. A restored average is on the CPU until training starts.
-            copies = {x: x.to(pl_module.device, copy=True) for x in set(values.values())}
-            values = {name: copies[value] for name, value in values.items()}
-            average_over_ranks(list(values.values()), trainer)
-        return values
-
-    def _values_to_save(self, trainer: Trainer, pl_module: LightningModule) -> dict[str, Tensor]:
-        self._catch_up(trainer, pl_module)
-        if trainer.interrupted or not self._weights.is_of(pl_module):  # other ranks may not come
-            return {}
-        self._recalibrate(trainer, pl_module)
-        return {**self._common_average(trainer, pl_module), **self._statistics.values}
-
-    def _recalibrate(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Bring the statistics up to date outside of an evaluation."""
-        if self._swapped.own or not self._statistics.is_due(trainer, self._weights.num_updates):
-            return
-        if not self._weights.is_of(pl_module):
-            return
-        strategy = trainer.strategy
-        with strategy.private_weights() if isinstance(strategy, SharesWeights) else nullcontext():
-            try:
-                self._put_in_place(trainer, pl_module)
-            finally:
-                self._swapped.swap_out()
-
-    def _put_in_place(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Swap in the average and its statistics."""
-        self._swapped.swap_in(pl_module, self._common_average(trainer, pl_module))
-        self._statistics.refresh(trainer, self._weights.num_updates)
-        self._swapped.swap_in(pl_module, self._statistics.values)
+        self._module_weights.end_evaluation()
 
     def _introduction(self, pl_module: LightningModule) -> str:
         since = f"from step {self._first_step + 1} on"
@@ -758,13 +596,6 @@ class TailAveraging(TrainerCallback):
             since = f"in the last {1 - self.start:.0%} of the batches"
         what = describe_average(self._weights, self.every_n_steps, since, self.use_for)
         return what + self._statistics.describe(pl_module) + "."
-
-
-@torch.no_grad()
-def _load(pl_module: LightningModule, values: Mapping[str, Tensor]) -> None:
-    named = named_tensors(pl_module)
-    for name in values.keys() & named.keys():
-        copy_into(named[name], values[name])
 
 
 def _check_saved_weights(trainer: Trainer, state: Mapping[str, Any]) -> None:

@@ -12,12 +12,8 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_sgd._run.random_states import random_states
-from lightning_sgd._tensors.batches import (
-    ModelCall,
-    find_places,
-    map_leaves,
-    value_at,
-)
+from lightning_sgd._tensors.batches import find_places, map_leaves, value_at
+from lightning_sgd._tensors.model_calls import ModelCall
 from lightning_sgd.callbacks._monitoring.extra_batches import (
     SINGLE_LOADER,
     draws_from_all_rows,

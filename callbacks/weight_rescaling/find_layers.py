@@ -13,8 +13,9 @@ from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signatu
 
 from lightning_sgd._inputs.validation import expect, warn_at_user_line, warn_no_effect
 from lightning_sgd._run.random_states import random_states_kept
-from lightning_sgd._tensors.batches import clone_batch, loss_of
+from lightning_sgd._tensors.batches import clone_batch
 from lightning_sgd._tensors.distributed import gather_texts
+from lightning_sgd._tensors.model_calls import loss_of
 from lightning_sgd.callbacks._monitoring.extra_batches import evaluate_layers, side_effect_free
 from lightning_sgd.callbacks._monitoring.module_state import training_devices
 from lightning_sgd.callbacks.weight_rescaling.normalized_layers import (

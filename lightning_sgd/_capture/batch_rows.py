@@ -15,8 +15,9 @@ from torch.utils.data._utils.pin_memory import pin_memory
 
 from lightning_sgd._capture.collate_follower import CollateFollower
 from lightning_sgd._capture.owners import Layouts
-from lightning_sgd._tensors.batches import map_leaves, packed_lengths, varying_lengths
+from lightning_sgd._tensors.batches import map_leaves
 from lightning_sgd._tensors.devices import upload
+from lightning_sgd._tensors.samples import packed_lengths, varying_lengths
 
 UNKNOWN = -math.inf
 """In place of a score: keep the old one."""

@@ -21,7 +21,7 @@ from lightning_sgd._capture.loss_formula import Formula, Kind, Layout, Term, Wei
 from lightning_sgd._capture.loss_graph import LossGraph, was_shaped
 from lightning_sgd._capture.owners import NOBODY, SEVERAL, by_position
 from lightning_sgd._capture.step_trace import StepTrace
-from lightning_sgd._tensors.batches import has_rows_of
+from lightning_sgd._tensors.samples import has_rows_of
 
 CHECK_EVERY = 256
 _CASTS = frozenset({"to", "type", "type_as", "float", "half", "bfloat16", "cuda"})

@@ -29,7 +29,7 @@ from lightning_sgd._inputs._errors import is_internal
 from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd._tensors.batches import loss_of
+from lightning_sgd._tensors.model_calls import loss_of
 from lightning_sgd._tensors.shards import is_sharded
 
 _UNCHECKED = (

@@ -15,7 +15,8 @@ from torch import Tensor
 from lightning_sgd._capture.indexing import selects
 from lightning_sgd._capture.owners import Layouts, Owners, TensorTable, merged, reduced
 from lightning_sgd._capture.rules import Call, rule_of
-from lightning_sgd._tensors.batches import packed_lengths, tensors_in
+from lightning_sgd._tensors.batches import tensors_in
+from lightning_sgd._tensors.samples import packed_lengths
 
 _MAX_INPUTS = 2
 

@@ -167,3 +167,8 @@ def under_old_keys(metrics: Mapping[str, T]) -> dict[str, T]:
 def without_duplicates(metrics: Mapping[str, T]) -> dict[str, T]:
     """Drop each old key whose new key is present too."""
     return {key: value for key, value in metrics.items() if METRIC_KEYS.get(key) not in metrics}
+
+
+def old_idle_reason(description: str) -> str:
+    """Return a monitor's ``describe_start`` if it is a whole sentence, by which older subclasses say they are idle."""
+    return description if description.endswith(".") else ""

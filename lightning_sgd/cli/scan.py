@@ -24,7 +24,8 @@ from lightning_sgd._inputs.validation import OutsideIntendedUseWarning
 from lightning_sgd._lightning.namespaces import copies, is_overridden
 from lightning_sgd._run.log import is_remote
 from lightning_sgd._system.terminal import console, printable, spell
-from lightning_sgd._tensors.batches import ModelCall, has_plain_batches, worker_settings
+from lightning_sgd._tensors.model_calls import ModelCall
+from lightning_sgd._tensors.samples import has_plain_batches, worker_settings
 from lightning_sgd.callbacks import TitrationMonitor
 from lightning_sgd.callbacks.titration_monitor import classifier_for
 from lightning_sgd.cli.doctor import check_config
@@ -33,11 +34,7 @@ from lightning_sgd.cli.messages import told_by_constructor
 from lightning_sgd.cli.training import Preview
 from lightning_sgd.cli.weights import read_checkpoint, weights_in
 from lightning_sgd.functional.evaluation_mode import evaluating
-from lightning_sgd.functional.noise.backdoors import (
-    MIN_REFERENCES,
-    BackdoorScreen,
-    backdoor_screen,
-)
+from lightning_sgd.functional.noise.backdoors import MIN_REFERENCES, BackdoorScreen, backdoor_screen
 from lightning_sgd.functional.noise.titration import (
     SIGMAS,
     STRONG,

@@ -10,7 +10,7 @@ from lightning.pytorch.utilities import CombinedLoader
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd._lightning.loops import data_source
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._tensors.batches import loader_batch_size
+from lightning_sgd._tensors.samples import loader_batch_size
 
 
 def effective_batch_size(trainer: Trainer) -> int:

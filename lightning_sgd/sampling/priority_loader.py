@@ -21,7 +21,7 @@ from torch.utils.data import (
 from lightning_sgd._capture.batch_rows import BatchRows, FollowedCollate
 from lightning_sgd._inputs.validation import Words, expect, warn_at_user_line
 from lightning_sgd._run.random_states import random_states_kept
-from lightning_sgd._tensors.batches import worker_settings
+from lightning_sgd._tensors.samples import worker_settings
 from lightning_sgd.sampling.priority_sampler import PriorityBatchSampler, PrioritySampler
 
 KEPT = (

@@ -15,10 +15,10 @@ from torch.optim import Optimizer
 
 from lightning_sgd._inputs.validation import expect_one_of
 from lightning_sgd._run.checks import check_data_loader
+from lightning_sgd.strategies._base.agreed_buffers import AgreedBuffers, BufferRule
 from lightning_sgd.strategies._base.agreement import agree_on_weights
 from lightning_sgd.strategies._base.checkpoints import contents
 from lightning_sgd.strategies._base.checkpoints.saved_weights import SavedWeights
-from lightning_sgd.strategies._base.common_model import AgreedBuffers, BufferRule
 from lightning_sgd.strategies._base.hook_edits import FollowedBuffers
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.unwrapped import UnwrappedStrategy

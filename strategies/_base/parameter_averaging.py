@@ -38,13 +38,9 @@ from lightning_sgd.functional.distributed.traffic import PeakBytes
 from lightning_sgd.strategies._base._user_clipping import UserClipping
 from lightning_sgd.strategies._base.agreement import verify_trainable
 from lightning_sgd.strategies._base.checkpoints import contents
-from lightning_sgd.strategies._base.common_model import (
-    BufferPolicy,
-    MeanModel,
-    OptimizerStatePolicy,
-)
 from lightning_sgd.strategies._base.hook_edits import FollowedBuffers
 from lightning_sgd.strategies._base.master_weights import MasterWeightCheck
+from lightning_sgd.strategies._base.mean_model import BufferPolicy, MeanModel, OptimizerStatePolicy
 from lightning_sgd.strategies._base.reloads.watch import ReloadWatch
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.replica_layout import refuse_other_shards

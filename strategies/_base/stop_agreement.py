@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 
-from lightning_sgd.strategies._comm.collectives import ABORT_SECONDS, Purpose
+from lightning_sgd.strategies._comm.collectives import Purpose, place
+from lightning_sgd.strategies._comm.diagnosis import raise_stray
+from lightning_sgd.strategies._comm.groups import ABORT_SECONDS
 from lightning_sgd.strategies._comm.in_flight import ThreadedWork
 
 if TYPE_CHECKING:
@@ -148,4 +150,4 @@ class Pace:
         kinds = [min(phase, Phase.VALIDATING) for phase in self._phases]
         for peer, kind in enumerate(kinds):
             if kind != kinds[self._exchange.rank]:
-                self._exchange.raise_stray(peer, Purpose.STATE, step)
+                raise_stray(self._exchange, peer, place(Purpose.STATE, step))

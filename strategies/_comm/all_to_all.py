@@ -11,7 +11,7 @@ from torch import Tensor
 
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose, place
-from lightning_sgd.strategies._comm.failures import describe_mismatch
+from lightning_sgd.strategies._comm.diagnosis import raise_out_of_sync, raise_together
 from lightning_sgd.strategies._comm.fingerprints import short_hash
 from lightning_sgd.strategies._comm.in_flight import InFlight, start_messages
 
@@ -265,15 +265,16 @@ class AllToAll(Collectives):
             return
         rows, me = dict(zip(self.ranks, metadata.tolist(), strict=True)), self.ranks[self.rank]
         places = {rank: place(p, at) for rank, (p, at, *_) in rows.items()}
-        if self._parent is None:
+        if not self.is_level:
             self.abort()
         if len(set(places.values())) > 1:
-            self._raise_together(describe_mismatch(places))
+            raise_out_of_sync(self, places.values())
         others = [rank for rank, row in rows.items() if row[2] != rows[me][2]]
-        self._raise_together(
+        raise_together(
+            self,
             f"Rank {me} differs in its parameters (number, shape or order) or number of micro-batches from "
             f"ranks {others}, in {places[me]}. Build the same model, unfreeze the same layers and use the "
-            "same number of batches on all ranks."
+            "same number of batches on all ranks.",
         )
 
 

@@ -4,23 +4,16 @@ from __future__ import annotations
 
 import logging
 import time
-import traceback
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from enum import IntEnum
-from threading import Thread
-from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
+from typing import TYPE_CHECKING
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.constants import default_pg_timeout
-from torch.distributed.distributed_c10d import (
-    _abort_process_group,
-    _get_default_group,
-    _get_process_group_store,
-)
+from torch.distributed.distributed_c10d import _get_default_group, _get_process_group_store
 
 from lightning_sgd._tensors.distributed import MAX_BYTES, gather, gather_bytes
 from lightning_sgd._tensors.shards import is_sharded
@@ -31,16 +24,15 @@ from lightning_sgd.functional.distributed.traffic import (
     broadcast_traffic,
     send_traffic,
 )
-from lightning_sgd.strategies._comm._frames import receive_frames, send_frames
 from lightning_sgd.strategies._comm.device_queue import DeviceQueue
+from lightning_sgd.strategies._comm.diagnosis import explain_failure, raise_out_of_sync, raise_stray
 from lightning_sgd.strategies._comm.failures import (
     ExchangeError,
     FailureReports,
-    describe_mismatch,
     is_failed_exchange,
 )
 from lightning_sgd.strategies._comm.fingerprints import checksums, short_hash
-from lightning_sgd.strategies._comm.groups import exists, group_for
+from lightning_sgd.strategies._comm.groups import close_groups, exists, group_for
 from lightning_sgd.strategies._comm.in_flight import (
     InFlight,
     PendingAny,
@@ -48,11 +40,6 @@ from lightning_sgd.strategies._comm.in_flight import (
     PendingNumbers,
     PendingSendRecv,
     start_messages,
-)
-from lightning_sgd.strategies._comm.objects import (
-    UnreadableError,
-    from_frames,
-    tensor_bytes,
 )
 from lightning_sgd.strategies._comm.roll_call import RollCall
 
@@ -79,16 +66,7 @@ class Purpose(IntEnum):
 NUM_TAGS = 61
 """Tags are small enough that sums of their squares are exact in float32 for thousands of ranks."""
 
-ABORT_SECONDS = 2.0
-"""How long to wait for pending communication when a rank fails; the end of its process closes the rest."""
-
 OUT_OF_SYNC = "is out of sync with the others"
-
-PART_FACTOR, PART_BYTES = 4, 2**26
-"""A rank's part of a checkpoint is read up to this multiple of rank 0's, and this many bytes more."""
-
-Reader: TypeAlias = Callable[[Iterable[memoryview], int], Any]
-"""Turns the frames of a part, and its limit in bytes, into its content."""
 
 
 class Collectives:
@@ -173,6 +151,11 @@ class Collectives:
     def peers(self) -> Collectives:
         """One rank of each replica: those between which a method runs."""
         return self._between or self
+
+    @property
+    def is_level(self) -> bool:
+        """Whether this is one of the two levels of another object; see :meth:`split`."""
+        return self._parent is not None
 
     @property
     def _levels(self) -> list[Collectives]:
@@ -275,7 +258,7 @@ class Collectives:
         for (peer, wire, buffer), tag in zip(messages, tags, strict=True):
             # Compared with the own tag, not by a sum: a message comes from one rank.
             if int(tag) != _tag(Purpose.GOSSIP, pending.step):
-                self.raise_stray(peer, Purpose.GOSSIP, pending.step)
+                raise_stray(self, peer, place(Purpose.GOSSIP, pending.step))
             self._from_wire(wire, buffer, Purpose.GOSSIP, pending.step)
 
     def broadcast(self, flat: FlatBuffers, purpose: Purpose, step: int) -> None:
@@ -429,30 +412,6 @@ class Collectives:
         contents = gather_bytes(content, self.num_ranks, cpu, group=self.objects, limit=limit)
         return [each.decode(errors="replace") for each in contents]
 
-    def gather_parts(self, part: Any, step: int, read: Reader = from_frames) -> list[Any] | None:
-        """Gather containers of tensors on the CPU of rank 0, in order of rank; other ranks get ``None``.
-
-        Rank 0 gets an :class:`UnreadableError` in place of a part that it refuses to read, and the ``OSError`` in
-        place of one that ``read`` cannot store. Its own part is not copied. The parts are checkpoint contents, so they
-        do not count as training traffic.
-        """
-        with self.timed(Purpose.STATE, step):
-            # Parts are alike: what one rank keeps beside its weights, such as priorities, does not change their order.
-            limit = PART_FACTOR * self.gather_numbers([tensor_bytes(part)])[0][0] + PART_BYTES
-            if self.rank:
-                send_frames(part, lambda x: dist.send(x, group_dst=0, group=self.messages), limit)
-                return None
-            return [part, *(self._receive_part(r, read, limit) for r in range(1, self.num_ranks))]
-
-    def _receive_part(self, peer: int, read: Reader, limit: int) -> Any:
-        frames = receive_frames(lambda x: dist.recv(x, group_src=peer, group=self.messages), limit)
-        try:
-            return read(frames, limit)
-        except (UnreadableError, OSError) as error:
-            with suppress(UnreadableError):
-                deque(frames, maxlen=0)  # or the sender would hang
-            return error
-
     # What `Counterparts` overrides to send slices.
 
     def _enter(self, purpose: Purpose, step: int) -> None:
@@ -507,7 +466,7 @@ class Collectives:
         except RuntimeError as error:
             if not is_failed_exchange(error):
                 raise
-            raise ExchangeError(self._explain(error, place(purpose, step))) from error
+            raise ExchangeError(explain_failure(self, error, place(purpose, step))) from error
         finally:
             traffic = (self._parent or self).traffic
             if watch is None:
@@ -520,12 +479,6 @@ class Collectives:
         """Add the waits that the device has finished since their block ended."""
         if self._queue is not None:
             self.traffic.seconds += self._queue.stopwatch.take()
-
-    def _explain(self, error: Exception, where: str) -> str:
-        traceback.clear_frames(error.__traceback__)  # their local variables keep the group alive
-        self.abort(f"could not finish the exchange of {where}")
-        diagnosis = self.failure_reports.collect(where)
-        return f"Rank {self.ranks[self.rank]} could not finish the exchange of {where}. {diagnosis}"
 
     def abort(self, report: str = OUT_OF_SYNC) -> None:
         """Close all connections, so that ranks that wait for this one notice its failure at once.
@@ -541,20 +494,7 @@ class Collectives:
         if self._is_nccl:
             # Logged now: the traceback follows Lightning's teardown, which blocks if the abort fails.
             _log.error("Rank %d %s. Aborting its process groups.", self.rank, report)
-        else:
-            with suppress(Exception):
-                dist.destroy_process_group()
-
-        def close() -> None:
-            if self._is_nccl:  # whose `destroy_process_group` would wait for pending kernels
-                with suppress(Exception):
-                    _abort_process_group()
-            kept.clear()
-
-        # Closing a group blocks until its pending operations have finished or timed out, hence the thread.
-        closing = Thread(target=close, daemon=True)
-        closing.start()
-        closing.join(ABORT_SECONDS)
+        close_groups(kept, is_nccl=self._is_nccl)
 
     def _release(self) -> list[object]:
         """Drop the references to the groups, and return those that still have pending operations."""
@@ -567,32 +507,10 @@ class Collectives:
             self.__dict__.pop(name, None)
         return kept
 
-    def raise_stray(self, peer: int, purpose: Purpose, step: int) -> NoReturn:
-        """Raise because a rank has sent a message of another exchange."""
-        where = place(purpose, step)
-        self.abort()
-        diagnosis = self.failure_reports.collect(where)
-        raise ExchangeError(
-            f"Rank {self.ranks[self.rank]} is in the exchange of {where}, but rank {self.ranks[peer]} sent it a "
-            f"message of another one. {diagnosis}"
-        )
-
     def _raise_mismatch(self, purpose: Purpose, step: int) -> None:
         # Every rank sees the same sum of tags, so that all come here.
         numbers = gather(torch.tensor([purpose, step]), self.num_ranks, self.control_group)
-        self._raise_out_of_sync(numbers)
-
-    def _raise_out_of_sync(self, numbers: Tensor) -> NoReturn:
-        places = [place(*row) for row in numbers.tolist()]
-        self._raise_together(describe_mismatch(dict(zip(self.ranks, places, strict=True))))
-
-    def _raise_together(self, message: str) -> NoReturn:
-        """Raise what all ranks of this group have found; ranks outside of it learn it as a failure."""
-        if self._parent is not None:
-            self.failure_reports.publish(f"raised ExchangeError: {message.rstrip('.')}")
-            self.abort()
-            self.failure_reports.linger()
-        raise ExchangeError(message)
+        raise_out_of_sync(self, (place(*row) for row in numbers.tolist()))
 
 
 def place(purpose: int, step: int) -> str:

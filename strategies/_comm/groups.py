@@ -8,14 +8,19 @@ would find stale addresses in the store.
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
+from contextlib import suppress
+from threading import Thread
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 import torch.distributed as dist
-from torch.distributed.distributed_c10d import _world
+from torch.distributed.distributed_c10d import _abort_process_group, _world
 
 if TYPE_CHECKING:
     from datetime import timedelta
+
+ABORT_SECONDS = 2.0
+"""How long to wait for pending communication when a rank fails; the end of its process closes the rest."""
 
 # Weak, because `destroy_process_group` closes only groups that nobody else holds.
 _groups: WeakValueDictionary[Hashable, dist.ProcessGroup] = WeakValueDictionary()
@@ -47,3 +52,21 @@ def exists(group: dist.ProcessGroup | None) -> bool:
 def retire_groups() -> None:
     """Give no later strategy the present groups, in which an interrupted run may have left operations pending."""
     _groups.clear()
+
+
+def close_groups(kept: list[list[object]], *, is_nccl: bool) -> None:
+    """Close all groups after a failure; ``kept`` holds the last references to those with pending operations."""
+    if not is_nccl:
+        with suppress(Exception):
+            dist.destroy_process_group()
+
+    def close() -> None:
+        if is_nccl:  # whose `destroy_process_group` would wait for pending kernels
+            with suppress(Exception):
+                _abort_process_group()
+        kept.clear()
+
+    # Closing a group blocks until its pending operations have finished or timed out, hence the thread.
+    closing = Thread(target=close, daemon=True)
+    closing.start()
+    closing.join(ABORT_SECONDS)

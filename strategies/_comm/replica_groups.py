@@ -16,7 +16,8 @@ from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffer
 from lightning_sgd.functional.distributed.quantization import BLOCK
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic, send_traffic
 from lightning_sgd.strategies._comm.all_to_all import all_gather_single, payload_tag
-from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
+from lightning_sgd.strategies._comm.collectives import Collectives, Purpose, place
+from lightning_sgd.strategies._comm.diagnosis import raise_out_of_sync, raise_together
 from lightning_sgd.strategies._comm.fingerprints import short_hash
 from lightning_sgd.strategies._comm.in_flight import (
     InFlight,
@@ -51,9 +52,10 @@ class ReplicaGroup(Collectives):
             Purpose.GRADIENTS, step, layout, short_hash(bytes(flags))
         )
         if not same_layout:
-            self._raise_together(
+            raise_together(
+                self,
                 f"Ranks {self.ranks} form a replica, but differ in their trainable parameters or number of "
-                f"micro-batches after step {step}. Unfreeze the same layers in the same step on all ranks."
+                f"micro-batches after step {step}. Unfreeze the same layers in the same step on all ranks.",
             )
         return list(flags) if same_flags else self.wait_any(self.start_any(flags, step))
 
@@ -286,7 +288,7 @@ class Counterparts(Collectives):
 
     def _expect_same(self, places: Tensor | None) -> None:
         if places is not None and _differ(places):
-            self._raise_out_of_sync(places)
+            raise_out_of_sync(self, (place(*row) for row in places.tolist()))
 
     def _to_wire(self, buffer: Tensor, step: int, *, is_async: bool = False) -> Tensor:
         wire = self.slices.wire(buffer)

@@ -9,7 +9,7 @@ from lightning.pytorch import Trainer
 from torch.nn.parameter import is_lazy
 
 from lightning_sgd._run.length import num_batches_done
-from lightning_sgd._tensors.batches import loader_batch_size
+from lightning_sgd._tensors.samples import loader_batch_size
 from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.strategies._comm.stopwatch import Stopwatch

@@ -12,7 +12,6 @@ from functools import partial
 from typing import Any, ClassVar, Literal, TypeAlias
 
 import torch.distributed as dist
-from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
@@ -26,7 +25,7 @@ from lightning_sgd._inputs.validation import (
 from lightning_sgd._run._message import detail, returns_str
 from lightning_sgd.aggregation import Aggregator, Attack, Mimic, get_aggregator
 from lightning_sgd.functional.distributed.flat_buffers import carry_over
-from lightning_sgd.strategies._base.common_model import BufferRule
+from lightning_sgd.strategies._base.agreed_buffers import BufferRule
 from lightning_sgd.strategies._base.gradient_aggregation import GradientAggregationStrategy, Workers
 from lightning_sgd.strategies._base.reloads.watch import ReloadWatch
 from lightning_sgd.strategies._base.replica import GradientReplica, Replica
@@ -36,6 +35,7 @@ from lightning_sgd.strategies._comm.agreed_rows import AgreedRows, check_agreeme
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies.byzantine.bucket_scatter import PIECE, Prepare, count_buckets
+from lightning_sgd.strategies.byzantine.dropped_gradients import DroppedGradients
 from lightning_sgd.strategies.byzantine.overlap import OverlappedAggregation
 from lightning_sgd.strategies.byzantine.robust_reduce import RobustReduce
 from lightning_sgd.strategies.byzantine.shard_audit import ShardAudit
@@ -52,9 +52,6 @@ from lightning_sgd.strategies.byzantine.worker_momentum import WorkerMomentum
 
 Nonfinite: TypeAlias = Literal["drop", "raise"]
 Exchange: TypeAlias = Literal["sharded", "gathered"]
-
-MIN_IDLE = 10
-"""Fewest steps without a result in succession, after which the training ends."""
 
 
 @check_arguments
@@ -216,7 +213,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
         self._overlapped: OverlappedAggregation | None = None
         self.audit: ShardAudit | None = None
         self.simulated_attack: SimulatedAttack | None = None
-        self._has_warned = False
+        self._dropped = DroppedGradients(self.rule.num_byzantine)
 
     @property
     def _replaces_all_reduce(self) -> bool:
@@ -294,8 +291,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
         drops_more = self.nonfinite == "drop" and not self.has_scaler
         # A rule of its own for each optimizer, because rules keep a state from step to step.
         self._sharded = [ShardedRule(copy.deepcopy(self.rule), drops_more) for _ in self.replicas]
-        self.momenta, self._has_warned = WorkerMomentum(self.momenta.beta), False
-        self._num_idle = 0
+        self.momenta = WorkerMomentum(self.momenta.beta)
+        self._dropped = DroppedGradients(self.rule.num_byzantine)
         self.simulated_attack = self._make_attack()
         peers = None if self.is_gathered or self.num_replicas == 1 else self._peers
         self.audit = None if peers is None else ShardAudit(peers)
@@ -456,10 +453,11 @@ class ByzantineStrategy(GradientAggregationStrategy):
         previous = sharded.part_of_previous(replica.gradients, index)
         plan = sharded.decide(columns, absent, previous, self._sums, replica.num_steps)
         if isinstance(plan, NoResult):
-            self._raise_or_warn(plan, replica.num_steps)
+            if not self.has_scaler:  # whose overflows are expected
+                self._dropped.note_no_result(plan, replica.num_steps, self._steps_per_epoch)
             return None
-        self._num_idle = 0
-        self._warn_of_dropped(sharded.report)
+        if not self.has_scaler:
+            self._dropped.note_result(sharded.report)
         # Kept for the audit, which carries it out on another shard.
         self._plan = plan
         shard = sharded.carry_out(plan, columns, previous)
@@ -473,38 +471,10 @@ class ByzantineStrategy(GradientAggregationStrategy):
         """Return the index of the shard that this rank's counterpart in a replica combines."""
         return self.global_rank % self._replica_size * self.num_replicas + peer
 
-    def _raise_or_warn(self, why: NoResult, step: int) -> None:
-        if why.faulty and not self.has_scaler:
-            raise ValueError(
-                f"Expected at most {self.rule.num_byzantine} non-finite gradients, but after step {step} "
-                f"{why.reason}. Lower the learning rate or raise `num_byzantine`. If a rank may be malicious, set "
-                "exchange='gathered'."
-            )
-        self._warn_once(f"No step was taken after step {step}: {why.reason}.")
-        self._num_idle += 1
-        if self._num_idle >= self._max_idle and not self.has_scaler:
-            raise RuntimeError(
-                f"No step was taken {self._num_idle} times in succession, up to step {step}: {why.reason}. Check "
-                "the losses of these workers, or restart without them."
-            )
-
     @property
-    def _max_idle(self) -> float:
-        """An epoch of optimizer steps, but a few in any case: a batch may have no loss."""
+    def _steps_per_epoch(self) -> float:
         batches = self._trainer.num_training_batches  # infinite where the loader has no length
-        return max(MIN_IDLE, batches if math.isinf(batches) else batches // self._accumulation)
-
-    def _warn_of_dropped(self, report: StepReport) -> None:
-        if len(report.dropped) > self.rule.num_byzantine:
-            self._warn_once(
-                f"The gradients of workers {list(report.dropped)} are not finite and were dropped. That is more "
-                f"than num_byzantine={self.rule.num_byzantine}, so the rule's guarantee no longer holds."
-            )
-
-    def _warn_once(self, message: str) -> None:
-        if not self._has_warned and not self.has_scaler:
-            rank_zero_warn(message)
-            self._has_warned = True
+        return batches if math.isinf(batches) else batches // self._accumulation
 
     def _measure_distances(
         self, sharded: ShardedRule, columns: Tensor, shard: Tensor, step: int

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import atexit
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias
+from typing import Any, ClassVar, Literal, TypeAlias
 
 import torch
 import torch.distributed as dist
@@ -44,16 +43,12 @@ from lightning_sgd.strategies._base.parameter_averaging import (
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.rounds import Rounds
 from lightning_sgd.strategies._base.traffic_log import format_bytes
-from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.fingerprints import checksums, short_hash
 from lightning_sgd.strategies.elastic_local_sgd import settings
 from lightning_sgd.strategies.elastic_local_sgd.coordinator import Coordinator
 from lightning_sgd.strategies.elastic_local_sgd.link import Link
-from lightning_sgd.strategies.elastic_local_sgd.quorums import QuorumTimeoutError, SignalledError
+from lightning_sgd.strategies.elastic_local_sgd.meetings import Meetings
 from lightning_sgd.strategies.elastic_local_sgd.rounds import CommittedModel
-
-if TYPE_CHECKING:
-    from lightning_sgd.strategies.elastic_local_sgd.roster import Action
 
 ElasticBuffers: TypeAlias = Literal["average", "local"]
 
@@ -199,10 +194,8 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         self._membership: settings.Membership | None = None
         self._coordinator: Coordinator | None = None
         self._patches = Patches()
-        self._timed_out: QuorumTimeoutError | None = None
         self._resumed_from: tuple[CheckpointPath, bool | None] | None = None
-        self._has_final_weights, self._validated_rounds = False, 0
-        self._averaged: int | None = None  # checksum of this replica's part in the final average
+        self._validated_rounds = 0
 
     @property
     def replica_id(self) -> int:
@@ -283,11 +276,13 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         """Reset everything for a new run."""
         super().begin()
         assert self._membership is not None
-        self._timed_out, self._has_final_weights, self._averaged = None, False, None
         self._validated_rounds = 0
         due = partial(self._due_fragment, self.replicas[0])
         self._coordinator = Coordinator(
             self._trainer, self._membership, self._committed, due, self._is_signalled
+        )
+        self._meetings = Meetings(
+            self._trainer, self.replica_id, self._layout, self._coordinator, self._committed
         )
         shared = {
             "num_replicas": self.num_replicas,
@@ -318,7 +313,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
                 for group in self.optimizers[0].param_groups
             ]
             coordinator.history = short_hash(
-                f"{self._checksum(with_buffers=False)} {groups}".encode()
+                f"{self._meetings.checksum(with_buffers=False)} {groups}".encode()
             )
         loop = trainer.fit_loop.epoch_loop
         self._patches.wrap(loop, "on_advance_end", self._end_batch)
@@ -351,7 +346,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         """Average the gradients inside this replica."""
         super().before_step(replica)
         self._committed.begin_step()
-        self._has_final_weights, self._averaged = False, None
+        self._meetings.begin_step()
 
     def restart(self, reloaded: list[Tensor]) -> None:
         """Start anew from the reloaded weights. Replicas that have others receive the state of one of them."""
@@ -364,10 +359,10 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
     def after_step(self, replica: Replica) -> None:
         """Meet the other replicas after the first step, after each period, and after the last step."""
         if self._due_fragment(replica) is not None:
-            self._meet("round")
+            self._meetings.meet("round")
         elif not self._running.has_joined:
-            self._meet("join")
-        self._end_after_last_step()
+            self._meetings.meet("join")
+        self._meetings.end_after_last_step()
 
     def _is_empty_step(self, replica: Replica) -> bool:
         """Recognize only what all replicas do alike, since they cannot ask each other."""
@@ -375,74 +370,27 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
 
     def _after_empty_step(self, replica: Replica) -> None:
         super()._after_empty_step(replica)
-        self._end_after_last_step()
-
-    def _end_after_last_step(self) -> None:
-        if self._is_last_step and not self._has_ended:
-            self._meet("end")  # before the checkpoint of this step
-
-    @property
-    def _is_last_step(self) -> bool:
-        trainer = self._trainer
-        is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
-        return trainer.global_step + 1 == trainer.max_steps or (
-            is_last_epoch and trainer.is_last_batch
-        )
-
-    def _meet(self, action: Action, *, is_in_step: bool = True) -> bool:
-        """Meet the other replicas, and tell whether that happened; if not, the batch is finished without them."""
-        if self._timed_out is not None:
-            return False
-        try:
-            action = self._running.meet(action, is_in_step=is_in_step)
-        except QuorumTimeoutError as error:
-            self._timed_out = error
-            return False
-        except SignalledError:
-            return False
-        if action == "end":
-            self._averaged = self._checksum(with_buffers=True)
-        elif action == "leave":
-            self._has_final_weights = self._committed.is_closed = True
-        if action in ("end", "leave") and is_in_step and not self._is_last_step:
-            self._trainer.should_stop = True  # another replica has stopped early
-        return True
-
-    @property
-    def _has_ended(self) -> bool:
-        return self._averaged is not None or self._has_final_weights
+        self._meetings.end_after_last_step()
 
     def _is_signalled(self) -> bool:
         stop = self.shared_stop
         return self._trainer.received_sigterm or (stop is not None and stop.is_signalled)
 
-    def _checksum(self, *, with_buffers: bool) -> int:
-        tensors = [*self._module.parameters(), *(self._module.buffers() if with_buffers else ())]
-        return short_hash(str(self._committed.checksums(tensors)).encode())
-
     def _end_batch(self, original: Callable[..., None], *args: Any) -> None:
         trainer = self._trainer
-        if self._has_ended or (trainer.should_stop and trainer.fit_loop.epoch_loop.done):
-            self._average_finally()  # before the last validation
+        if self._meetings.has_ended or (trainer.should_stop and trainer.fit_loop.epoch_loop.done):
+            self._meetings.average_finally(self.num_replica_steps)  # before the last validation
         original(*args)
         # Only here are the loop's counters those of a finished batch.
-        self._raise_if_timed_out()
-
-    def _raise_if_timed_out(self) -> None:
-        if self._timed_out is None:
-            return
-        trainer = self._trainer
-        folder = getattr(trainer.checkpoint_callback, "dirpath", None) or trainer.default_root_dir
-        path = f"{folder}/timeout-step={trainer.global_step}-replica{self.replica_id}.ckpt"
-        trainer.save_checkpoint(path, weights_only=False)
-        raise QuorumTimeoutError(
-            f"{self._timed_out} Its state is saved in {path}. Start the lighthouse and at least `min_replicas` "
-            "replicas, and pass that file as `ckpt_path`. If the others have finished, use their checkpoints."
-        )
+        self._meetings.raise_if_timed_out()
 
     def _validate(self, original: Callable[[], Any]) -> Any:
         rounds = self._running.num_commits
-        if rounds == self._validated_rounds and not self._has_ended and self.is_global_zero:
+        if (
+            rounds == self._validated_rounds
+            and not self._meetings.has_ended
+            and self.is_global_zero
+        ):
             warn_at_user_line(
                 "A validation uses the weights of the last round, and there was none since the previous one, so its "
                 "metrics do not improve. Lower `period`, or validate less often."
@@ -450,21 +398,9 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         self._validated_rounds = rounds
         return original()
 
-    def _average_finally(self) -> bool:
-        """Take the final average, again if a callback has changed the weights since, and tell whether that worked."""
-        self._layout.reshard(self._module)
-        if self._layout.inside is not None:
-            self._layout.inside.meet(Purpose.CONSENSUS, self.num_replica_steps)
-        if self._running.anywhere(self._averaged != self._checksum(with_buffers=True)):
-            self._averaged = None
-        while not self._has_ended:
-            if not self._meet("end", is_in_step=False):
-                return False
-        return True
-
     def prepare_train_end(self) -> None:
         """Take the final average."""
-        self._average_finally()
+        self._meetings.average_finally(self.num_replica_steps)
 
     def finish_without_steps(self) -> None:
         """Take the model that the checkpoint holds, since the other replicas may have left."""
@@ -478,13 +414,11 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         """Leave the same weights in all replicas."""
         self._layout.reshard(self._module)
         self._committed.continue_from_edits(self._running.anywhere)
-        if not self._average_finally():
-            self._raise_if_timed_out()
+        if not self._meetings.average_finally(self.num_replica_steps):
+            self._meetings.raise_if_timed_out()
             raise sigterm_exception(self._trainer)
         self.finalize()
-        if not self._has_final_weights:
-            with suppress(QuorumTimeoutError, SignalledError):
-                self._running.meet("leave", is_in_step=False)
+        self._meetings.leave()
         super().on_train_end()
 
     def own_metrics(self) -> dict[str, float]:
@@ -529,8 +463,8 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         is_training = self.common_model is not None and self._committed.is_diverged
         # A dictionary that the user has made may be saved by rank 0 alone. After a timeout the file is new, and the
         # replica that resumes from it recovers from a peer.
-        is_checked = is_training and self._checkpoints.written.state and self._timed_out is None
-        if not is_checked or self._may_save():
+        is_checked = is_training and self._checkpoints.written.state
+        if not is_checked or self._meetings.timed_out is not None or self._may_save():
             super().save_checkpoint(checkpoint, filepath, storage_options)
         self._checkpoints.written = SavedWeights({})
 

@@ -15,8 +15,8 @@ from lightning_sgd._tensors.devices import to_host
 from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, elements, real
 from lightning_sgd.functional.distributed.outer_optimizer import fragment_of
-from lightning_sgd.strategies._base.common_model import BufferPolicy, MeanModel
 from lightning_sgd.strategies._base.hook_edits import have_means, is_unedited
+from lightning_sgd.strategies._base.mean_model import BufferPolicy, MeanModel
 from lightning_sgd.strategies._base.replica import Replica, copy_all_
 from lightning_sgd.strategies._base.rounds import Rounds, RoundSettings
 from lightning_sgd.strategies._base.views import is_plain

@@ -14,11 +14,7 @@ from torch import Tensor
 from torch.optim import SGD, Optimizer
 
 from lightning_sgd._inputs.arguments import check_arguments
-from lightning_sgd._inputs.validation import (
-    expect,
-    expect_one_of,
-    expect_whole,
-)
+from lightning_sgd._inputs.validation import expect, expect_one_of, expect_whole
 from lightning_sgd._run._message import detail, returns_str
 from lightning_sgd.functional.distributed.outer_optimizer import (
     MakeOptimizer,
@@ -27,7 +23,7 @@ from lightning_sgd.functional.distributed.outer_optimizer import (
 )
 from lightning_sgd.functional.distributed.overlap_local_sgd import effective_step
 from lightning_sgd.functional.distributed.quantization import Compression
-from lightning_sgd.strategies._base.common_model import BufferPolicy
+from lightning_sgd.strategies._base.mean_model import BufferPolicy
 from lightning_sgd.strategies._base.parameter_averaging import (
     InitialWeights,
     ParameterAveragingStrategy,

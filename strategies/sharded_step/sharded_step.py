@@ -19,7 +19,7 @@ from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._lightning.plugins import AFTER_CLOSURE_HOOK, run_after_closure
 from lightning_sgd._run._message import detail, returns_str
-from lightning_sgd.strategies._base.common_model import BufferRule
+from lightning_sgd.strategies._base.agreed_buffers import BufferRule
 from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
 from lightning_sgd.strategies._base.gradient_hooks import STEP_HOOKS, GradientReads, user_hooks
 from lightning_sgd.strategies._base.replica import Replica

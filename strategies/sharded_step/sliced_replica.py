@@ -17,6 +17,7 @@ from lightning_sgd.functional.distributed.flat_gradients import expect_dense
 from lightning_sgd.functional.distributed.sharded_step import SliceTable, slice_bounds
 from lightning_sgd.strategies._base.replica import Replica, combine_masks
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
+from lightning_sgd.strategies._comm.checkpoint_parts import gather_parts
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.fingerprints import layout, short_hash
 from lightning_sgd.strategies._comm.objects import UnreadableError
@@ -286,7 +287,7 @@ class SlicedReplica(Replica):
             for index, param in enumerate(listed_params(self.optimizer))
             if param in states and states[param] is self._sliced_states.get(param)
         }
-        parts = self.exchange.gather_parts(part, self.num_steps)
+        parts = gather_parts(self.exchange, part, self.num_steps)
         if parts is None:
             return {**saved, "state": {}}
         for refusal in parts:

@@ -23,19 +23,15 @@ from lightning_sgd._inputs.validation import (
 from lightning_sgd._run._message import detail, returns_str
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import carry_over
-from lightning_sgd.functional.distributed.stochastic_sign import (
-    common_widths,
-    exceeds_noise,
-    smooth_widths,
-)
-from lightning_sgd.strategies._base.common_model import BufferRule
+from lightning_sgd.functional.distributed.stochastic_sign import common_widths, exceeds_noise
+from lightning_sgd.strategies._base.agreed_buffers import BufferRule
 from lightning_sgd.strategies._base.gradient_aggregation import (
     GradientAggregationStrategy,
     Workers,
     accumulates,
 )
 from lightning_sgd.strategies._base.reloads.watch import ReloadWatch
-from lightning_sgd.strategies._base.replica import GradientReplica, Replica, positions
+from lightning_sgd.strategies._base.replica import GradientReplica, Replica
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.fingerprints import short_hash
@@ -44,6 +40,7 @@ from lightning_sgd.strategies.stochastic_sign.compressors import (
     StoSign,
     get_compressor,
 )
+from lightning_sgd.strategies.stochastic_sign.noise_widths import NoiseWidths, measure_sizes
 from lightning_sgd.strategies.stochastic_sign.requirements import (
     refuse_leaks,
     refuse_missing_rows,
@@ -204,7 +201,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         self.error_feedback, self.ties, self.feedback_rule = error_feedback, ties, feedback_rule
         self.vote_weights, self.vote_decay = vote_weights, vote_decay
         self._votes: list[SignVote] = []
-        self._widths: list[Tensor | None] = []
+        self._widths: list[NoiseWidths] = []
         self._seed, self._has_warned = 0, False
         self._found: dict[str, float] = {}
         self._logged_shares: dict[str, float] = {}
@@ -258,7 +255,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
                 warn_of_few_voters(self.vote_weights, self.num_ranks * per_rank)
             warn_of_failed_weights(self.vote_weights)
         self._votes = [self._make_vote() for _ in self.replicas]
-        self._widths = [None] * len(self._votes)
+        self._widths = [NoiseWidths() for _ in self.replicas]
         # `seed_everything` gives all ranks one seed, from which each makes its own.
         self._seed, self._has_warned = torch.initial_seed() % 2**63, False
         self._found, self._logged_shares = {}, {}
@@ -301,9 +298,8 @@ class StochasticSignStrategy(GradientAggregationStrategy):
 
     def restart(self, reloaded: list[Tensor]) -> None:
         """Drop the error feedback and the widths, whose noise would drown the gradients after a spike."""
-        # Zero stands for an unknown width too, and unlike `None` it takes no message of its own.
-        self._widths = [None if x is None else torch.zeros_like(x) for x in self._widths]
-        for vote in self._votes:
+        for vote, widths in zip(self._votes, self._widths, strict=True):
+            widths.forget()
             vote.forget()
 
     def _carry_over(self, replica: Replica, before: list[Tensor]) -> None:
@@ -314,24 +310,21 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             vote.load_memory(carry_over(memory, before, replica.tensors))
         if vote.weights is not None:
             vote.weights.forget_coordinates()
-        if widths is not None:
-            # A new parameter has no width, so all are measured again.
-            kept = positions(replica.tensors, before[: len(widths)])
-            self._widths[replica.index] = (
-                widths[kept] if len(kept) == len(replica.tensors) else None
-            )
+        widths.carry_over(before, replica.tensors)
 
     def _combine(self, replica: GradientReplica, rows: Tensor) -> tuple[Tensor | None, list[bool]]:
         vote, num_rows = self._votes[replica.index], len(rows)
         vote.fit(replica.gradients.numel, self.exchange, replica.num_steps)
-        measured = self._measure(replica, rows)
+        measured = measure_sizes(replica, rows, self.compressor)
         is_finite = measured.isfinite().all(dim=1)
         is_usable = is_finite.tolist()
         usable = _keep_rows_(rows, is_usable)
         num_faulty = num_rows - len(usable) - replica.num_absent
         # As between ranks: in a mean, one outlier would drown all other votes in noise.
         sizes = common_widths(measured.where(is_finite[:, None], 0.0))
-        draw = self._prepare_draws(replica, usable, self._agree_on_widths(replica, sizes))
+        widths, has_widths = self._widths[replica.index], self.compressor.width_rule is not None
+        agreed = widths.agree(replica, self.exchange, sizes) if has_widths else None
+        draw = self._prepare_draws(replica, usable, agreed)
         num_absent = replica.num_absent
         if self.compressor.adds_micro_batches:
             is_empty = not len(usable)
@@ -361,7 +354,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         if not num_votes:
             if self.exchange is not None:
                 self.exchange.read([], Purpose.GRADIENTS, replica.num_steps)
-            self._update_widths(replica, all_sizes)
+            widths.update(replica, all_sizes, self.compressor)
             return None, used
         unused = self._unused(replica, vote, used)
         coins, has_voted = self._generator(replica, "ties"), [not note for note in notes]
@@ -370,7 +363,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         outcome = vote.decide(digits, num_votes, unused, coins, has_voted)[None]
         if self.exchange is not None:
             outcome = self.exchange.all_gather(outcome[0], Purpose.GRADIENTS, replica.num_steps)
-        self._update_widths(replica, all_sizes)
+        widths.update(replica, all_sizes, self.compressor)
         result = replica.gradients.rows[0]
         if not (vote.is_scaled or self.has_scaler or self._moves_gradients):
             result = result.view(torch.int8)[: len(result)]  # ±1 without a factor takes one byte
@@ -395,28 +388,6 @@ class StochasticSignStrategy(GradientAggregationStrategy):
     ) -> Tensor | None:
         """Not called: gradients themselves never leave a rank."""
         raise NotImplementedError
-
-    def _measure(self, replica: GradientReplica, rows: Tensor) -> Tensor:
-        """Return the size of each tensor's gradient in each row, (k, p), on the CPU; not finite where that is not."""
-        order = torch.inf if self.compressor.width_rule == "max" else 2
-        views = map(replica.gradients.views, rows)
-        sizes = torch.stack([torch.stack(torch._foreach_norm(own, order)) for own in views]).cpu()
-        if order == 2:
-            sizes /= sizes.new_tensor(replica.gradients.sizes).clamp_(min=1).sqrt_()
-        return sizes
-
-    def _agree_on_widths(self, replica: GradientReplica, sizes: Tensor) -> Tensor | None:
-        """Return the size that all ranks expect; in the first step it takes a message of its own."""
-        if self.compressor.width_rule is None:
-            return None
-        known = self._widths[replica.index]
-        if known is None or len(known) != len(sizes):
-            measured = sizes[None]
-            if self.exchange is not None:
-                parts = upload(sizes.repeat(self.num_ranks, 1), replica.gradients.rows.device)
-                measured, _ = replica.exchange_parts(self.exchange, parts, 0, 0)
-            known = self._widths[replica.index] = common_widths(measured.cpu())
-        return known
 
     def _send(
         self,
@@ -454,12 +425,6 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             sizes = measured.to("cpu", non_blocking=True)
         words = received[:, :num_bytes].contiguous().view(torch.int64)
         return list(map(list, words.view(n, len(planes), -1).transpose(0, 1))), sizes, metadata
-
-    def _update_widths(self, replica: GradientReplica, measured: Tensor) -> None:
-        old = self._widths[replica.index]
-        if self.compressor.width_rule is not None and old is not None:
-            new = common_widths(measured.to(replica.gradients.rows.dtype))
-            self._widths[replica.index] = smooth_widths(old, new, self.compressor.smoothing)
 
     def _count_votes(self, notes: list[int], num_rows: int, step: int) -> int:
         """Return the number of workers that vote, 0 if there is to be no step; the same on all ranks."""
@@ -576,7 +541,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             vote.state_dict(exchange, replica.num_steps) if is_whole else {}
             for vote, replica in zip(self._votes, self.replicas, strict=True)
         ]
-        return {"votes": votes, "widths": list(self._widths)}
+        return {"votes": votes, "widths": [widths.values for widths in self._widths]}
 
     def load_shared_state(self, state: dict[str, Any]) -> None:
         """Restore the vote state, on any number of ranks."""
@@ -584,7 +549,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         for vote, saved in zip(self._votes, state.get("votes", []), strict=False):
             vote.load_state_dict(saved, device)
         for index, widths in enumerate(state.get("widths", [])):
-            self._widths[index] = None if widths is None else widths.cpu()
+            self._widths[index].values = None if widths is None else widths.cpu()
 
 
 def _keep_rows_(matrix: Tensor, is_kept: list[bool]) -> Tensor:

@@ -86,7 +86,8 @@ class KeepsVotes(Callback):
 
     def on_train_batch_start(self, trainer, *_):
         weights = trainer.strategy._votes[0].weights
-        self.states.append(deepcopy([trainer.strategy._widths, weights and weights.state_dict()]))
+        widths = trainer.strategy._widths[0].values
+        self.states.append(deepcopy([widths, weights and weights.state_dict()]))
 
     on_exception = on_train_batch_start
 

@@ -12,7 +12,8 @@ from support.processes import run_ranks
 from support.waiting import HANG_SECONDS, HANG_TIMEOUT, short_timeout, wait_until
 
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
-from lightning_sgd.strategies._base.common_model import MeanModel
+from lightning_sgd.strategies._base.mean_model import MeanModel
+from lightning_sgd.strategies._comm.checkpoint_parts import gather_parts
 from lightning_sgd.strategies._comm.collectives import (
     NUM_TAGS,
     Collectives,
@@ -120,7 +121,7 @@ def test_parts_numbers_and_texts_are_gathered(tmp_path):
     def work(rank):
         ours = exchange()
         part = {"rank": rank, "tensor": torch.full((1000 * rank,), rank), "text": ["ä", (1, None)]}
-        parts = ours.gather_parts(part, 0)
+        parts = gather_parts(ours, part, 0)
         return parts, ours.gather_numbers([rank, 7]), ours.gather_texts("größe"[rank:])
 
     (first, *everywhere), (second, *_) = run_ranks(work, 2, tmp_path)
@@ -149,7 +150,7 @@ def test_waiting_is_measured(tmp_path):
 WAYS = {
     "round": lambda ours: ours.all_reduce_mean(FlatBuffers([torch.randn(3)]), Purpose.ROUND, 7),
     "state, agreed": lambda ours: ours.all_equal(1, 7),
-    "state, gathered": lambda ours: ours.gather_parts({}, 7),
+    "state, gathered": lambda ours: gather_parts(ours, {}, 7),
 }
 
 

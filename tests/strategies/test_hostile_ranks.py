@@ -21,8 +21,9 @@ from lightning_sgd._tensors.distributed import gather_bytes, gather_texts
 from lightning_sgd.strategies import LocalSGDStrategy
 from lightning_sgd.strategies._base import agreement
 from lightning_sgd.strategies._base.checkpoints._spool import Spool
-from lightning_sgd.strategies._comm import _frames, collectives, objects
+from lightning_sgd.strategies._comm import _frames, checkpoint_parts, objects
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
+from lightning_sgd.strategies._comm.checkpoint_parts import gather_parts
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.objects import UnreadableError, from_bytes, to_bytes
 
@@ -168,7 +169,7 @@ def lie(rank, liar, monkeypatch, content):
 def test_a_part_that_holds_code_is_left_out_and_named(tmp_path, monkeypatch):
     def work(rank):
         lie(rank, 2, monkeypatch, to_bytes({"state": Bomb(tmp_path / "ran")}))
-        parts = Collectives(None).gather_parts({"rank": rank}, 3)
+        parts = gather_parts(Collectives(None), {"rank": rank}, 3)
         return [str(part) for part in parts or []]
 
     parts, *_ = run_ranks(work, 3, tmp_path)
@@ -180,8 +181,8 @@ def test_a_part_that_holds_code_is_left_out_and_named(tmp_path, monkeypatch):
 def test_a_part_of_another_length_than_its_kind_is_not_received(tmp_path, monkeypatch):
     def work(rank):
         lie(rank, 1, monkeypatch, torch.zeros(10_000, dtype=torch.uint8))
-        monkeypatch.setattr(collectives, "PART_BYTES", 5_000)
-        parts = Collectives(None).gather_parts({"rank": rank}, 3)
+        monkeypatch.setattr(checkpoint_parts, "PART_BYTES", 5_000)
+        parts = gather_parts(Collectives(None), {"rank": rank}, 3)
         return [str(part) for part in parts or []]
 
     parts, *_ = run_ranks(work, 3, tmp_path)

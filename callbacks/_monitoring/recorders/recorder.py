@@ -12,7 +12,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim import Optimizer
 
 from lightning_sgd._run._message import detail
-from lightning_sgd._tensors.batches import batch_size_of
+from lightning_sgd._tensors.samples import batch_size_of
 from lightning_sgd._tensors.shards import is_fsdp_unit, local_part
 from lightning_sgd.functional.layers import plain_name
 from lightning_sgd.functional.noise.gradient_sample import flattened

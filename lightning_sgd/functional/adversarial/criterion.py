@@ -15,7 +15,8 @@ from torch import Tensor
 from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy
 
 from lightning_sgd._inputs.validation import Words, expect
-from lightning_sgd._tensors.batches import IGNORE_INDEX, logits_of
+from lightning_sgd._tensors.batches import IGNORE_INDEX
+from lightning_sgd._tensors.model_calls import logits_of
 from lightning_sgd.functional.classification import (
     Labels,
     binary_labels,

@@ -10,8 +10,8 @@ from typing import Any, Literal, TypeAlias
 import torch
 from torch import Tensor, nn
 
-from lightning_sgd._tensors.batches import ModelCall
 from lightning_sgd._tensors.devices import torch_generators_kept
+from lightning_sgd._tensors.model_calls import ModelCall
 
 Mode: TypeAlias = Literal["eval", "train"]
 

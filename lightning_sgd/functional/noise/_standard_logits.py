@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from lightning_sgd._inputs.validation import Words, expect
-from lightning_sgd._tensors.batches import logits_of
+from lightning_sgd._tensors.model_calls import logits_of
 from lightning_sgd.functional.classification import class_logits
 from lightning_sgd.functional.precision import accumulation_dtype
 

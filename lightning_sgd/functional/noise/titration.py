@@ -29,7 +29,7 @@ from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, expect_whole, is_finite_at_least
-from lightning_sgd._tensors.batches import ModelCall, logits_of
+from lightning_sgd._tensors.model_calls import ModelCall, logits_of
 from lightning_sgd.functional.classification import (
     class_logits,
     expect_layout,

@@ -23,7 +23,7 @@ from lightning_sgd._inputs.validation import (
     warn_outside_intended_use,
 )
 from lightning_sgd._system.progress import progress_bar
-from lightning_sgd._tensors.batches import ModelCall
+from lightning_sgd._tensors.model_calls import ModelCall
 from lightning_sgd.functional.evaluation_mode import evaluating
 from lightning_sgd.functional.noise._standard_logits import (
     StandardLogits,

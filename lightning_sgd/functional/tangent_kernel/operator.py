@@ -25,7 +25,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import Words, expect, expect_whole
-from lightning_sgd._tensors.batches import logits_of
+from lightning_sgd._tensors.model_calls import logits_of
 from lightning_sgd.functional.evaluation_mode import evaluating
 from lightning_sgd.functional.precision import full_precision
 

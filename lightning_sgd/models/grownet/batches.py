@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 
 from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd._run.random_states import random_states_kept
-from lightning_sgd._tensors.batches import worker_settings
+from lightning_sgd._tensors.samples import worker_settings
 
 Labels: TypeAlias = tuple[Tensor, Tensor | None, Tensor | None]
 """Targets, weights and groups."""

@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from lightning_sgd._run.random_states import random_states_kept
-from lightning_sgd._tensors.batches import worker_settings
+from lightning_sgd._tensors.samples import worker_settings
 from lightning_sgd.models.grownet.batches import read_batch
 from lightning_sgd.models.grownet.ensemble import Ensemble
 from lightning_sgd.models.grownet.plan import StagePlan

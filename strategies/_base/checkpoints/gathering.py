@@ -27,6 +27,7 @@ from lightning_sgd.strategies._base.checkpoints.pieces import (
 )
 from lightning_sgd.strategies._base.checkpoints.placement import in_memory
 from lightning_sgd.strategies._base.checkpoints.trees import Place, map_leaves
+from lightning_sgd.strategies._comm.checkpoint_parts import gather_parts
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.objects import UnreadableError, from_frames
 
@@ -40,7 +41,7 @@ def gather_pieces(
     if exchange is None:
         return [piece]
     sent = {key: value for key, value in piece.items() if key != COMMON}
-    pieces = exchange.gather_parts(sent, step, from_frames if spool is None else spool.read)
+    pieces = gather_parts(exchange, sent, step, from_frames if spool is None else spool.read)
     return pieces and [piece, *pieces[1:]]
 
 
