@@ -22,15 +22,9 @@ from lightning_sgd.callbacks._monitoring.recorders.gradient_window import (
     GradientWindow,
     gives_votes,
 )
-from lightning_sgd.callbacks._monitoring.step_monitor import (
-    Source,
-    StepMonitor,
-)
+from lightning_sgd.callbacks._monitoring.step_monitor import Source, StepMonitor
 from lightning_sgd.functional.noise.gradient_sample import GradientSample
-from lightning_sgd.functional.noise.gradient_tail_index import (
-    gradient_tail_index,
-    over_pair_orders,
-)
+from lightning_sgd.functional.noise.gradient_tail_index import gradient_tail_index, over_pair_orders
 from lightning_sgd.functional.noise.spikes import SPARED, NormHistory
 from lightning_sgd.functional.noise.tail_index import SIGMAS
 
@@ -216,7 +210,7 @@ class TailIndexMonitor(StepMonitor):
 
     def describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Name the source."""
-        return detail("", "tail index from ") + super().describe_sample(trainer, pl_module)
+        return "tail index from " + super().describe_sample(trainer, pl_module)
 
     def describe_findings(self) -> str:
         """Return how heavy the tails are, the index behind that finding, and what to do."""

@@ -43,7 +43,7 @@ trainer:
       init_args:
         compressor: int8
         every_n_steps: 10
-        max_overhead: 0.05
+        max_overhead: null          # no time limit, which makes the measurements repeatable
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:
         monitor: val/accuracy       # test the best checkpoint

@@ -29,8 +29,7 @@ trainer:
     - class_path: lightning_sgd.TailIndexMonitor
       init_args:
         every_n_steps: 50           # or every_n_epochs
-        num_batches: 64             # extra batches per measurement; if unset, training steps are used
-        max_overhead: 0.2           # raised because a step takes only a millisecond here
+        max_overhead: null          # no time limit, which makes the measurements repeatable
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:
         monitor: val/accuracy       # test the best checkpoint

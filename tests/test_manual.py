@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from lightning_sgd.catalogue import plugins
+from lightning_sgd.catalogue import CATALOGUE, plugins
 
 
 @pytest.fixture(scope="module")
@@ -77,6 +77,8 @@ def test_the_readme_counts_the_papers(pages, tables, root):
     counts = re.findall(r"\d+", tables.papers.table(root / "docs/results").summary())
     sentence = re.search(r"Of \d+ papers[^.]*", pages[root / "README.md"])[0]
     assert re.findall(r"\d+", sentence) == counts
+    for page in "README.md", "docs/reproductions.md":
+        assert re.search(rf"The {counts[0]} papers \w+ {len(CATALOGUE)} method", pages[root / page])
 
 
 def test_the_readme_is_short(pages, root):

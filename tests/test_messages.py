@@ -37,6 +37,12 @@ def test_parts_survive_concatenation():
     assert terminal_lines("M", detail("stored")) == []
 
 
+def test_the_tail_index_names_its_source_once(tmp_path, caplog):
+    run = trainer(tmp_path, callbacks=[TailIndexMonitor(save_figure=False)], max_epochs=6)
+    run.fit(Regression(sgd), batches())
+    assert "Monitor: tail index from the gradients of the last 64 training steps." in caplog.text
+
+
 def test_a_plain_result_keeps_its_short_form():
     text = returns_str(
         lambda: "α = 1.9" + detail(" ± 0.1") + action(". Stop.") + action(" Wait.")

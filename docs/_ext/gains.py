@@ -107,7 +107,10 @@ def _priority(results: Results) -> list[str]:
     return [
         *(_link("Priority sampling", "priority_sampling"), "Shuffling"),
         *("–", results.points("priority_sampling", "Priority"), "–"),
-        f"On balanced data, a speedup of {steps:.2f}× in steps, {seconds:.2f}× in seconds",
+        (
+            f"On balanced data, the speedup to a fixed accuracy at the same schedule is {steps:.2f}× in steps and "
+            f"{seconds:.2f}× in seconds. That [at equal final accuracy](methods/priority_sampling.md#results) is higher"
+        ),
     ]
 
 

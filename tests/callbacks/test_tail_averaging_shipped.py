@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections import OrderedDict
 from functools import partial
+from pathlib import Path
 
 import pytest
 import torch
@@ -83,6 +84,20 @@ def test_the_module_its_hooks_and_later_checkpoints_get_the_average(tmp_path, ca
     run.test(module, batches(), verbose=False)
     assert module.seen["tested"].equal(module.points[-1])
     assert flat(module).equal(found[0])
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="the file holds a PosixPath")
+def test_a_callback_that_a_release_has_pickled_knows_both_weights(tmp_path):
+    file = Path(__file__).parents[1] / "checkpoints/75334aee/pickled_callback/tail_averaging.pt"
+    saved, module = torch.load(file, weights_only=False), Model()
+    module.load_state_dict(saved["state_dict"])
+    run = trainer(
+        tmp_path, callbacks=[copy.deepcopy(saved["callback"])]
+    )  # has use_for=["validate"]
+    run.test(module, batches(), verbose=False)
+    run.validate(module, batches(), verbose=False)
+    assert module.seen["tested"].equal(saved["points"][-1])
+    torch.testing.assert_close(module.seen["validated"], mean(saved["points"][7:]))
 
 
 def test_the_kept_average_has_its_batch_statistics(tmp_path):
@@ -304,7 +319,7 @@ def test_average_of_reads_a_checkpoint_whose_keys_lost_the_mark_of_compilation(t
 def test_a_failing_exception_hook_leaves_the_error_of_the_run(tmp_path, caplog, monkeypatch):
     module, callback = Model(), TailAveraging()
     module.training_step = lambda *_: {}["the cause"]
-    monkeypatch.setattr(callback, "_note_weights", lambda _: 1 / 0)
+    monkeypatch.setattr(callback._module_weights, "note", lambda *_, **__: 1 / 0)
     with pytest.raises(KeyError, match="the cause"):
         fit(tmp_path, callback, module=module)
     assert "TailAveraging could not clean up" in caplog.text
