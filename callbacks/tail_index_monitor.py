@@ -24,7 +24,10 @@ from lightning_sgd.callbacks._monitoring.recorders.gradient_window import (
 )
 from lightning_sgd.callbacks._monitoring.step_monitor import Source, StepMonitor
 from lightning_sgd.functional.noise.gradient_sample import GradientSample
-from lightning_sgd.functional.noise.gradient_tail_index import gradient_tail_index, over_pair_orders
+from lightning_sgd.functional.noise.gradient_tail_index import (
+    gradient_tail_index,
+    successive_tail_index,
+)
 from lightning_sgd.functional.noise.spikes import SPARED, NormHistory
 from lightning_sgd.functional.noise.tail_index import SIGMAS
 
@@ -325,7 +328,7 @@ class TailIndexMonitor(StepMonitor):
             "zero_fraction": found.coordinate.zero_fraction,
         }
         if not self._uses_collector:
-            values["coordinate"], values["coordinate_error"] = over_pair_orders(
+            values["coordinate"], values["coordinate_error"] = successive_tail_index(
                 sample.rows, generator
             )
         profiles = {

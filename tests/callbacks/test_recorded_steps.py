@@ -30,7 +30,7 @@ from torch.utils.data import DataLoader
 
 from lightning_sgd import CriticalBatchSizeMonitor, NovoGrad, TailIndexMonitor, dyadic_tail_index
 from lightning_sgd.functional.noise.example_gradients import Block
-from lightning_sgd.functional.noise.gradient_tail_index import over_pair_orders
+from lightning_sgd.functional.noise.gradient_tail_index import successive_tail_index
 
 
 def mlp(*middle):
@@ -227,12 +227,38 @@ def test_coordinates_that_follow_the_weights_do_not_look_heavy_tailed(kind):
     assert monitor.values["coordinate"] == [pytest.approx(2, abs=0.1)]
 
 
+SCALES = {
+    "constant": torch.ones(64),
+    "falling": torch.logspace(0, -1, 64),
+    "rising": torch.logspace(-3, 0, 64),
+    "jumping": torch.tensor([1.0] * 33 + [10.0] * 31),
+}
+
+
+@pytest.mark.parametrize("scale", SCALES)
+@pytest.mark.parametrize("alpha", [1.5, 2])
+def test_a_drifting_scale_does_not_change_the_tail_index(tmp_path, alpha, scale):
+
+    noise = torch.tensor(levy_stable.rvs(alpha, 0, size=(64, 1000), random_state=0)).float()
+    monitor = TailIndexMonitor(every_n_steps=64, max_overhead=None, save_figure=False)
+    run = plain_trainer(tmp_path, callbacks=[monitor], max_epochs=1)
+    run.fit(Given(1000), DataLoader(noise * SCALES[scale][:, None]))
+    found, error = (run.callback_metrics[f"tail_index/coordinate{x}"] for x in ("", "_error"))
+    assert abs(found - alpha) < min(0.2, 3 * error)
+
+
+@pytest.mark.parametrize("sizes", [[0] * 32, [1] * 16 + [8] * 16])
+def test_zeros_and_ties_give_no_tail_index(sizes):
+    rows = torch.tensor([[sign * size] * 3 for size in sizes for sign in (1.0, -1.0)])
+    assert math.isnan(successive_tail_index(rows, torch.Generator())[0])
+
+
 def test_averaging_over_pair_orders_reduces_the_error_of_one_dimensional_noise():
     """The error is that of 1/α, which is ½ for Gaussian noise."""
     generator = torch.Generator().manual_seed(0)
     windows = torch.randn(60, 64, 1, generator=generator)
     single = [dyadic_tail_index(x[0::2] - x[1::2], dim=0).alpha for x in windows]
-    averaged = [over_pair_orders(x, generator)[0] for x in windows]
+    averaged = [successive_tail_index(x, generator)[0] for x in windows]
     single, averaged = (1 / torch.tensor(x) - 0.5 for x in (single, averaged))
     assert averaged.norm() < 0.8 * single.norm()
     assert abs(averaged.mean()) < 0.04

@@ -24,7 +24,9 @@ from lightning_sgd.functional.noise.tail_index import (
     log_moment_tail_index,
 )
 
-MIN_SAMPLES = 16
+MIN_SAMPLES, MIN_DRIFT_PAIRS = 16, 6
+NEGLIGIBLE_DRIFT = 0.02
+"""A variance of the logarithm of the noise's scale that lowers a Gaussian's index by about 0.05."""
 NOTHING = TailIndexResult(math.nan, math.nan)
 
 
@@ -103,7 +105,50 @@ def _by_nonzero_entries(rows: Tensor) -> TailIndexResult:
     return replace(found, zero_fraction=float((pair_differences(rows) == 0).float().mean()))
 
 
-def over_pair_orders(rows: Tensor, generator: torch.Generator, num: int = 8) -> tuple[float, float]:
+def successive_tail_index(rows: Tensor, generator: torch.Generator) -> tuple[float, float]:
+    """Return the index by coordinate and its standard error, for the gradients of successive steps, shape (m, s).
+
+    A mixture of scales looks heavy-tailed. So if the scale of the noise drifts, only neighboring steps are summed.
+    """
+    sizes = pair_differences(pack_nonzero(rows, 2)[0]).abs()
+    widths = sizes.count_nonzero(dim=1)
+    sizes = sizes[widths > widths[:1] // 4]
+    if len(sizes) < MIN_DRIFT_PAIRS or not _has_drifting_scale(sizes):
+        return _over_pair_orders(rows, generator)
+    near, far = _growth_of_sums(sizes, lag=1), _growth_of_sums(sizes, lag=2)
+    if len(near) < 2:
+        return math.nan, math.nan
+    # Each pair is in two sums. Drift between neighbors biases them by about as much as a further lag adds.
+    error = math.hypot(
+        near.std() / math.sqrt((len(near) + 1) / 2), (far.mean() - near.mean()).relu()
+    )
+    return inverse_slope(float(near.mean()), error)
+
+
+def _has_drifting_scale(sizes: Tensor) -> bool:
+    """Test by permutation whether nearby rows have similar magnitudes, which independent rows of any law do not."""
+    logs = sizes.log().where(sizes > 0, math.nan)
+    logs = (logs - logs.nanmean(0)).nan_to_num()
+    covariances = logs @ logs.T / sizes.any(0).sum()
+    generator, lags = torch.Generator().manual_seed(0), (1, 2, 3)
+    orders = torch.rand(1000, len(sizes), generator=generator, device="cpu").argsort()
+    orders[0] = torch.arange(len(sizes), device="cpu")
+    means = torch.cat([covariances[orders[:, :-k], orders[:, k:]] for k in lags], dim=1).mean(1)
+    found, by_chance = means[0], means[1:]
+    return bool(found > by_chance.quantile(0.99) and found > by_chance.mean() + NEGLIGIBLE_DRIFT)
+
+
+def _growth_of_sums(sizes: Tensor, lag: int) -> Tensor:
+    """Estimate 1/α from each two rows a, b that are ``lag`` apart, as the mean of log₂|a ± b| − log₂ √|ab|."""
+    ratios = sizes[lag:] / sizes[:-lag]
+    growth = (ratios - 1 / ratios).abs().log2() / 2
+    means = growth.where(growth.isfinite(), math.nan).nanmean(1)  # without zeros and ties
+    return means[means.isfinite()]
+
+
+def _over_pair_orders(
+    rows: Tensor, generator: torch.Generator, num: int = 8
+) -> tuple[float, float]:
     """Return the index by coordinate and its standard error, averaged over random orders and signs of the pairs.
 
     If the noise has few dimensions, much of the error depends on which pairs share a sum, and the spread over one set
