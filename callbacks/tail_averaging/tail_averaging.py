@@ -181,15 +181,13 @@ class TailAveraging(TrainerCallback):
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Also read the attributes of 0.4.0 and earlier, since some libraries pickle callbacks with their models."""
-        vars(self).update(state)
-        if "_last_step" in state:
-            self._weights.has_diverged = vars(self).pop("_has_diverged")
-            self._module_weights = held = ModuleWeights(self._weights, self._statistics)
-            held.step, held.samples = (
-                vars(self).pop("_last_step"),
-                vars(self).pop("_last_weights", {}),
-            )
-            held.last_iterate = vars(self).pop("_last_iterate", {})
+        (own := vars(self)).update(state)
+        if "_module_weights" not in own:
+            statistics = own.get("_statistics", AverageStatistics())
+            self._module_weights = held = ModuleWeights(self._weights, statistics)
+            held.step, held.samples = own.pop("_last_step", 0), own.pop("_last_weights", {})
+            held.last_iterate = own.pop("_last_iterate", {})
+            self._weights.has_diverged = own.pop("_has_diverged", False)
 
     @property
     def state_key(self) -> str:
@@ -322,9 +320,7 @@ class TailAveraging(TrainerCallback):
         self._last_update = step
         strategy = trainer.strategy
         if isinstance(strategy, HasReplicas):
-            self._weights.has_diverged |= any(
-                not replica.is_shared for replica in strategy.replicas
-            )
+            self._weights.has_diverged |= not all(each.is_shared for each in strategy.replicas)
         if isinstance(strategy, SharesWeights):  # each rank reads the weights at different times
             self._weights.has_diverged |= trainer.world_size > 1 and not strategy.lockstep
         self._weights.update()
@@ -476,7 +472,7 @@ class TailAveraging(TrainerCallback):
         self._weights.load_state_dict(state_dict)
         self._statistics.load_state_dict(state_dict)
         self._first_step, self._last_update = state_dict["start"], state_dict["last_update"]
-        held.step = 0  # a training without a checkpoint does not go on from here
+        held.step = 0  # a run without a checkpoint does not continue from here
         self._weights.has_diverged = state_dict["has_diverged"]
         held.samples = state_dict.get("last_weights", {})
         held.last_iterate = state_dict.get("last_iterate", {})

@@ -213,7 +213,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
         self._overlapped: OverlappedAggregation | None = None
         self.audit: ShardAudit | None = None
         self.simulated_attack: SimulatedAttack | None = None
-        self._dropped = DroppedGradients(self.rule.num_byzantine)
+        self._drop_warnings = DroppedGradients(self.rule.num_byzantine)
 
     @property
     def _replaces_all_reduce(self) -> bool:
@@ -292,7 +292,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
         # A rule of its own for each optimizer, because rules keep a state from step to step.
         self._sharded = [ShardedRule(copy.deepcopy(self.rule), drops_more) for _ in self.replicas]
         self.momenta = WorkerMomentum(self.momenta.beta)
-        self._dropped = DroppedGradients(self.rule.num_byzantine)
+        self._drop_warnings = DroppedGradients(self.rule.num_byzantine)
         self.simulated_attack = self._make_attack()
         peers = None if self.is_gathered or self.num_replicas == 1 else self._peers
         self.audit = None if peers is None else ShardAudit(peers)
@@ -454,10 +454,10 @@ class ByzantineStrategy(GradientAggregationStrategy):
         plan = sharded.decide(columns, absent, previous, self._sums, replica.num_steps)
         if isinstance(plan, NoResult):
             if not self.has_scaler:  # whose overflows are expected
-                self._dropped.note_no_result(plan, replica.num_steps, self._steps_per_epoch)
+                self._drop_warnings.note_no_result(plan, replica.num_steps, self._epoch_in_steps)
             return None
         if not self.has_scaler:
-            self._dropped.note_result(sharded.report)
+            self._drop_warnings.note_result(sharded.report)
         # Kept for the audit, which carries it out on another shard.
         self._plan = plan
         shard = sharded.carry_out(plan, columns, previous)
@@ -472,7 +472,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
         return self.global_rank % self._replica_size * self.num_replicas + peer
 
     @property
-    def _steps_per_epoch(self) -> float:
+    def _epoch_in_steps(self) -> float:
         batches = self._trainer.num_training_batches  # infinite where the loader has no length
         return batches if math.isinf(batches) else batches // self._accumulation
 

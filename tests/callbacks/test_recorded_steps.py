@@ -242,7 +242,7 @@ def test_a_drifting_scale_does_not_change_the_tail_index(tmp_path, alpha, scale)
     noise = torch.tensor(levy_stable.rvs(alpha, 0, size=(64, 1000), random_state=0)).float()
     monitor = TailIndexMonitor(every_n_steps=64, max_overhead=None, save_figure=False)
     run = plain_trainer(tmp_path, callbacks=[monitor], max_epochs=1)
-    run.fit(Given(1000), DataLoader(noise * SCALES[scale][:, None]))
+    run.fit(Given(1000), DataLoader(noise * SCALES[scale][:, None], batch_size=None))
     found, error = (run.callback_metrics[f"tail_index/coordinate{x}"] for x in ("", "_error"))
     assert abs(found - alpha) < min(0.2, 3 * error)
 
