@@ -109,7 +109,7 @@ def _priority(results: Results) -> list[str]:
         *("–", results.points("priority_sampling", "Priority"), "–"),
         (
             f"On balanced data, the speedup to a fixed accuracy at the same schedule is {steps:.2f}× in steps and "
-            f"{seconds:.2f}× in seconds. That [at equal final accuracy](methods/priority_sampling.md#results) is higher"
+            f"{seconds:.2f}× in seconds. It is higher [at equal final accuracy](methods/priority_sampling.md#results)"
         ),
     ]
 

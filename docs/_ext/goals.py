@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
@@ -84,7 +85,7 @@ def _labels(folder: Path) -> list[str]:
         LABELS,
         "[`HardSampleMonitor`](hard_samples.md)",
         f"Average precision {ours:.2f} with 20% random labels; {cleanlab}",
-        f"[{low:.0f} to {high:.0f}%](hard_samples.md#cost) more time per step",
+        f"[{math.floor(low)} to {math.ceil(high)}%](hard_samples.md#cost) more time per step",
     ]
 
 

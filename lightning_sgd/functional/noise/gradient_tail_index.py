@@ -113,8 +113,10 @@ def successive_tail_index(rows: Tensor, generator: torch.Generator) -> tuple[flo
     sizes = pair_differences(pack_nonzero(rows, 2)[0]).abs()
     widths = sizes.count_nonzero(dim=1)
     sizes = sizes[widths > widths[:1] // 4]
-    if len(sizes) < MIN_DRIFT_PAIRS or not _has_drifting_scale(sizes):
-        return _over_pair_orders(rows, generator)
+    mixed, error = _over_pair_orders(rows, generator)
+    # Drift only lowers the index, so one of 2 or more needs no correction.
+    if mixed >= 2 or len(sizes) < MIN_DRIFT_PAIRS or not _has_drifting_scale(sizes):
+        return mixed, error
     near, far = _growth_of_sums(sizes, lag=1), _growth_of_sums(sizes, lag=2)
     if len(near) < 2:
         return math.nan, math.nan
