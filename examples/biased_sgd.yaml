@@ -43,7 +43,7 @@ trainer:
       init_args:
         compressor: int8
         every_n_steps: 10
-        max_overhead: null          # no time limit, which makes the measurements repeatable
+        max_overhead: null          # makes this short run repeatable; remove it to keep the default time budget
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:
         monitor: val/accuracy       # test the best checkpoint

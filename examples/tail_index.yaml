@@ -29,7 +29,7 @@ trainer:
     - class_path: lightning_sgd.TailIndexMonitor
       init_args:
         every_n_steps: 50           # or every_n_epochs
-        max_overhead: null          # no time limit, which makes the measurements repeatable
+        max_overhead: null          # makes this short run repeatable; remove it to keep the default time budget
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:
         monitor: val/accuracy       # test the best checkpoint

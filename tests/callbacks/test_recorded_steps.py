@@ -247,6 +247,13 @@ def test_a_drifting_scale_does_not_change_the_tail_index(tmp_path, alpha, scale)
     assert abs(found - alpha) < min(0.2, 3 * error)
 
 
+def test_the_same_scales_in_random_order_look_heavy_tailed():
+    generator = torch.Generator().manual_seed(0)
+    rows = torch.randn(64, 1000, generator=generator) * SCALES["falling"][:, None]
+    shuffled = rows.view(32, 2, -1)[torch.randperm(32, generator=generator)].flatten(0, 1)
+    assert successive_tail_index(shuffled, generator)[0] == pytest.approx(1.4, abs=0.1)
+
+
 @pytest.mark.parametrize("sizes", [[0] * 32, [1] * 16 + [8] * 16])
 def test_zeros_and_ties_give_no_tail_index(sizes):
     rows = torch.tensor([[sign * size] * 3 for size in sizes for sign in (1.0, -1.0)])

@@ -128,13 +128,13 @@ def successive_tail_index(rows: Tensor, generator: torch.Generator) -> tuple[flo
 
 
 def _has_drifting_scale(sizes: Tensor) -> bool:
-    """Test by permutation whether nearby rows have similar magnitudes, which independent rows of any law do not."""
+    """Test by permutation whether nearby rows have similar magnitudes, which i.i.d. rows do not, whatever the tails."""
     logs = sizes.log().where(sizes > 0, math.nan)
     logs = (logs - logs.nanmean(0)).nan_to_num()
     covariances = logs @ logs.T / sizes.any(0).sum()
     generator, lags = torch.Generator().manual_seed(0), (1, 2, 3)
     orders = torch.rand(1000, len(sizes), generator=generator, device="cpu").argsort()
-    orders[0] = torch.arange(len(sizes), device="cpu")
+    orders[0] = torch.arange(len(sizes), device="cpu")  # the observed order
     means = torch.cat([covariances[orders[:, :-k], orders[:, k:]] for k in lags], dim=1).mean(1)
     found, by_chance = means[0], means[1:]
     return bool(found > by_chance.quantile(0.99) and found > by_chance.mean() + NEGLIGIBLE_DRIFT)
