@@ -1,4 +1,4 @@
-"""Checkpoints of 0.2.0 to 0.4.0 keep resuming: recorders, drift correction, ``keep_average``, rounds, loss factors.
+"""Checkpoints of 0.2.0 to 0.5.0 keep resuming: recorders, drift correction, ``keep_average``, rounds, loss factors, loads.
 
 ``middle.ckpt`` lies inside an epoch, a round and a measurement interval; ``end.ckpt`` is that release's uninterrupted
 run at its end.
@@ -62,6 +62,24 @@ class WithFactors(Regression):
         return (0.7 * error + 0.003 * (1 + self.global_step) * penalty) / len(output)
 
 
+class RollsBack(Callback):
+    """Returns to the weights of step 12 twice: before ``middle.ckpt``, and after it."""
+
+    weights = None
+
+    def on_train_batch_start(self, trainer, module, *_):
+        if trainer.global_step == 12:
+            self.weights = {name: x.clone() for name, x in module.state_dict().items()}
+        elif trainer.global_step in (17, 26):
+            module.load_state_dict(self.weights)
+
+    def state_dict(self):
+        return {"weights": self.weights}
+
+    def load_state_dict(self, state):
+        self.weights = state["weights"]
+
+
 @dataclass
 class Case:
     """``recorded`` is what the state of a recorder with ``source="auto"`` must contain."""
@@ -122,6 +140,19 @@ OF_0_4_0 = {
     "hard_samples-factors": Case(partial(HardSampleMonitor, **MEASURED), module=WithFactors),
 }
 CASES |= {name: replace(case, release="75334aee") for name, case in OF_0_4_0.items()}
+LOCAL = partial(LocalSGDStrategy, period=4)
+ADAM = partial(torch.optim.AdamW, lr=0.01)
+OF_0_5_0 = {
+    "local_sgd-int1": Case(strategy=partial(LOCAL, compression="int1")),
+    "local_sgd-int2-compensation": Case(
+        strategy=partial(LOCAL, compression="int2", lr_compensation=True), optimizer=ADAM
+    ),
+    "overlap_local_sgd-int2-compensation": Case(
+        strategy=partial(DELAYED, compression="int2", lr_compensation=True), optimizer=ADAM
+    ),
+    "local_sgd-loads": Case(RollsBack, partial(LOCAL, outer_optimizer="nesterov")),
+}
+CASES |= {name: replace(case, release="58f51b58") for name, case in OF_0_5_0.items()}
 each_case = pytest.mark.parametrize(
     "name",
     [pytest.param(x, marks=[pytest.mark.ranks] if CASES[x].strategy else []) for x in CASES],
@@ -208,6 +239,10 @@ def test_a_checkpoint_resumes_to_what_the_release_reached(name, stored, tmp_path
         now, then = (hypotheses_of(*x["callbacks"].values()) for x in (ours, expected))
         assert then == ["constant", "schedule", "/samples"]
         assert now == ["constant", "constant", "/samples"]
+    expected.get(KEY, {}).pop("digests", None)  # hashes of weights depend on rounding
+    for rank in expected.get(KEY, {}).get("ranks", []):
+        for key in ("seen", "fresh", "previous"):
+            rank[KEY].get("reloads", {}).pop(key, None)
     assert_nearly_equal(as_earlier(ours, expected), expected)
     with pytest.raises(AssertionError):  # the comparison can fail
         assert_nearly_equal(middle["state_dict"], expected["state_dict"])
