@@ -107,7 +107,7 @@ test-gpu: $(VENV)/.dev ## Run the device tests and benchmarks on real GPUs, over
 	PYTHON=$(BIN)/python bash .ci/test_gpu
 
 matrix: MATRIX = --full-matrix
-matrix: test-all ## Run every combination in the compatibility tables, and the example configs at full length
+matrix: test-all defaults ## Run every combination and measurement, and the example configs at full length
 	$(BIN)/python examples/run_all.py
 
 fuzz: $(VENV)/.dev ## Judge per-sample scores on new generated programs; FUZZ="--first 0 --count 1000" passes options
@@ -147,9 +147,11 @@ $(VENV)/data/usr/share/datasets/fashion-mnist: | $(VENV)/.run
 	mkdir -p $(VENV)/data/lists/partial $(VENV)/data/cache
 	cd $(VENV)/data && $(APT) update && $(APT) download dataset-fashion-mnist && dpkg -x dataset-fashion-mnist*.deb .
 
+DEFAULTS_STUDY ?= defaults
+
 defaults: $(VENV)/.run $(FASHION_MNIST) ## Check that no default diverges on Fashion-MNIST, in two minutes
 	rm -rf runs/defaults
-	$(BIN)/lightning-sgd study defaults --data $(FASHION_MNIST) --output runs/defaults --jobs 2
+	$(BIN)/lightning-sgd study $(DEFAULTS_STUDY) --data $(FASHION_MNIST) --output runs/defaults --jobs 2
 
 study: $(VENV)/.run $(FASHION_MNIST) ## Compare every method with its tuned control on three workloads, over an hour; resumable
 	$(BIN)/lightning-sgd study --data $(FASHION_MNIST) --jobs $(CORES)

@@ -21,17 +21,17 @@ os.environ.setdefault(
 # LightningCLI calls a method that jsonargparse has deprecated.
 os.environ.setdefault("JSONARGPARSE_DEPRECATION_WARNINGS", "off")
 
-import hypothesis
-import pytest
-import torch
 from support import devices  # before Lightning
 
 # isort: split
+import hypothesis
+import pytest
+import torch
 from lightning.fabric.plugins.environments import lightning as lightning_environment
 from lightning.fabric.utilities import data as lightning_data
 from lightning.fabric.utilities import registry
 from lightning_utilities.core.inheritance import get_all_subclasses
-from support import older_lightning, persistent_ranks, standalone, tiers
+from support import older_lightning, persistent_ranks, standalone, tiers, warm_python
 from support.compatibility import COMPLETE, FILE, PAIRS
 from support.markers import (
     beyond_one_case_each,
@@ -69,38 +69,21 @@ collect_ignore = [] if devices.KIND else ["devices"]
 collect_ignore += [] if standalone.IS_ACTIVE else ["standalone"]
 
 
+FLAGS = {
+    "--full-matrix": "run every combination instead of a covering subset",
+    "--one-case-each": "run every test once, and every plug-in once in each file",
+    "--write-durations": "update tests/slow.txt from the CPU time of the tests that run",
+    "--write-compatibility": "write docs/compatibility.json from the tests that are collected",
+    "--write-surface": "write tests/surface.json from the names, arguments and keys of the package",
+    "--write-checkpoints": "write the files that tests/checkpoints lacks; those of earlier versions stay",
+}
+
+
 def pytest_addoption(parser):
     parser.addoption("--method", help="run only the cases of one method of the catalogue")
-    parser.addoption(
-        "--write-durations",
-        action="store_true",
-        help="update tests/slow.txt from the CPU time of the tests that run",
-    )
-    parser.addoption(
-        "--full-matrix",
-        action="store_true",
-        help="run every combination instead of a covering subset",
-    )
-    parser.addoption(
-        "--one-case-each",
-        action="store_true",
-        help="run every test once, and every plug-in once in each file",
-    )
-    parser.addoption(
-        "--write-compatibility",
-        action="store_true",
-        help="write docs/compatibility.json from the tests that are collected",
-    )
-    parser.addoption(
-        "--write-surface",
-        action="store_true",
-        help="write tests/surface.json from the names, arguments and keys of the package",
-    )
-    parser.addoption(
-        "--write-checkpoints",
-        action="store_true",
-        help="write the files in tests/checkpoints that are missing; those of earlier versions stay",
-    )
+    parser.addoption("--cpu-log", help="append the CPU seconds of each test file to this file")
+    for flag, text in FLAGS.items():
+        parser.addoption(flag, action="store_true", help=text)
 
 
 def pytest_configure(config):
@@ -108,8 +91,7 @@ def pytest_configure(config):
     if name is not None and find(name) is None:
         keys = ", ".join(sorted(method.key for method in CATALOGUE))
         raise pytest.UsageError(f"Expected the method to be one of {keys}; got {name!r}.")
-    if config.getoption("--write-durations"):
-        config.pluginmanager.register(tiers.DurationWriter())
+    config.pluginmanager.register(tiers.CPUTimes())
     # A shell starts background jobs with SIGINT ignored, which the Ctrl-C drills would inherit.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     # With more ranks than cores, gloo's I/O thread preempts the holder of a lock and then spins on it.
@@ -121,7 +103,7 @@ def pytest_configure(config):
         "compatible(feature, status='works'): the test shows that a plug-in and a feature go together, "
         "or, with status 'refused', that the combination is refused with a remedy",
     )
-    config.addinivalue_line("markers", "matrix: runs a subset with every value of every parameter")
+    config.addinivalue_line("markers", "matrix(by_family=False): runs a covering subset")
     config.addinivalue_line("markers", "needs(*facts): 'cuda', 'simulated' or 'hardware'")
     config.addinivalue_line("markers", "full_matrix: runs only with --full-matrix")
 
@@ -150,7 +132,7 @@ def pytest_collection_modifyitems(config, items):
             json.dumps(config.stash[PAIRS], indent=2, ensure_ascii=False) + "\n"
         )
     if not config.getoption("--full-matrix"):
-        deselect(only_in_full_matrix(items))
+        deselect(only_in_full_matrix(items, keeps_matrices=bool(config.getoption("--method"))))
     if config.getoption("--one-case-each"):
         deselect(beyond_one_case_each(items))
     tiers.mark_tiers(items)
@@ -207,13 +189,15 @@ def pytest_runtest_setup(item):
 
 def pytest_sessionfinish():
     persistent_ranks.close()
+    warm_python.close()
 
 
 @contextmanager
 def _clean_environment():
     """Hide the terminal's settings; afterwards undo MASTER_PORT and whatever else a launcher has left."""
     environment, threads = dict(os.environ), torch.get_num_threads()
-    os.environ |= {"COLUMNS": "80", "LINES": "25"}
+    paths = ROOT / "tests" / "support" / "startup", *filter(None, [os.environ.get("PYTHONPATH")])
+    os.environ |= {"COLUMNS": "80", "LINES": "25", "PYTHONPATH": os.pathsep.join(map(str, paths))}
     for name in ("FORCE_COLOR", "NO_COLOR", "TTY_COMPATIBLE", "TTY_INTERACTIVE", "TERM"):
         os.environ.pop(name, None)
     yield
@@ -241,6 +225,17 @@ def _unwrap_loaders():
 def verbose(caplog):
     """Plug-ins print their full messages, as they are stored in ``findings.json``."""
     caplog.set_level(logging.DEBUG, "lightning_sgd")
+
+
+@pytest.fixture
+def warm_subprocesses(monkeypatch):
+    """Scripts and modules that ``subprocess`` runs in this Python need no imports."""
+    monkeypatch.setattr("subprocess.Popen", warm_python.Popen)
+
+
+@pytest.fixture(scope="session")
+def is_full_matrix(request):
+    return request.config.getoption("--full-matrix")
 
 
 @pytest.fixture(scope="session")

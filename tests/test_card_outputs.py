@@ -7,10 +7,13 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.markers import in_full_matrix
 
 from lightning_sgd.cli import main
 
 ROOT = Path(__file__).parents[1]
+IN_CI = "rank_collapse", "ml_bfgs"
+"""The other cards need ``--full-matrix``, since each trains its example to the end."""
 NUMBER = re.compile(r"(?<![\w.])\d+(?:\.\d+)?")
 
 
@@ -18,7 +21,8 @@ def quotes():
     for card in sorted(ROOT.glob("docs/methods/*.md")):
         found = re.findall(r"(.*)\n\n```text\n((?s:.*?))```", card.read_text("utf-8"))
         for line, quote in found:
-            yield pytest.param(line, quote, id=f"{card.stem}-{quote.partition(':')[0]}")
+            case = pytest.param if card.stem in IN_CI else in_full_matrix
+            yield case(line, quote, id=f"{card.stem}-{quote.partition(':')[0]}")
 
 
 def words_and_numbers(text):

@@ -32,6 +32,15 @@ def test_a_run_that_passes_lists_every_step(root, tmp_path):
     assert run(root, tmp_path, {})[:2] == (0, dict.fromkeys(STEPS, "passed"))
 
 
+def test_the_summary_adds_up_the_cpu_time_of_each_file_and_names_ten(root, tmp_path):
+    lines = "".join(f"{6 * index} {index % 11}.py\\n" for index in range(12))
+    log = "$${PYTEST_ADDOPTS##*--cpu-log=}"
+    summary = run(root, tmp_path, {"test": f"{lines}' >>{log}; printf '"})[2]
+    found = re.findall(r"(\S+) CPU min  (\d+)\.py", summary)
+    assert found == [("1.1", "0"), *((f"{x / 10}", f"{x}") for x in range(10, 1, -1))]
+    assert re.search(r"In all 0\.\d CPU min", summary)
+
+
 def test_a_failed_lint_ends_the_run(root, tmp_path):
     status, steps, summary = run(root, tmp_path, {"lint": "a.py:1:8: F401 unused"})
     assert (status, steps) == (1, {".venv/.dev": "passed", "lint": "FAILED"})

@@ -29,11 +29,8 @@ from lightning_sgd.catalogue import plugins
 KEY = "lightning_sgd"
 PLUGINS = [plugin for plugin in plugins() if plugin.kind not in ("model", "data")]
 
-pytestmark = [
-    pytest.mark.core,
-    # The resumed run keeps its files apart on purpose.
-    pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning"),
-]
+# The resumed run keeps its files apart on purpose.
+pytestmark = pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning")
 
 
 @pytest.fixture(scope="module")
@@ -57,6 +54,7 @@ def test_plain_sgd_differs_between_machines_by_no_more_than_rounding(folder):
 
 @pytest.mark.ranks
 @pytest.mark.parametrize("plugin", PLUGINS, ids=lambda plugin: plugin.name)
+@pytest.mark.core
 def test_a_checkpoint_of_an_earlier_version_loads_exactly(plugin, folder, tmp_path):
     file = folder / plugin.name / "middle.ckpt"
     train(plugin, SETTINGS, tmp_path, resume=file, saver=SaveLoaded)
@@ -73,6 +71,7 @@ def test_a_checkpoint_of_an_earlier_version_loads_exactly(plugin, folder, tmp_pa
 
 @pytest.mark.ranks
 @pytest.mark.parametrize("plugin", PLUGINS, ids=lambda plugin: plugin.name)
+@pytest.mark.core
 def test_a_checkpoint_of_an_earlier_version_resumes(plugin, folder, tmp_path):
     middle = folder / plugin.name / "middle.ckpt"
     train(plugin, SETTINGS, tmp_path, resume=middle)

@@ -1,4 +1,4 @@
-"""Checkpoints of 0.2.0 to 0.5.0 keep resuming: recorders, drift correction, ``keep_average``, rounds, loss factors, loads.
+"""Checkpoints of 0.2.0 to 0.5.0 keep resuming: recorders, drift, ``keep_average``, rounds, loss factors and loads.
 
 ``middle.ckpt`` lies inside an epoch, a round and a measurement interval; ``end.ckpt`` is that release's uninterrupted
 run at its end.

@@ -95,10 +95,10 @@ def after_command(words, question):
 
 @pytest.mark.ranks
 @pytest.mark.parametrize(
-    "words", [["list"], ["explain", "mass"], ["explain", "GrowNetClassifier"], ["--help"], ["fti"]]
+    "words", ["", "list", "explain mass", "explain GrowNetClassifier", "--help", "fti"]
 )
-def test_text_is_printed_without_torch(words):
-    assert after_command(words, "'torch' in sys.modules") == "False"
+def test_text_is_printed_without_torch_and_a_parser(words):
+    assert after_command(words.split(), "{'torch', 'jsonargparse'} & {*sys.modules}") == "set()"
 
 
 @pytest.mark.ranks

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import ast
 import json
-import os
 import re
 import runpy
 import shlex
-import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -20,6 +17,7 @@ import yaml
 from lightning.pytorch.cli import LightningCLI
 from lightning.pytorch.demos.boring_classes import BoringModel
 from support.rank_processes import reserved_port
+from support.warm_python import finish, start
 
 import lightning_sgd
 from lightning_sgd.catalogue import CATALOGUE
@@ -174,21 +172,18 @@ def test_the_guide_to_a_slow_network_runs_on_two_nodes_as_it_is_written(folder, 
     page, printed = "docs/slow_network.md", []
     for name, code in (files("docs/start.md") | files(page)).items():
         (folder / name).write_text(code)
-    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
     for command in re.findall(r"^\$ (.+)$", PAGES[page], re.MULTILINE):
         if command.startswith("lightning-sgd"):
             main(command.split()[1:])
             printed.append(capsys.readouterr().out)
             continue
-        with reserved_port() as port, ThreadPoolExecutor(2) as pool:
-            env = os.environ | {"PATH": path, "HEAD": f"127.0.0.1:{port}", "OMP_NUM_THREADS": "1"}
-            start = partial(subprocess.run, capture_output=True, text=True, timeout=300)
-            nodes = [
-                pool.submit(start, ["bash", "-c", command], env=env | {"NODE": x}) for x in "01"
-            ]
-        ends = [node.result() for node in nodes]
-        assert [end.returncode for end in ends] == [0, 0], ends[0].stderr + ends[1].stderr
-        printed.append(ends[0].stderr)
+        with reserved_port() as port:
+            line = command.replace("$HEAD", f"127.0.0.1:{port}")
+            program, *words = shlex.split(line)
+            assert program == "torchrun"
+            run = partial(start, "-m", "torch.distributed.run")
+            nodes = [run(*(word.replace("$NODE", x) for word in words)) for x in "01"]
+            printed.append(finish(*nodes))
     measured, planned, trained = printed
     assert measured.count("CommunicationMonitor: ") == 2
     assert "\n  strategy: " in planned

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
 import torch
+from support.warm_python import finish, start
 
 from lightning_sgd import NoEffectWarning
 from lightning_sgd.aggregation import (
@@ -263,7 +261,7 @@ def test_gradients_are_not_tracked():
 
 
 @pytest.mark.ranks
-def test_memory_stays_below_a_copy_of_the_rows():
+def test_memory_stays_below_a_copy_of_the_rows(tmp_path):
     # n × (n − f) × d would be 16 times the rows here; even one copy of them is too much for a large model.
     code = """
 import resource, sys, torch
@@ -277,6 +275,5 @@ for name in ("filter", "krum", "nnm+trmean", "bulyan", "meamed", "cclip", "arc+g
     get_aggregator(name, 4)(list(rows))
 print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before)
 """
-    command = [sys.executable, "-c", code]
-    result = subprocess.run(command, capture_output=True, text=True, check=True)
-    assert int(result.stdout) < 20 * 500_000 * 4 / 1024 * 0.75
+    (tmp_path / "script.py").write_text(code)
+    assert int(finish(start(tmp_path / "script.py"))) < 20 * 500_000 * 4 / 1024 * 0.75

@@ -78,6 +78,7 @@ def test_only_a_victims_rounds_during_its_outage_are_excused(load):
 
 @pytest.mark.drill
 @pytest.mark.ranks
+@pytest.mark.usefixtures("warm_subprocesses")
 def test_twelve_replicas_commit_their_steps_through_ten_faults(root, tmp_path):
     pytest.importorskip("torchft")
     options = ["drill", "--short", f"--output={tmp_path}", f"--logs={tmp_path}"]

@@ -7,7 +7,6 @@ from functools import partial
 
 import numpy as np
 import pytest
-import torch
 from lightning.pytorch import Callback
 from lightning.pytorch.loggers import CSVLogger
 from support.rank_processes import run_as_torchrun
@@ -70,14 +69,6 @@ def test_the_wrong_rank_stands_out_in_what_is_logged(tmp_path, rule):
         assert np.isnan(values["weight/rank_0"]).all()
     assert values["rejected/rank_3"][-1] > 0.9
     assert (values["num_rejected"][1:] >= 1).all()
-
-
-@pytest.mark.ranks
-def test_training_is_unchanged(tmp_path):
-    plain = run(tmp_path / "plain", strategy("filter", 1))
-    watched = run(tmp_path / "watched", strategy("filter", 1), monitor())
-    for ours, expected in zip(watched.ranks, plain.ranks, strict=True):
-        assert all(map(torch.equal, ours["trace"], expected["trace"]))
 
 
 def fit(folder, of, callback, ranks=4):

@@ -432,6 +432,7 @@ def test_training_on_two_ranks_is_unchanged(tmp_path, subject):
 @pytest.mark.parametrize("subject", [MICRO, RANKS], ids=["microbatches", "ranks"])
 @pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning")
 @pytest.mark.parametrize("world_size", [2, 4])
+@pytest.mark.matrix
 def test_resume_on_several_ranks(tmp_path, subject, world_size):
     interruptions.check_resume(subject, tmp_path, world_size)
 

@@ -161,19 +161,6 @@ def test_the_distance_at_an_early_stop_is_that_before_the_final_average(tmp_path
 
 
 @pytest.mark.ranks
-@pytest.mark.parametrize("make", [lambda: LocalSGDStrategy(period=3, **FORK), ddp])
-def test_ranks_train_the_same_with_it_and_without(tmp_path, make):
-    with_it = run(tmp_path / "with", make(), monitor(), ranks=4)
-    without = run(tmp_path / "without", make(), ranks=4)
-    for ours, plain in zip(with_it.trace, without.trace, strict=True):
-        assert all(torch.equal(a, b) for a, b in zip(ours, plain, strict=True))
-    assert all(
-        torch.equal(a["final"], b["final"])
-        for a, b in zip(with_it.ranks, without.ranks, strict=True)
-    )
-
-
-@pytest.mark.ranks
 def test_bytes_of_ddp_are_those_of_its_gradients_and_messages_are_not_known(tmp_path):
     run(tmp_path, ddp(), monitor())
     values = logged(tmp_path)

@@ -125,6 +125,7 @@ def test_our_strategies_keep_priorities_alike(tmp_path, name):
     ],
     ids=["stale", "rank", "refresh", "presampling", "percentile"],
 )
+@pytest.mark.matrix
 def test_going_on_is_exact_with_prefetched_batches(tmp_path, make, interrupted_at, num_workers):
     def run(folder, resume_from=None):
         keep = ModelCheckpoint(folder, "{step}", every_n_train_steps=interrupted_at, save_top_k=-1)

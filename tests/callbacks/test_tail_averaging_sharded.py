@@ -66,6 +66,7 @@ def train(folder, rank, num_ranks, strategy, resume=None, *, averages=True, keep
 @TAIL_AVERAGING
 @pytest.mark.parametrize("name", STRATEGIES)
 @pytest.mark.parametrize("keep", [False, True], ids=["last", "kept"])
+@pytest.mark.matrix
 def test_the_sharded_average_is_the_mean_of_the_iterates_and_resumes(tmp_path, plugin, name, keep):
     num_ranks, strategy = STRATEGIES[name]
     checkpoint = tmp_path / "full" / f"step={STOP}.ckpt"

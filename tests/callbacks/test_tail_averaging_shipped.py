@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import subprocess
 import sys
 from collections import OrderedDict
 from functools import partial
@@ -379,21 +378,3 @@ def test_a_constant_infinite_entry_stays_infinite(tmp_path, caplog, monkeypatch,
     torch.testing.assert_close(flat(module.net), expected)
     assert module.net.mask[0] == -torch.inf
     assert "diverged" not in caplog.text
-
-
-LATE_IMPORT = """
-import torch, lightning_sgd
-callback = lightning_sgd.TailAveraging()
-import pytorch_lightning
-from pytorch_lightning.demos.boring_classes import BoringModel
-trainer = pytorch_lightning.Trainer(accelerator="cpu", max_steps=4, callbacks=[callback], logger=False)
-trainer.fit(BoringModel())
-trainer.save_checkpoint("weights.ckpt", weights_only=True)
-"""
-
-
-@pytest.mark.ranks
-def test_saving_the_last_weights_warns_in_a_package_that_is_imported_later(tmp_path):
-    command = [sys.executable, "-c", LATE_IMPORT]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, encoding="utf-8", check=True)
-    assert "not the average that TailAveraging validated" in done.stderr

@@ -45,11 +45,6 @@ class Linear(LightningModule):
         return self.make(self.parameters())
 
 
-class Classes(Linear):
-    def training_step(self, batch):
-        return torch.nn.functional.cross_entropy(self(batch[0]), batch[1].argmax(dim=1))
-
-
 def watch(**settings):
     defaults = {"num_samples": 24, "every_n_steps": 5, "max_overhead": None, "save_figure": False}
     return TangentKernelMonitor(**{**defaults, **settings})

@@ -707,13 +707,6 @@ def test_a_network_without_normalisation_is_named(tmp_path):
         fit(tmp_path, sgd, WeightRescaling(layers=["head.*"]))
 
 
-def wrapped(params):
-    """Makes steps by the groups of another optimizer, as ZeroRedundancyOptimizer does."""
-    optimizer = sgd(params)
-    optimizer.optim = sgd([nn.Parameter(torch.ones(1))])
-    return optimizer
-
-
 REFUSED = {
     "TRSGD": (partial(TRSGD, lr=0.1), {}, "to keep no weights of earlier steps, got TRSGD"),
     "MLBFGS": (partial(MLBFGS, lr=0.1), {}, "to keep no weights of earlier steps, got MLBFGS"),

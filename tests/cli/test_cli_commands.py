@@ -53,18 +53,6 @@ def test_the_help_has_one_line_per_command(output):
 
 
 @pytest.mark.ranks
-def test_the_help_builds_no_parser_of_lightning(monkeypatch):
-    # These take seconds on a slow machine.
-    code = (
-        "import sys; from lightning_sgd.cli import main; before = set(sys.modules); main([]); main(['list']); "
-        "new = set(sys.modules) - before; "
-        "sys.exit(any(name.startswith(('jsonargparse', 'lightning_sgd.cli.training')) for name in new))"
-    )
-    result = subprocess.run([sys.executable, "-c", code], capture_output=True)
-    assert result.returncode == 0, result.stderr
-
-
-@pytest.mark.ranks
 def test_a_mistake_is_one_line_in_a_shell_too(tmp_path):
     result = subprocess.run(
         [sys.executable, "-m", "lightning_sgd", "fit", "--optimizer", "Mass"],

@@ -169,6 +169,7 @@ def test_a_plugin_that_is_rejected_or_has_no_effect_is_not_ok(doctor, config, na
 
 
 @pytest.mark.ranks
+@pytest.mark.usefixtures("warm_subprocesses")
 def test_the_dry_run_finds_what_only_several_ranks_reject(doctor, config):
     trainer = {"devices": 2, "strategy": "sharded_step_fork", "callbacks": ["GradientErrorMonitor"]}
     found, code = doctor("--config", config(trainer=trainer))
@@ -182,6 +183,7 @@ def test_the_dry_run_finds_what_only_several_ranks_reject(doctor, config):
 @pytest.mark.parametrize(
     "source", ["arguments", pytest.param("environment", marks=pytest.mark.full_matrix)]
 )
+@pytest.mark.usefixtures("warm_subprocesses")
 def test_the_dry_run_does_not_join_an_elastic_job(doctor, config, monkeypatch, source):
     with socket.create_server(("127.0.0.1", 0)) as lighthouse:
         url = f"http://127.0.0.1:{lighthouse.getsockname()[1]}"

@@ -30,33 +30,15 @@ def config(folder="runs/descent/version_0"):
     return yaml.safe_load((Path(folder) / "config.yaml").read_text())
 
 
-def test_the_test_uses_the_best_checkpoint_and_the_same_log(fit):
+PLAIN = ("--trainer.callbacks+=ModelCheckpoint", "--trainer.callbacks.filename=last")
+
+
+@pytest.mark.parametrize("other", [(), PLAIN], ids=["alone", "beside the last"])
+def test_the_test_uses_the_best_checkpoint_and_the_same_log(fit, other):
     # w falls by 3 an epoch: -3, -6, -9, -12; the validation loss |w + 6| is best after the second.
-    fit(
-        "--model.target=-6",
-        "--trainer.max_epochs",
-        "4",
-        "--test_after_fit",
-        "true",
-        *LOG,
-        *KEEP_BEST,
-    )
+    words = "--model.target=-6", "--trainer.max_epochs", "4", "--test_after_fit", "true"
+    fit(*words, *LOG, *other, *KEEP_BEST)
     assert logged("val/loss") == [3, 0, 3, 6]
-    assert logged("test/w") == [-6]
-
-
-def test_a_checkpoint_chosen_by_a_metric_goes_before_one_that_is_merely_the_last(fit):
-    plain = ("--trainer.callbacks+=ModelCheckpoint", "--trainer.callbacks.filename=last")
-    fit(
-        "--model.target=-6",
-        "--trainer.max_epochs",
-        "4",
-        "--test_after_fit",
-        "true",
-        *LOG,
-        *plain,
-        *KEEP_BEST,
-    )
     assert logged("test/w") == [-6]
 
 

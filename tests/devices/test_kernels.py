@@ -3,6 +3,7 @@
 from importlib import import_module
 
 import pytest
+from support.markers import in_full_matrix
 
 pytestmark = [
     pytest.mark.ranks,
@@ -14,31 +15,33 @@ PACKED = 132 / 1024
 """An int4 message in model sizes."""
 
 
+@pytest.fixture
+def count(root, monkeypatch):
+    monkeypatch.syspath_prepend(str(root))
+    benchmark = import_module("benchmarks.strategy_kernels")
+    return lambda name: benchmark.count(benchmark.SETTINGS[name])
+
+
 @pytest.mark.parametrize(
     ("name", "num_host_passes", "peak"),
     [
         ("Local SGD, period 4, int4", 0, 3.5),
         # Three and a half messages cross the bus, and half of one is copied twice on the host.
-        ("Overlap, delayed average, period 4, int4", 5.5, 4.0),
+        in_full_matrix("Overlap, delayed average, period 4, int4", 5.5, 4.0),
     ],
 )
-def test_an_int4_round_costs_less_than_the_limits(name, num_host_passes, peak, root, monkeypatch):
-    monkeypatch.syspath_prepend(str(root))
-    benchmark = import_module("benchmarks.strategy_kernels")
-    found = benchmark.count(benchmark.SETTINGS[name])
+def test_an_int4_round_costs_less_than_the_limits(name, num_host_passes, peak, count):
+    found = count(name)
     assert 100 < found.launches <= 600
     assert 2 < found.on_device <= 10
     assert found.on_host == pytest.approx(num_host_passes * PACKED / 4, abs=0.005)
     assert found.peak < peak + 0.01  # blocks are padded
 
 
-def test_fewer_bits_with_compensation_cost_no_more_than_int4(root, monkeypatch):
-    monkeypatch.syspath_prepend(str(root))
-    benchmark = import_module("benchmarks.strategy_kernels")
-    int4, *others = (
-        benchmark.count(benchmark.SETTINGS[f"Local SGD, period 4, {name}"])
-        for name in ("int4", "int2, compensated", "int1, compensated")
-    )
+@pytest.mark.full_matrix
+def test_fewer_bits_with_compensation_cost_no_more_than_int4(count):
+    names = "int4", "int2, compensated", "int1, compensated"
+    int4, *others = (count(f"Local SGD, period 4, {name}") for name in names)
     for found in others:
         assert 100 < found.launches <= int4.launches
         assert found.on_device <= 1.05 * int4.on_device  # the rotation is one more pass
@@ -48,17 +51,15 @@ def test_fewer_bits_with_compensation_cost_no_more_than_int4(root, monkeypatch):
 @pytest.mark.parametrize(
     ("name", "launches", "moved", "peak"),
     [
-        ("Gossip-PGA", 300, 9, 2.0),
-        ("Overlap, anchor, period 2", 300, 9, 3.0),
-        ("Byzantine", 600, 9, 2.0),
-        ("Stochastic-Sign", 600, 12, 1.05),
+        in_full_matrix("Gossip-PGA", 300, 9, 2.0),
+        in_full_matrix("Overlap, anchor, period 2", 300, 9, 3.0),
+        in_full_matrix("Byzantine", 600, 9, 2.0),
+        in_full_matrix("Stochastic-Sign", 600, 12, 1.05),
         ("Stochastic-Sign, error feedback", 1000, 20, 1.55),
     ],
 )
-def test_a_step_keeps_to_the_limits(name, launches, moved, peak, root, monkeypatch):
-    monkeypatch.syspath_prepend(str(root))
-    benchmark = import_module("benchmarks.strategy_kernels")
-    found = benchmark.count(benchmark.SETTINGS[name])
+def test_a_step_keeps_to_the_limits(name, launches, moved, peak, count):
+    found = count(name)
     assert 4 < found.launches <= launches
     # Headers, samples and tables, which do not grow with the model, take up to 40 kB beside its 4 MB.
     assert 4 < found.on_device < moved + 0.01

@@ -51,18 +51,24 @@ def test_weights_only_holds_where_checkpoint_io_has_no_such_argument(tmp_path, m
 
 
 @pytest.mark.ranks
-@pytest.mark.parametrize(
-    "imports", ["pytorch_lightning as pl, lightning_sgd", "lightning_sgd, pytorch_lightning as pl"]
-)
-def test_users_of_the_standalone_package_keep_its_logger(imports):
+@pytest.mark.parametrize("first", ["pytorch_lightning", "lightning_sgd"])
+def test_the_standalone_package_keeps_its_logger_and_is_patched_in_any_order(first, tmp_path):
     """The last import sets the logger, which is why this package must not import ``pytorch_lightning`` itself."""
     code = f"""
-import {imports}
+import {first}, lightning_sgd
+callback = lightning_sgd.TailAveraging()
+import pytorch_lightning as pl
 from lightning_utilities.core import rank_zero
+from pytorch_lightning.demos.boring_classes import BoringModel
 assert rank_zero.log.name.startswith("pytorch_lightning"), rank_zero.log
 pl.Trainer(accelerator="cpu", strategy="local_sgd", callbacks=lightning_sgd.RankMonitor(), logger=False)
+trainer = pl.Trainer(accelerator="cpu", max_steps=4, callbacks=[callback], logger=False)
+trainer.fit(BoringModel())
+trainer.save_checkpoint("weights.ckpt", weights_only=True)
 """
-    subprocess.run([sys.executable, "-c", code], check=True)
+    command = [sys.executable, "-c", code]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, encoding="utf-8", check=True)
+    assert "not the average that TailAveraging validated" in done.stderr
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,6 @@ from torchmetrics import MetricCollection
 from lightning_sgd import NoEffectWarning
 from lightning_sgd.metrics import WeightRank
 
-MEASURES = ["rank", "stable_rank", "effective_rank"]
-
 
 def network(seed=0):
     with torch.random.fork_rng():

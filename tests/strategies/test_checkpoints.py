@@ -20,12 +20,14 @@ from support import checkpoint_training
 from support.callback_training import Classifier, digits
 from support.checkpoint_training import INTERRUPTED_AT, STEPS, SaveEvery, content
 from support.frozen_checkpoints import train
+from support.markers import in_full_matrix
 from support.settings import SETTINGS
-from support.strategy_training import Run, flat, sgd, spread
+from support.strategy_training import FORK, Run, flat, sgd, spread
 from support.training import Regression, trainer
 from support.watching import assert_equal
 from torch.utils.data import DataLoader, TensorDataset
 
+import lightning_sgd
 from lightning_sgd._run.random_states import random_states, set_random_states
 from lightning_sgd.catalogue import plugins
 from lightning_sgd.strategies._base.checkpoints.contents import (
@@ -95,6 +97,42 @@ def test_resume_is_bit_exact_for_every_rank(make, tmp_path, world_size):
     both = (content(tmp_path / name / f"{STEPS}.ckpt") for name in ("resumed", "through"))
     ours, expected = ([part["state_dict"] for part in parts_of(c)] for c in both)
     assert_equal(ours, expected, "the checkpoint at the end")
+
+
+ADAPTIVE = {"period": 2, "adaptive": True, "adaptive_warmup_steps": 3, "max_period": 4}
+IN_FLIGHT = {"topology": "ring", "order": "overlap"}
+NESTEROV = {"period": 3, "outer_optimizer": "nesterov"}
+ADAM = {"period": 3, "outer_optimizer": "adam", "fragments": 3}
+ANCHOR = {"period": 2, "lr_compensation": True}
+WITH_STATE = [  # the strategy, its ranks, the steps to resume from, and its settings
+    ("LocalSGDStrategy", 2, [5], NESTEROV),
+    ("LocalSGDStrategy", 2, [5], ADAM),
+    ("LocalSGDStrategy", 2, [5], {**NESTEROV, "warmup_steps": 6}),
+    ("OverlapLocalSGDStrategy", 2, [1, 4, 5], ANCHOR),
+    in_full_matrix("OverlapLocalSGDStrategy", 4, [4], ANCHOR),
+    ("OverlapLocalSGDStrategy", 2, [2, 6], {**ANCHOR, "warmup_steps": 3}),
+    ("OverlapLocalSGDStrategy", 2, [5], NESTEROV),
+    ("OverlapLocalSGDStrategy", 2, [5], ADAM),
+    ("OverlapLocalSGDStrategy", 2, [5], {**NESTEROV, "warmup_steps": 3, "fragments": 2}),
+    ("OverlapLocalSGDStrategy", 2, [5], {"period": 3, "fragments": 3}),
+    ("GossipPGAStrategy", 4, [5], {**IN_FLIGHT, "period": 6}),
+    ("GossipPGAStrategy", 4, [5], {"topology": "one_peer_exponential", "period": None}),
+    ("GossipPGAStrategy", 2, [2], {**IN_FLIGHT, "period": None, "wire_dtype": "bfloat16"}),
+    ("GossipPGAStrategy", 2, [5], {"topology": "one_peer_exponential", **ADAPTIVE}),
+]
+
+
+@pytest.mark.parametrize(("name", "num_ranks", "steps", "settings"), WITH_STATE)
+def test_resume_in_mid_round_and_in_flight_is_bit_exact(tmp_path, name, num_ranks, steps, settings):
+    """The resumed runs neither save nor validate, which shows that these leave no trace of what is in flight."""
+    make = partial(getattr(lightning_sgd, name), **FORK, **settings)
+    run = partial(fit, make, tmp_path, num_ranks, max_steps=11)
+    through = run(only=[*steps, 7, 8], val_check_interval=3)
+    for step in steps:
+        resumed = run(resume=tmp_path / f"{step}.ckpt", only=(), limit_val_batches=0)
+        for ours, expected in zip(resumed.ranks, through.ranks, strict=True):
+            assert torch.equal(torch.stack(ours["trace"]), torch.stack(expected["trace"][step:]))
+            assert torch.equal(ours["final"], expected["final"])
 
 
 @pytest.mark.matrix
@@ -210,6 +248,7 @@ class Silent(Callback):
 
 
 @pytest.mark.compatible("ModelCheckpoint: monitored, last, in validation")
+@pytest.mark.matrix(by_family=True)
 def test_model_checkpoint_writes_the_mean_wherever_it_writes(make, tmp_path):
     # In the middle of an epoch it writes during validation, with the mean in place of the weights.
     best = ModelCheckpoint(
@@ -247,6 +286,7 @@ def test_weights_only_checkpoints_hold_the_mean_alone(make, tmp_path):
 
 
 @pytest.mark.compatible("WeightAveraging")
+@pytest.mark.matrix(by_family=True)
 def test_weight_averaging_beside_it_resumes_exactly(make, tmp_path):
     def ema():
         return [EMAWeightAveraging(decay=0.5)]
@@ -417,6 +457,7 @@ def test_the_mean_of_nested_states():
     ],
     ids=["popen", "fork"],
 )
+@pytest.mark.matrix
 def test_a_start_that_fails_leaves_the_checkpoint_of_the_interrupted_training(
     make, tmp_path, method, message
 ):

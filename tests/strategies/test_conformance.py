@@ -127,6 +127,7 @@ def test_accumulation_counts_steps_also_of_an_incomplete_group(make, tmp_path):
 @pytest.mark.parametrize("algorithm", ["norm", "value"])
 @pytest.mark.filterwarnings("ignore:.gradient_clip_val. = 0.01 clips the outcome of the vote")
 @pytest.mark.compatible("gradient clipping")
+@pytest.mark.matrix
 def test_clipping(make, plain, tmp_path, algorithm):
     settings = {"gradient_clip_val": 0.01, "gradient_clip_algorithm": algorithm}
     clipped = Run(tmp_path / "clipped", make(), **settings)
@@ -376,6 +377,7 @@ class Different(Regression):
 
 
 @pytest.mark.parametrize("how", ["order of layers", "precision", "order in the optimizer"])
+@pytest.mark.matrix
 def test_models_that_differ_are_refused_in_a_sentence(make, tmp_path, how):
     with pytest.raises(
         Exception, match=r"a mismatch on ranks \[1\]: .* on rank 1, .* on rank 0\. Use the same"

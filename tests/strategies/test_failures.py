@@ -57,6 +57,7 @@ def test_a_rank_that_raises_is_named_by_all_others(make, tmp_path):
 
 
 @pytest.mark.compatible("a rank that raises")
+@pytest.mark.matrix(by_family=True)
 def test_rank_0_keeps_the_store_and_is_named_too(make, tmp_path):
     outcomes = run_as_torchrun(train(make, tmp_path, Failing(raises, rank=0)), 2, tmp_path)
     assert outcomes[0].error == "ValueError: the data are gone"
@@ -84,6 +85,7 @@ def wake(processes, seconds):
 
 @pytest.mark.skipif(not os.path.exists("/proc/self/stat"), reason="reads /proc")  # noqa: PTH110
 @pytest.mark.compatible("a rank that stalls for seconds")
+@pytest.mark.matrix(by_family=True)
 def test_a_rank_that_stands_still_within_the_timeout_is_waited_for(make, tmp_path):
     work = train(make, tmp_path, Failing(stopped), every=0)
     outcomes = run_as_torchrun(work, 2, tmp_path, meanwhile=lambda ps: wake(ps, 2))
@@ -133,6 +135,7 @@ class Stream(IterableDataset):
 
 @pytest.mark.parametrize("every", [0, 1])
 @pytest.mark.compatible("a rank that runs out of data")
+@pytest.mark.matrix
 def test_a_rank_that_runs_out_of_data_is_found_out(make, tmp_path, every):
     # With Lightning's own broadcast before every batch, one rank waits there and the other one here.
     data = DataLoader(Stream(), batch_size=4)
@@ -161,6 +164,7 @@ def test_a_rank_that_runs_out_of_data_after_a_round_is_found_out_too(tmp_path):
 @pytest.mark.filterwarnings("ignore:.*there is no last checkpoint available:UserWarning")
 @pytest.mark.compatible("OnExceptionCheckpoint")
 @pytest.mark.parametrize("rank", [0, 1])
+@pytest.mark.matrix
 def test_a_checkpoint_on_an_exception_does_not_wait_for_the_failed_rank(make, tmp_path, rank):
     rescue = OnExceptionCheckpoint(tmp_path, filename="rescued")
     work = train(

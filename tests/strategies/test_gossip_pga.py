@@ -13,14 +13,13 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from lightning.pytorch import Callback, Trainer
-from support.callback_training import Classifier, digits
 from support.processes import run_ranks
 from support.rank_processes import run_as_torchrun
 from support.strategy_training import (
     FORK,
     NUM_BATCHES,
     Run,
+    close,
     flat,
     loader,
     samples,
@@ -59,12 +58,6 @@ SIZE = (4 * 8 + 8 + 8 + 1) * 4 + 2 * 4  # parameters, and the tag
 
 def gossip(topology="one_peer_exponential", period=None, **settings):
     return GossipPGAStrategy(topology, period, **{**FORK, **settings})
-
-
-def close(ours, expected, rtol):
-    for step, (a, b) in enumerate(zip(ours, expected, strict=True), start=1):
-        for rank, (x, y) in enumerate(zip(a, b, strict=True)):
-            torch.testing.assert_close(x, y, rtol=rtol, atol=rtol, msg=f"step {step}, rank {rank}")
 
 
 def put(net, row):
@@ -382,6 +375,7 @@ def test_losses_that_nobody_returns_are_said(tmp_path):
     ("topology", "messages"),
     [("one_peer_exponential", 1), ("ring", 2), ("exponential", 2), ("complete", 3)],
 )
+@pytest.mark.matrix
 def test_messages_and_bytes(tmp_path, monkeypatch, topology, messages, order):
     # Counted twice: by the strategy, and by whoever sends.
     sent, post = [], dist.batch_isend_irecv
@@ -442,71 +436,6 @@ def test_parameters_keep_their_storage(tmp_path, name):
 
 
 # --- resume
-
-
-class SaveEvery(Callback):
-    """Writes a checkpoint after every step."""
-
-    def __init__(self, folder):
-        self.folder = folder
-
-    def on_train_batch_end(self, trainer, *_):
-        trainer.save_checkpoint(f"{self.folder}/{trainer.global_step}.ckpt")
-
-
-ADAPTIVE = {"period": 2, "adaptive": True, "adaptive_warmup_steps": 3, "max_period": 4}
-VARIANTS = {
-    "in flight": (5, 4, {"topology": "ring", "period": 6, "order": "overlap"}),
-    "second of two rounds": (5, 4, {"topology": "one_peer_exponential", "period": None}),
-    "16 bits": (2, 2, {"topology": "ring", "order": "overlap", "wire_dtype": "bfloat16"}),
-    "adaptive": (5, 2, ADAPTIVE),
-}
-
-
-def fit(folder, ranks, resume=None, **settings):
-    return Run(
-        folder,
-        gossip(**settings),
-        Classifier(dropout=0.1),
-        ranks=ranks,
-        data=digits(ranks),
-        resume=resume,
-        callbacks=[SaveEvery(folder)],
-        max_epochs=-1,
-        max_steps=11,
-        limit_val_batches=2,
-        val_check_interval=3,
-    )
-
-
-@pytest.mark.ranks
-@pytest.mark.parametrize("variant", VARIANTS)
-def test_resume_is_exact_in_the_middle_of_a_cycle_and_in_flight(tmp_path, variant):
-    at, ranks, settings = VARIANTS[variant]
-    through = fit(tmp_path / "through", ranks, **settings)
-    resumed = fit(tmp_path / "resumed", ranks, tmp_path / "through" / f"{at}.ckpt", **settings)
-    for ours, expected in zip(resumed.ranks, through.ranks, strict=True):
-        rest = expected["trace"][at:]
-        assert len(ours["trace"]) == len(rest)
-        assert all(map(torch.equal, ours["trace"], rest))
-        assert torch.equal(ours["final"], expected["final"])
-
-
-@pytest.mark.ranks
-def test_checkpoints_and_validation_leave_no_trace_of_what_is_in_flight(tmp_path):
-    settings = {"topology": "ring", "period": 6, "order": "overlap"}
-    saved = fit(tmp_path / "saved", 2, **settings)
-    plain = Run(
-        tmp_path / "plain",
-        gossip(**settings),
-        Classifier(dropout=0.1),
-        data=digits(2),
-        max_epochs=-1,
-        max_steps=11,
-        limit_val_batches=0,
-    )
-    for ours, expected in zip(saved.ranks, plain.ranks, strict=True):
-        assert all(map(torch.equal, ours["trace"], expected["trace"]))
 
 
 # --- ranks that are not where the others are
@@ -587,19 +516,3 @@ def test_settings_out_of_range_are_refused(settings, message):
 def test_graphs_that_do_not_exist_are_refused_before_training(tmp_path):
     with pytest.raises(Exception, match=r"got Hypercube\(\)\. It needs a power of two, such as 2"):
         Run(tmp_path, gossip("hypercube"), ranks=3)
-
-
-@pytest.mark.parametrize(
-    ("name", "expected"),
-    [
-        ("gossip_pga", {"period": 6, "adaptive": False, "_start_method": "popen"}),
-        ("gossip_pga_fork", {"period": 6, "_start_method": "fork"}),
-        ("Gossip_AGA_spawn", {"period": 4, "adaptive": True, "_start_method": "spawn"}),
-        ("gossip", {"period": None, "adaptive": False}),
-        ("GossipPGAStrategy_fork", {"period": 6, "_start_method": "fork"}),
-    ],
-)
-def test_strategy_strings(name, expected):
-    built = Trainer(strategy=name, accelerator="cpu", devices=2, logger=False).strategy
-    assert isinstance(built, GossipPGAStrategy)
-    assert expected.items() <= vars(built).items()

@@ -3,15 +3,10 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import subprocess
-import sys
-import warnings
 from functools import partial
-from itertools import chain
 from pathlib import Path
-from unittest import mock
 
 import pytest
 import torch
@@ -20,38 +15,13 @@ from support.rank_processes import reserved_port
 from support.settings import REFUSED, SETTINGS
 from support.strategy_training import Run, spread
 from support.training import trainer
-from support.waiting import PROCESS_SECONDS
+from support.warm_python import finish, start
 
 from lightning_sgd.catalogue import plugins
-from lightning_sgd.cli.jobs import Job, run_jobs
 
 pytestmark = pytest.mark.drill
 
 SCRIPT = Path(__file__).resolve().parent.parent / "support" / "train_script.py"
-
-
-def start(*arguments):
-    """Start a process as a shell would, in an environment without traces of earlier launches."""
-    left = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "NODE_RANK", "MASTER_ADDR", "MASTER_PORT")
-    environment = {key: value for key, value in os.environ.items() if key not in left}
-    return subprocess.Popen(
-        [sys.executable, *map(str, arguments)],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        env=environment | {"OMP_NUM_THREADS": "1"},
-    )
-
-
-def finish(*processes):
-    """What they print; they must succeed."""
-    outputs = []
-    for process in processes:
-        output, _ = process.communicate(timeout=PROCESS_SECONDS)
-        outputs.append(output)
-    for process, output in zip(processes, outputs, strict=True):
-        assert process.returncode == 0, output[-4000:]
-    return "".join(outputs)
 
 
 def weights(folder, rank):
@@ -82,6 +52,8 @@ def with_strategies(names):
 
 ALL = [plugin.name for plugin in plugins("strategy")]
 ON_ONE_HOST = REFUSED["torchrun on two nodes"]
+ONE_PER_FAMILY = "LocalSGDStrategy", "HogwildStrategy", "ByzantineStrategy"
+start_interpreter = partial(start, popen=subprocess.Popen)
 
 
 @pytest.fixture
@@ -89,7 +61,9 @@ def one_script(tmp_path_factory):
     """The output of a script that Lightning starts on both ranks, and its folder."""
     folder = shared_folder(tmp_path_factory) / "one_script"
     script = (SCRIPT, folder, *with_strategies(ALL), "--epochs", "1", "2")
-    return once(tmp_path_factory, "one_script.output", lambda: finish(start(*script))), folder
+    return once(
+        tmp_path_factory, "one_script.output", lambda: finish(start_interpreter(*script))
+    ), folder
 
 
 @pytest.mark.ranks
@@ -101,7 +75,7 @@ def test_a_script_that_fits_twice(plugin, one_script):
 def trained_on_two_nodes(folder, port):
     """Train by ``torchrun`` on two nodes of one rank each; what they print."""
     nodes = [
-        start(
+        start_interpreter(
             "-m",
             "torch.distributed.run",
             "--nnodes=2",
@@ -141,45 +115,14 @@ def test_two_nodes_are_refused_by_the_constructor_of_the_trainer(make, tmp_path)
         trainer(tmp_path, strategy=make(), num_nodes=2)
 
 
-def strategies_started(cheaply, in_new_interpreters, always):
-    """Every strategy with both start methods; new interpreters take seconds, so by default only for one strategy."""
-    cases = [
-        pytest.param(
-            plugin,
-            method,
-            id=f"{plugin.name}-{method}",
-            marks=() if method == cheaply or plugin.name == always else pytest.mark.full_matrix,
-        )
-        for method in (cheaply, in_new_interpreters)
-        for plugin in plugins("strategy")
-    ]
-    return pytest.mark.parametrize(("plugin", "method"), cases)
-
-
-def run_forked(folder, *arguments):
-    """The output of ``python *arguments``, run in a fork of this process, which has imported everything."""
-    job = Job("torchrun", list(map(str, arguments)), folder / "output.txt")
-    # torchrun labels its events by inspecting the whole stack, which takes seconds below pytest.
-    label = "torch.distributed.elastic.rendezvous.dynamic_rendezvous.get_method_name"
-    with warnings.catch_warnings(), mock.patch(label, return_value=""):
-        warnings.simplefilter("ignore")
-        (outcome,) = chain.from_iterable(run_jobs([job], 1, PROCESS_SECONDS))
-    assert not outcome.problem
-    return job.log.read_text()
-
-
 @pytest.mark.ranks
-@strategies_started("fork", "popen", always="LocalSGDStrategy")
 @pytest.mark.compatible("torchrun --max-restarts")
 def test_torchrun_restarts_after_a_rank_was_killed_as_if_nothing_had_happened(
-    plugin, method, request, tmp_path
+    plugin, request, tmp_path
 ):
     run = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "--max-restarts=1")
     script = (SCRIPT, tmp_path, *with_strategies([plugin.name]), "--kill-at-step=13")
-    if method == "fork":
-        output = run_forked(tmp_path, *run, "--run-path", "--start-method=fork", *script)
-    else:
-        output = finish(start(*run, *script))
+    output = finish(start(*run, *script))
     assert "Rank 1 does not answer: killed, stopped, or unreachable." in output
     assert "resumes at step 10" in output
     # Both end after two epochs, wherever they have paused.
@@ -190,10 +133,10 @@ def test_torchrun_restarts_after_a_rank_was_killed_as_if_nothing_had_happened(
 
 @pytest.mark.ranks
 @pytest.mark.compatible("spawned processes")
-@strategies_started("forkserver", "spawn", always="HogwildStrategy")
-def test_spawned_processes(make, method, tmp_path):
-    # Children of a fork server get everything by pickle, as spawned ones do.
-    run = Run(tmp_path, make(start_method=method))
+def test_spawned_processes(make, plugin, is_full_matrix, tmp_path):
+    # Children of a fork server get everything by pickle, as spawned ones do, and need no imports.
+    is_spawned = plugin.name in ONE_PER_FAMILY or is_full_matrix
+    run = Run(tmp_path, make(start_method="spawn" if is_spawned else "forkserver"))
     assert spread([record["final"] for record in run.ranks]) == 0.0
     forked = Run(tmp_path / "forked", make())
     torch.testing.assert_close(run.ranks[0]["final"], forked.ranks[0]["final"], rtol=0, atol=0)

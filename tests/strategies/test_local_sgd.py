@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import warnings
 from functools import partial
-from itertools import pairwise
 
 import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch import LightningModule
 from support.processes import run_ranks
 from support.rank_processes import run_as_torchrun
 from support.strategy_training import (
     FORK,
     NUM_BATCHES,
     Run,
+    close,
     ddp,
     flat,
     loader,
@@ -41,12 +41,6 @@ def local_sgd(**settings):
     return LocalSGDStrategy(**{**FORK, **settings})
 
 
-def close(ours, expected, rtol):
-    for step, (a, b) in enumerate(zip(ours, expected, strict=True), start=1):
-        for rank, (x, y) in enumerate(zip(a, b, strict=True)):
-            torch.testing.assert_close(x, y, rtol=rtol, atol=rtol, msg=f"step {step}, rank {rank}")
-
-
 # --- the arithmetic
 
 
@@ -56,6 +50,8 @@ def close(ours, expected, rtol):
 def test_every_step_of_every_rank_is_that_of_plain_loops(tmp_path, num_ranks, period):
     run = Run(tmp_path, local_sgd(period=period), ranks=num_ranks, precision="64-true")
     close(run.trace, simulate(sgd, num_ranks, lambda step: step % period == 0), 1e-13)
+    averaged = [step for step, weights in enumerate(run.trace, start=1) if spread(weights) == 0.0]
+    assert averaged == list(range(period, 2 * NUM_BATCHES + 1, period))
 
 
 @pytest.mark.ranks
@@ -97,14 +93,6 @@ def test_torchs_own_averager_agrees(tmp_path):
     theirs = run_ranks(train, 2, tmp_path)
     ours = Run(tmp_path / "ours", local_sgd(period=period))
     close(ours.trace[-1:], [theirs], 1e-6)
-
-
-@pytest.mark.ranks
-def test_ranks_have_the_same_bits_after_an_average_and_not_before(tmp_path):
-    run = Run(tmp_path, local_sgd(period=4), ranks=4)
-    spreads = [spread(weights) for weights in run.trace]
-    assert [s == 0.0 for s in spreads] == [(step + 1) % 4 == 0 for step in range(len(spreads))]
-    assert spread([record["final"] for record in run.ranks]) == 0.0
 
 
 @pytest.mark.ranks
@@ -493,24 +481,6 @@ def test_different_weights_are_found_out(tmp_path):
     Run(tmp_path / "b", local_sgd(initial_weights="verify"), Regression(sgd))
 
 
-@pytest.mark.parametrize(
-    ("name", "expected"),
-    [
-        ("local_sgd", {"period": 8, "_start_method": "popen"}),
-        ("Local_SGD_fork", {"period": 8, "_start_method": "fork"}),
-        ("local_sgd_notebook", {"period": 8, "_start_method": "fork"}),
-        ("localsgdstrategy", {"period": 8, "_start_method": "popen"}),
-        ("LocalSGDStrategy_spawn", {"period": 8, "_start_method": "spawn"}),
-        ("one_shot_averaging", {"period": None, "average_of": "tail", "_start_method": "popen"}),
-        ("one_shot_averaging_fork", {"period": None, "_start_method": "fork"}),
-    ],
-)
-def test_strategy_strings(name, expected):
-    trainer = Trainer(strategy=name, accelerator="cpu", devices=2, logger=False)
-    assert isinstance(trainer.strategy, LocalSGDStrategy)
-    assert expected.items() <= vars(trainer.strategy).items()
-
-
 @pytest.mark.ranks
 def test_steps_that_the_strategy_cannot_see_are_said(tmp_path):
     # `optimizer.step()` of the bare torch optimizer goes past every strategy, and nothing would ever be averaged.
@@ -527,11 +497,3 @@ def test_steps_that_the_strategy_cannot_see_are_said(tmp_path):
 
     with pytest.raises(Exception, match="saw no step of optimizer 0"):
         Run(tmp_path, local_sgd(), Bare())
-
-
-@pytest.mark.ranks
-def test_the_period_goes_over_the_end_of_an_epoch(tmp_path):
-    run = Run(tmp_path, local_sgd(period=5))
-    due = [step for step, weights in enumerate(run.trace, start=1) if spread(weights) == 0.0]
-    assert due == [5, 10]
-    assert all(b - a == 5 for a, b in pairwise(due))

@@ -168,8 +168,10 @@ def run_signs(folder, num_ranks, strategy, module, num_steps=50):
 
 @pytest.mark.ranks
 @pytest.mark.parametrize("kind", [None, "int1"])
-def test_the_factor_is_that_of_the_closed_form(tmp_path, kind):
-    fractions, strategy = (1.0, 0.95, 0.3, 0.0), partial(LOCAL, compression=kind)
+def test_the_factor_is_that_of_the_closed_form(tmp_path, kind, is_full_matrix):
+    fractions, strategy = (1.0, 0.3, 0.95, 0.0), partial(LOCAL, compression=kind)
+    if not is_full_matrix:
+        fractions = fractions[:2] if kind else fractions[2:]
 
     def work(rank):
         on = [run_signs(tmp_path, 3, strategy, Signs(x)) for x in fractions]
@@ -215,19 +217,24 @@ class ShardedTied(Tied, replica_checkpoints.ShardedTied):
 
 
 @pytest.mark.ranks
-@pytest.mark.parametrize(("module", "is_folder"), [(Tied, False), (ShardedTied, True)])
-def test_a_run_resumes_bitwise(tmp_path, module, is_folder):
-    strategies = [
+@pytest.mark.matrix
+@pytest.mark.parametrize("module", [Tied, ShardedTied])
+@pytest.mark.parametrize(
+    "strategy",
+    [
         partial(LOCAL, period=3, fragments=3),
         partial(LOCAL, period=1, compression="int1"),
         partial(DELAYED, period=1, compression="int2"),
-    ]
+    ],
+)
+def test_a_run_resumes_bitwise(tmp_path, strategy, module):
+    pairs = partial(
+        strategy, ranks_per_replica=2, save_distributed_checkpoint=module is ShardedTied
+    )
 
     def work(rank):
-        for index, each in enumerate(strategies):
-            strategy = partial(each, ranks_per_replica=2, save_distributed_checkpoint=is_folder)
-            run = partial(replica_checkpoints.fit, tmp_path / str(index), rank, 4, strategy, module)
-            assert torch.equal(run()[0], run(resume=tmp_path / f"{index}/4.ckpt")[0]), index
+        run = partial(replica_checkpoints.fit, tmp_path, rank, 4, pairs, module)
+        assert torch.equal(run()[0], run(resume=tmp_path / "4.ckpt")[0])
 
     on_ranks(tmp_path, 4, work)
 

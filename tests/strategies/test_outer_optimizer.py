@@ -18,7 +18,6 @@ from support.strategy_training import (
     spread,
 )
 from support.training import Regression, network
-from support.watching import assert_equal
 
 from lightning_sgd import LocalSGDStrategy, NoEffectWarning
 from lightning_sgd.strategies._base.checkpoints.contents import KEY
@@ -133,26 +132,6 @@ def test_fragments_have_rounds_of_their_own(tmp_path, name, make):
 
 
 # --- checkpoints
-
-
-@pytest.mark.ranks
-@pytest.mark.parametrize(
-    "settings",
-    [
-        {"outer_optimizer": "nesterov"},
-        {"outer_optimizer": "adam", "fragments": 3},
-        {"outer_optimizer": "nesterov", "warmup_steps": 6},
-    ],
-)
-def test_resume_in_the_middle_of_a_round_is_bit_exact(tmp_path, settings):
-    make = partial(local_sgd, period=3, **settings)
-    through = fit(make, tmp_path / "through", 2)
-    middle = tmp_path / "through" / f"{INTERRUPTED_AT}.ckpt"
-    torch.manual_seed(1)
-    resumed = fit(make, tmp_path / "resumed", 2, resume=middle)
-    for ours, expected in zip(resumed.ranks, through.ranks, strict=True):
-        assert all(map(torch.equal, ours["trace"], expected["trace"][INTERRUPTED_AT:]))
-        assert_equal(ours["final"], expected["final"], "the end")
 
 
 @pytest.mark.ranks

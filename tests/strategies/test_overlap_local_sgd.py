@@ -10,13 +10,14 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from lightning.pytorch import Callback, Trainer
 from support.callback_training import Classifier, digits
+from support.checkpoint_training import SaveEvery
 from support.rank_processes import run_as_torchrun
 from support.strategy_training import (
     FORK,
     NUM_BATCHES,
     Run,
+    close,
     ddp,
     flat,
     loader,
@@ -45,12 +46,6 @@ SIZE = (4 * 8 + 8 + 8 + 1) * 4 + 2 * 4  # parameters, and the tag
 
 def overlap(**settings):
     return OverlapLocalSGDStrategy(**{**FORK, **settings})
-
-
-def close(ours, expected, rtol):
-    for step, (a, b) in enumerate(zip(ours, expected, strict=True), start=1):
-        for rank, (x, y) in enumerate(zip(a, b, strict=True)):
-            torch.testing.assert_close(x, y, rtol=rtol, atol=rtol, msg=f"step {step}, rank {rank}")
 
 
 def boundary_matrix(m, alpha):
@@ -419,16 +414,6 @@ class Validated(Regression):
         return loss_of(self.net, batch)
 
 
-class SaveEvery(Callback):
-    """Writes a checkpoint after every step."""
-
-    def __init__(self, folder):
-        self.folder = folder
-
-    def on_train_batch_end(self, trainer, *_):
-        trainer.save_checkpoint(f"{self.folder}/{trainer.global_step}.ckpt")
-
-
 def fit(folder, ranks, resume=None, saves=True, **settings):
     return Run(
         folder,
@@ -437,28 +422,11 @@ def fit(folder, ranks, resume=None, saves=True, **settings):
         ranks=ranks,
         data=digits(ranks),
         resume=resume,
-        callbacks=[SaveEvery(folder)] if saves else [],
+        callbacks=[SaveEvery(folder, range(12))] if saves else [],
         max_epochs=-1,
         max_steps=11,
         limit_val_batches=0,
     )
-
-
-@pytest.mark.ranks
-@pytest.mark.parametrize(
-    ("at", "ranks", "warmup"), [(4, 4, 0), (5, 2, 0), (1, 2, 0), (2, 2, 3), (6, 2, 3)]
-)
-def test_resume_is_exact_in_flight_and_in_the_middle_of_a_round(tmp_path, at, ranks, warmup):
-    settings = {"period": 2, "lr_compensation": True, "warmup_steps": warmup}
-    plain = fit(tmp_path / "plain", ranks, saves=False, **settings)
-    through = fit(tmp_path / "through", ranks, **settings)
-    resumed = fit(tmp_path / "resumed", ranks, tmp_path / "through" / f"{at}.ckpt", **settings)
-    for ours, expected, alone in zip(resumed.ranks, through.ranks, plain.ranks, strict=True):
-        assert all(map(torch.equal, expected["trace"], alone["trace"]))
-        rest = expected["trace"][at:]
-        assert len(ours["trace"]) == len(rest)
-        assert all(map(torch.equal, ours["trace"], rest))
-        assert torch.equal(ours["final"], expected["final"])
 
 
 @pytest.mark.ranks
@@ -582,18 +550,3 @@ def test_a_mean_of_another_step_is_found_out(tmp_path):
 def test_settings_out_of_range_are_refused(settings, message):
     with pytest.raises(ValueError, match=message):
         OverlapLocalSGDStrategy(**settings)
-
-
-@pytest.mark.parametrize(
-    ("name", "method"),
-    [
-        ("overlap_local_sgd", "popen"),
-        ("Overlap_Local_SGD_fork", "fork"),
-        ("OverlapLocalSGDStrategy_spawn", "spawn"),
-    ],
-)
-def test_strategy_strings(name, method):
-    built = Trainer(strategy=name, accelerator="cpu", devices=2, logger=False).strategy
-    assert isinstance(built, OverlapLocalSGDStrategy)
-    expected = {"period": 2, "pullback": 0.6, "anchor_momentum": 0.7, "_start_method": method}
-    assert expected.items() <= vars(built).items()

@@ -9,10 +9,9 @@ import numpy as np
 import pytest
 import torch
 from lightning.pytorch import Callback
-from support.checkpoint_training import INTERRUPTED_AT, SaveEvery, content, fit, simulate_from
+from support.checkpoint_training import SaveEvery, content, simulate_from
 from support.strategy_training import FORK, Run, flat, loader, sgd, simulate, spread
 from support.training import network
-from support.watching import assert_equal
 
 from lightning_sgd import NoEffectWarning, OverlapLocalSGDStrategy
 from lightning_sgd.strategies._base.checkpoints.contents import KEY
@@ -155,27 +154,6 @@ def test_what_is_left_at_the_end(tmp_path, model):
 
 
 # --- checkpoints
-
-
-@pytest.mark.ranks
-@pytest.mark.parametrize(
-    "settings",
-    [
-        {"outer_optimizer": "nesterov"},
-        {"outer_optimizer": "adam", "fragments": 3},
-        {"outer_optimizer": "nesterov", "warmup_steps": 3, "fragments": 2},
-        {"fragments": 3},
-    ],
-)
-def test_resume_in_flight_is_bit_exact(tmp_path, settings):
-    make = partial(overlap, period=3, **settings)
-    through = fit(make, tmp_path / "through", 2)
-    middle = tmp_path / "through" / f"{INTERRUPTED_AT}.ckpt"
-    torch.manual_seed(1)
-    resumed = fit(make, tmp_path / "resumed", 2, resume=middle)
-    for ours, expected in zip(resumed.ranks, through.ranks, strict=True):
-        assert all(map(torch.equal, ours["trace"], expected["trace"][INTERRUPTED_AT:]))
-        assert_equal(ours["final"], expected["final"], "the end")
 
 
 @pytest.mark.ranks

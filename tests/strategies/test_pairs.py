@@ -139,6 +139,7 @@ def has_logged(monitor, found):
 
 
 @pairs(MONITORS)
+@pytest.mark.full_matrix  # the next test has every strategy with all monitors
 def test_monitors_log_and_leave_training_as_it_is(strategy, plugin, tmp_path, tmp_path_factory):
     compute = partial(watch, tmp_path, strategy, Classifier)
     found = once(tmp_path_factory, f"monitors-{strategy.name}", compute)

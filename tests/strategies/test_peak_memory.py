@@ -15,6 +15,7 @@ import pytest
 import torch
 from lightning.pytorch import Callback
 from lightning.pytorch.strategies import DDPStrategy
+from support.markers import in_full_matrix
 from support.peak_memory import COPY, ShardedWide, Wide, copies, fit_wide, peaks
 from support.replica_checkpoints import ShardedTied, Tied, loader, make_trainer
 from support.replica_training import flat, on_ranks
@@ -49,11 +50,12 @@ ABOVE_DDP = {
 
 @on_linux
 @pytest.mark.ranks
-def test_training_holds_only_the_state_of_the_method(tmp_path):
+def test_training_holds_only_the_state_of_the_method(tmp_path, is_full_matrix):
     runs = {name: (strategy, 1) for name, (strategy, _) in ABOVE_DDP.items()}
     runs |= {"unvalidated": (LOCAL, 0), "ddp": (DDPStrategy, 1)}
     # A forked or reused rank has the free heap of earlier tests, which would hide its allocations.
-    found = on_ranks(tmp_path, 4, partial(peaks, tmp_path, DILOCO, runs), start_method="spawn")[0]
+    work, num_ranks = partial(peaks, tmp_path, DILOCO, runs), 4 if is_full_matrix else 2
+    found = on_ranks(tmp_path, num_ranks, work, start_method="forkserver")[0]
     assert 5 <= found["ddp"] < 5.5  # weights, gradients, two moments and buckets
     assert found["unvalidated"] <= found["ddp"] + ABOVE_DDP["local"][1]
     for name, (_, limit) in ABOVE_DDP.items():
@@ -62,7 +64,9 @@ def test_training_holds_only_the_state_of_the_method(tmp_path):
 
 @on_linux
 @pytest.mark.ranks
-@pytest.mark.parametrize(("strategy", "module"), [(DILOCO, Wide), (SHARDED, ShardedWide)])
+@pytest.mark.parametrize(
+    ("strategy", "module"), [(DILOCO, Wide), in_full_matrix(SHARDED, ShardedWide)]
+)
 def test_saving_holds_no_state_of_other_ranks(tmp_path, strategy, module):
     class Save(Callback):
         def on_train_batch_end(self, trainer, *_):

@@ -19,6 +19,7 @@ from lightning.pytorch.callbacks import OnExceptionCheckpoint
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 from support.callback_training import Classifier, digits
 from support.once import once
+from support.preempted_job import enter_slurm, fake_scontrol
 from support.rank_processes import run_as_torchrun
 from support.strategy_training import flat, sgd
 from support.training import Regression, trainer
@@ -91,18 +92,27 @@ def through(make, plugin, tmp_path_factory):
     return once(tmp_path_factory, f"without-signals-{plugin.name}", run)
 
 
+SIGNALS = [
+    pytest.param(signal.SIGTERM, "SIGTERMException: 143", id="SIGTERM"),
+    pytest.param(signal.SIGINT, "SystemExit: 1", id="Ctrl-C"),
+]
+"""With the error that Lightning makes of each."""
+
+
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("batches", "every", "steps"),
     # From the step of the first signal to the last one that a rank can reach before it hears of that.
     [({0: 3, 1: 5}, 1, (4, 5)), ({1: 4}, 1, (5, 6)), ({0: 2, 1: 3}, 3, range(3, 9))],
     ids=["both, apart", "one alone", "seldom"],
 )
+@pytest.mark.parametrize(("number", "error"), SIGNALS)
 @pytest.mark.compatible("SIGTERM to the ranks at different times")
 def test_all_ranks_stop_after_the_same_step_and_resume_exactly(
-    make, through, tmp_path, batches, every, steps
+    make, through, tmp_path, batches, every, steps, number, error
 ):
-    stopped = run_as_torchrun(train(make, tmp_path, batches, every=every), 2, tmp_path)
-    assert [outcome.error for outcome in stopped] == ["SIGTERMException: 143"] * 2
+    work = train(make, tmp_path, {}, every=every, others=[Signals(batches, number)])
+    assert [outcome.error for outcome in run_as_torchrun(work, 2, tmp_path)] == [error] * 2
     assert_resumes(make, tmp_path, "on_exception.ckpt", steps, through)
 
 
@@ -118,16 +128,7 @@ def assert_resumes(make, folder, name, steps, through):
         assert torch.equal(ours.result, expected)
 
 
-@pytest.mark.parametrize("batches", [{0: 3, 1: 5}, {1: 4}], ids=["both, apart", "one alone"])
-def test_ctrl_c_stops_all_ranks_together(make, through, tmp_path, batches):
-    interrupt = Signals(batches, signal.SIGINT)
-    stopped = run_as_torchrun(train(make, tmp_path, {}, others=[interrupt]), 2, tmp_path)
-    # What Lightning makes of it.
-    assert [outcome.error for outcome in stopped] == ["SystemExit: 1"] * 2
-    steps = (4, 5) if 0 in batches else (5, 6)
-    assert_resumes(make, tmp_path, "on_exception.ckpt", steps, through)
-
-
+@pytest.mark.matrix(by_family=True)
 def test_a_second_ctrl_c_stops_at_once(make, tmp_path):
     twice = [Signals({1: 3}, signal.SIGINT), Signals({1: 3}, signal.SIGINT)]
     first, second = run_as_torchrun(train(make, tmp_path, {}, others=twice), 2, tmp_path)
@@ -135,14 +136,14 @@ def test_a_second_ctrl_c_stops_at_once(make, tmp_path):
     assert "Rank 1 raised KeyboardInterrupt" in first.error
 
 
+@pytest.mark.matrix(by_family=True)
 def test_the_signal_of_slurm_writes_one_checkpoint_of_all_ranks(
     make, through, tmp_path, monkeypatch
 ):
     requests = fake_scontrol(tmp_path, monkeypatch)
 
     def work(rank):
-        os.environ |= {"SLURM_PROCID": str(rank), "SLURM_LOCALID": str(rank), "SLURM_NODEID": "0"}
-        os.environ |= {"SLURM_NTASKS": "2", "SLURM_NTASKS_PER_NODE": "2", "SLURM_JOB_ID": "7"}
+        enter_slurm(rank)
         signals = Signals({0: 3, 1: 5}, signal.SIGUSR1)
         environment = SLURMEnvironment(auto_requeue=True)
         return train(make, tmp_path, {}, others=[signals], plugins=[environment])(rank)
@@ -155,22 +156,14 @@ def test_the_signal_of_slurm_writes_one_checkpoint_of_all_ranks(
     assert_resumes(make, tmp_path, "hpc_ckpt_1.ckpt", (4, 5), through)
 
 
-def fake_scontrol(folder, monkeypatch):
-    """Put a program in the place of SLURM's that writes down what it is asked for; return that file."""
-    file, program = folder / "requests", folder / "bin" / "scontrol"
-    program.parent.mkdir()
-    program.write_text(f'#!/bin/sh\necho "$@" >> {file}\n')
-    program.chmod(0o755)
-    monkeypatch.setenv("PATH", str(program.parent), prepend=os.pathsep)
-    return file
-
-
+@pytest.mark.matrix(by_family=True)
 def test_without_agreement_the_others_learn_who_stopped(make, tmp_path):
     first, second = run_as_torchrun(train(make, tmp_path, {1: 4}, every=0), 2, tmp_path)
     assert second.error.startswith("SIGTERMException")
     assert "Rank 1 raised SIGTERMException" in first.error
 
 
+@pytest.mark.matrix(by_family=True)
 def test_a_handler_of_the_user_is_called_and_lightnings_comes_back(make, tmp_path):
     def work(rank):
         seen = []
@@ -185,6 +178,7 @@ def test_a_handler_of_the_user_is_called_and_lightnings_comes_back(make, tmp_pat
     assert [outcome.result for outcome in outcomes] == [[0, 0], [1]]
 
 
+@pytest.mark.matrix(by_family=True)
 def test_a_signal_in_the_last_step_is_left_to_lightning(make, tmp_path):
     seen = {}
 
@@ -263,6 +257,7 @@ def test_with_all_defaults_a_step_between_rounds_waits_for_no_rank(tmp_path, kin
     [({1: 1}, 8), ({0: 5}, 6)],
     ids=["the straggler, while the other waits in a round", "the rank that is ahead"],
 )
+@pytest.mark.matrix
 def test_after_a_signal_the_straggler_catches_up(tmp_path, kind, batches, ahead):
     make = ROUNDS[kind]
     others = [Straggler(tmp_path, ahead) if 1 in batches else UntilAgreed(), Signals(batches)]
@@ -272,10 +267,7 @@ def test_after_a_signal_the_straggler_catches_up(tmp_path, kind, batches, ahead)
     assert_resumes(make, tmp_path, "on_exception.ckpt", [ahead], through)
 
 
-@pytest.mark.parametrize(
-    ("number", "error"),
-    [(signal.SIGTERM, "SIGTERMException: 143"), (signal.SIGINT, "SystemExit: 1")],
-)
+@pytest.mark.parametrize(("number", "error"), SIGNALS)
 def test_ranks_that_exchange_in_every_step_stop_within_a_batch(tmp_path, number, error):
     make, others = partial(GossipPGAStrategy, period=3), [Signals({1: 4}, number)]
     stopped = run_as_torchrun(train(make, tmp_path, {}, every=None, others=others), 2, tmp_path)
@@ -288,8 +280,7 @@ def test_sigterm_is_still_answered_after_the_signal_of_slurm(tmp_path, monkeypat
     requests, make = fake_scontrol(tmp_path, monkeypatch), partial(LocalSGDStrategy, period=3)
 
     def work(rank):
-        os.environ |= {"SLURM_PROCID": str(rank), "SLURM_LOCALID": str(rank), "SLURM_NODEID": "0"}
-        os.environ |= {"SLURM_NTASKS": "2", "SLURM_NTASKS_PER_NODE": "2", "SLURM_JOB_ID": "7"}
+        enter_slurm(rank)
         others = [Signals({0: 1, 1: 3}, signal.SIGUSR1)]
         plugins = [SLURMEnvironment(auto_requeue=True)]
         return train(make, tmp_path, {1: 7}, every=None, others=others, plugins=plugins)(rank)
@@ -369,6 +360,7 @@ class Lead(Callback):
     ],
     ids=["local_sgd-500", "local_sgd-none", "overlap_local_sgd-500"],
 )
+@pytest.mark.matrix
 def test_no_rank_runs_more_than_16_batches_after_a_signal(tmp_path, make, signaled):
     def work(rank):
         callbacks = [Lead(tmp_path, signaled), OnExceptionCheckpoint(tmp_path)]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import signal
-import subprocess
 import sys
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, replace
@@ -18,11 +17,13 @@ import torch
 from lightning.pytorch import Callback
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 from support import preempted_job
+from support.markers import in_full_matrix
 from support.once import once
 from support.preempted_job import BATCHES, EPOCHS, Job, signal_group, train
 from support.rank_processes import reserved_port, run_as_torchrun
 from support.settings import SETTINGS
 from support.waiting import HANG_SECONDS, PROCESS_SECONDS, is_running, short_timeout, wait_until
+from support.warm_python import start
 
 from lightning_sgd.catalogue import plugins
 from lightning_sgd.strategies._base.checkpoints.contents import KEY
@@ -66,7 +67,7 @@ def all_pairs():
     while missing:
         best = max(candidates, key=lambda case: len(candidates[case] & missing))
         missing -= candidates[best]
-        yield pytest.param(*best, marks=pytest.mark.full_matrix)
+        yield in_full_matrix(*best)
 
 
 def job_in(folder, strategy="LocalSGDStrategy", **settings):
@@ -75,18 +76,11 @@ def job_in(folder, strategy="LocalSGDStrategy", **settings):
 
 @contextmanager
 def launched(job, *torchrun):
-    """Start the job as a script in a session of its own, or under ``torchrun`` with these options."""
+    """Start the job as a script in a process group of its own, or under ``torchrun`` with these options."""
     launcher = ["-m", "torch.distributed.run", *torchrun] if torchrun else []
-    left = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "NODE_RANK", "MASTER_ADDR", "MASTER_PORT")
-    environment = {key: value for key, value in os.environ.items() if key not in left}
-    paths = [str(Path(__file__).parents[1]), *filter(None, [os.environ.get("PYTHONPATH")])]
     with job.path("output.txt").open("a") as output:
-        process = subprocess.Popen(
-            [sys.executable, *launcher, "-m", preempted_job.__name__, json.dumps(asdict(job))],
-            stdout=output,
-            stderr=output,
-            env=environment | {"OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(paths)},
-            start_new_session=True,
+        process = start(
+            *launcher, "-m", preempted_job.__name__, json.dumps(asdict(job)), stdout=output
         )
     try:
         yield process
@@ -113,8 +107,7 @@ def forked(job, send=None, **settings):
     def work(rank):
         os.setpgid(0, 0)
         if settings.get("plugins"):
-            place = {"SLURM_PROCID": str(rank), "SLURM_LOCALID": str(rank), "SLURM_NODEID": "0"}
-            os.environ |= place | {"SLURM_NTASKS": "2", "SLURM_JOB_ID": "7"}
+            preempted_job.enter_slurm(rank)
         return train(job, **settings)
 
     def meanwhile(processes):
@@ -203,7 +196,7 @@ def test_a_preempted_job_resumes_bitwise(
 @pytest.mark.parametrize(
     ("moment", "workers", "settings"),
     [
-        pytest.param("epoch", "two", {}, marks=pytest.mark.full_matrix),
+        in_full_matrix("epoch", "two", {}),
         ("epoch", "persistent", {}),
         ("validation", "two", {"val_check_interval": 5}),
         ("step", "persistent", {"accumulate_grad_batches": 3, "max_epochs": 6}),
@@ -237,17 +230,13 @@ def test_sigterm_after_the_last_batch_lets_training_finish(tmp_path, assert_exac
     assert_exact(job)
 
 
-@pytest.mark.parametrize(
-    "moment", [pytest.param("step", marks=pytest.mark.full_matrix), "validation"]
-)
+@pytest.mark.parametrize("moment", [in_full_matrix("step"), "validation"])
 def test_the_signal_of_slurm(moment, tmp_path, assert_exact, monkeypatch):
-    (program := tmp_path / "scontrol").write_text(f'#!/bin/sh\necho "$@" >> {tmp_path}/requests\n')
-    program.chmod(0o755)
-    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    requests = preempted_job.fake_scontrol(tmp_path, monkeypatch)
     job, slurm = job_in(tmp_path, moment=moment), {"plugins": [SLURMEnvironment()]}
     outcomes = forked(job, to_groups(job, signal.SIGUSR1), **slurm)
     assert [outcome.error for outcome in outcomes] == ["", ""]
-    assert job.path("requests").read_text() == "requeue 7\n"
+    assert requests.read_text() == "requeue 7\n"
     assert_exact(job)  # the checkpoint has not changed the run
     loops = torch.load(job.path("hpc_ckpt_1.ckpt"), weights_only=True)["loops"]["fit_loop"]
     assert loops["epoch_progress"]["total"]["completed"] == 1
@@ -280,9 +269,8 @@ def test_the_others_fail_after_a_rank_has_failed(fault, tmp_path):
     wait_until(lambda: not job.running_workers())
 
 
-@pytest.mark.parametrize(
-    "method", ["fork", pytest.param("spawn", marks=pytest.mark.full_matrix)]
-)  # spawned ranks spawn their workers, too
+# Spawned ranks spawn their workers, too.
+@pytest.mark.parametrize("method", ["fork", in_full_matrix("spawn")])
 def test_ranks_of_a_main_process_save_their_progress(method, tmp_path, assert_exact):
     arguments = {**INT4, "start_method": method}
     job = job_in(tmp_path, moment="step", workers="persistent", arguments=arguments)
@@ -317,17 +305,11 @@ LAUNCH_COMMANDS = {
         ["--nnodes=2", "--nproc-per-node=1", f"--node-rank={node}", "--master-addr=127.0.0.1"]
         for node in range(2)
     ],
-    "no options but the ranks": [["--nproc-per-node=2"]],
+    "no other option": [["--nproc-per-node=2"]],
 }
 
 
-@pytest.mark.parametrize(
-    "command",
-    [
-        "master-addr on two nodes",
-        pytest.param("no options but the ranks", marks=pytest.mark.full_matrix),
-    ],
-)
+@pytest.mark.parametrize("command", ["master-addr on two nodes", in_full_matrix("no other option")])
 def test_torchrun_restarts_a_preempted_job(command, tmp_path, assert_exact):
     nodes = LAUNCH_COMMANDS[command]
     layout = {"devices": 2 // len(nodes), "num_nodes": len(nodes)}

@@ -95,7 +95,9 @@ class TableRollsBack(RollsBack):
         self.base = torch.nn.ParameterList(torch.ones(5, 2000, 2).unbind()).requires_grad_(False)
 
 
-@pytest.mark.parametrize("hook", ["on_validation_epoch_end", "on_train_epoch_end"])
+HOOKS = "on_validation_epoch_end", "on_train_epoch_end"
+
+
 @pytest.mark.parametrize(
     ("num_ranks", "module", "strategies"),
     [
@@ -108,21 +110,23 @@ class TableRollsBack(RollsBack):
     ids=["2 ranks", "3 ranks", "FSDP2", "embedding", "embedding and bias"],
 )
 def test_a_rollback_leaves_nothing_of_the_diverged_run(
-    tmp_path, hook, num_ranks, module, strategies
+    tmp_path, num_ranks, module, strategies, is_full_matrix
 ):
     def work(rank):
-        for strategy in strategies:
-            if strategy is OTHERS[2] and hook == "on_train_epoch_end":
-                continue  # the other ranks of Hogwild may still be stepping
+        for index, strategy in enumerate(strategies):
             train = partial(fit, tmp_path, rank, strategy, num_ranks=num_ranks)
-            found, expected = train(module(hook), max_epochs=5), train(module(), max_epochs=3)
-            assert torch.equal(flat(found.model), flat(expected.model)), strategy
+            expected = flat(train(module(), max_epochs=3).model)
+            for hook in HOOKS if num_ranks == 2 or is_full_matrix else [HOOKS[index % 2]]:
+                if strategy is OTHERS[2] and hook == "on_train_epoch_end":
+                    continue  # the other ranks of Hogwild may still be stepping
+                found = flat(train(module(hook), max_epochs=5).model)
+                assert torch.equal(found, expected), (strategy, hook)
 
     on_ranks(tmp_path, num_ranks, work)
 
 
 @pytest.mark.filterwarnings("ignore:Be aware that when using `ckpt_path`")
-@pytest.mark.parametrize("hook", ["on_validation_epoch_end", "on_train_epoch_end"])
+@pytest.mark.parametrize("hook", HOOKS)
 def test_a_checkpoint_right_after_a_rollback_resumes_exactly(tmp_path, hook):
     is_late = hook == "on_train_epoch_end"
     strategies = [partial(DILOCO, period=3), partial(LocalSGDStrategy, period=3), OVERLAP]
@@ -264,8 +268,7 @@ def test_a_load_on_one_rank_only_makes_no_rank_wait(tmp_path):
                 super().roll_back(hook, epoch)
 
     def work(rank):
-        hooks = "on_validation_epoch_end", "on_train_epoch_end"
-        return [flat(fit(tmp_path, rank, DILOCO, Alone(x), max_epochs=3).model) for x in hooks]
+        return [flat(fit(tmp_path, rank, DILOCO, Alone(x), max_epochs=3).model) for x in HOOKS]
 
     torch.testing.assert_close(*on_ranks(tmp_path, 2, work), rtol=0, atol=0)
 

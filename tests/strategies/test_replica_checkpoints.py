@@ -39,27 +39,6 @@ METHODS = {
     "gossip": partial(GossipPGAStrategy, "ring", period=5, order="overlap", adaptive=True),
     "byzantine": partial(ByzantineStrategy, "cclip", worker_momentum=0.9),
 }
-COVERING = [
-    ("outer", ShardedTied, True),
-    ("outer", Tied, False),
-    ("int4", ShardedTied, False),
-    ("int4", Tied, True),
-    ("tail", ShardedTied, True),
-    ("delayed", ShardedTied, True),
-    ("delayed", ShardedTied, False),
-    ("anchor", Tied, True),
-    ("gossip", ShardedTied, False),
-    ("gossip", Tied, True),
-    ("byzantine", Tied, True),
-    ("byzantine", Tied, False),
-    ("drift", Tied, False),
-    ("drift", ShardedTied, True),
-]
-OTHERS = [
-    case
-    for case in product(METHODS, (Tied, ShardedTied), (False, True))
-    if case not in COVERING and case[:2] != ("byzantine", ShardedTied)
-]
 
 
 def pairs(name, is_folder=False, size=2):
@@ -75,24 +54,18 @@ def through_and_resumed(folder, rank, num_ranks, strategy, module, callbacks=lis
     return through, resumed
 
 
-def in_threes(cases, *marks):
-    """More runs in one set of processes take longer, because the threads of their process groups add up."""
-    groups = [cases[index : index + 3] for index in range(0, len(cases), 3)]
-    return [pytest.param(x, marks=marks, id="-".join(name for name, *_ in x)) for x in groups]
-
-
-@pytest.mark.parametrize("cases", in_threes(COVERING) + in_threes(OTHERS, pytest.mark.full_matrix))
-def test_two_replicas_of_two_ranks_resume_bitwise(cases, tmp_path):
+@pytest.mark.matrix
+@pytest.mark.parametrize(
+    ("name", "module"),
+    [case for case in product(METHODS, (ShardedTied, Tied)) if case != ("byzantine", ShardedTied)],
+)
+@pytest.mark.parametrize("is_folder", [True, False])
+def test_two_replicas_of_two_ranks_resume_bitwise(name, module, is_folder, tmp_path):
     def work(rank):
-        return [
-            through_and_resumed(tmp_path / str(index), rank, 4, pairs(name, is_folder), module)
-            for index, (name, module, is_folder) in enumerate(cases)
-        ]
+        return through_and_resumed(tmp_path, rank, 4, pairs(name, is_folder), module)
 
-    for results in on_ranks(tmp_path, 4, work):
-        assert [case for case, x in zip(cases, results, strict=True) if not torch.equal(*x)] == []
-    kinds = [(tmp_path / str(index) / "4.ckpt").is_dir() for index in range(len(cases))]
-    assert kinds == [is_folder for *_, is_folder in cases]
+    assert all(torch.equal(*each) for each in on_ranks(tmp_path, 4, work))
+    assert (tmp_path / "4.ckpt").is_dir() == is_folder
 
 
 class Lookahead(Callback):

@@ -326,6 +326,7 @@ def test_monitors_leave_training_as_it_is(strategy, module, tmp_path):
             strategy=strategy(timeout=HANG_TIMEOUT),
             callbacks=callbacks,
             limit_val_batches=1,
+            limit_train_batches=3,
         )
         fitted.fit(net, datamodule=digits(4))
         return flat(net), {key.partition("/")[0] for key in fitted.callback_metrics}

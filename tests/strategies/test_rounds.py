@@ -1,6 +1,7 @@
 """The round that the averaging strategies share: layers in two optimizers, 16 bits, and infinite weights."""
 
 from functools import partial
+from itertools import product
 
 import pytest
 import torch
@@ -195,19 +196,18 @@ def saver(path):
     )
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("module", [TwoLosses, SharedLater])
-def test_the_joint_round_resumes_exactly(tmp_path, module):
+@pytest.mark.parametrize("name", RULES | COMPRESSED)
+def test_the_joint_round_resumes_exactly(tmp_path, name, module):
     def work(rank):
-        for name, strategy in (RULES | COMPRESSED).items():
-            run, path = partial(fit, tmp_path, rank, 2, strategy, module), tmp_path / f"{name}.ckpt"
-            whole, resumed = run(callbacks=[saver(path)]), run(resume=path)
-            assert torch.equal(whole["trace"][7:], resumed["trace"]), name
-            assert whole["losses"][-1] < whole["losses"][0], name
-            if name in ("nesterov", "int4"):
-                torch.distributed.all_reduce(total := whole["trace"][1::2].clone())
-                assert torch.equal(total, 2 * whole["trace"][1::2]), name
+        run = partial(fit, tmp_path, rank, 2, (RULES | COMPRESSED)[name], module)
+        whole, resumed = run(callbacks=[saver(path := tmp_path / "a.ckpt")]), run(resume=path)
+        assert torch.equal(whole["trace"][7:], resumed["trace"])
+        assert whole["losses"][-1] < whole["losses"][0]
+        return whole["trace"][1::2]
 
-    on_ranks(tmp_path, 2, work)
+    assert torch.equal(*on_ranks(tmp_path, 2, work)) or name not in ("nesterov", "int4")
 
 
 @pytest.mark.core
@@ -276,18 +276,19 @@ class Masked(Whole):
             self.scores.data[0] = self.change[0]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("num_ranks", [1, 2])
-def test_an_infinity_that_all_ranks_share_changes_no_other_weight(tmp_path, num_ranks):
-    cases = [(x, 0) for x in COMPRESSED.values()]
-    cases += [(RULES[name], step) for name in ("nesterov", "delayed") for step in (0, 3, 5)]
-
+@pytest.mark.parametrize(
+    "case", [*product(COMPRESSED, [0]), *product(["nesterov", "delayed"], [0, 3, 5])], ids=str
+)
+def test_an_infinity_that_all_ranks_share_changes_no_other_weight(tmp_path, case, num_ranks):
     def work(rank):
-        for strategy, step in cases:
-            run, path = partial(fit, tmp_path, rank, num_ranks, strategy), tmp_path / "saved.ckpt"
-            masked = partial(Masked, -torch.inf, step)
-            ours, plain = run(masked, callbacks=[saver(path)]), run(partial(Masked, 0.0, step))
-            assert ours["final"][0] == -torch.inf, (strategy, step)
-            assert torch.equal(ours["final"][1:], plain["final"][1:]), (strategy, step)
-            assert torch.equal(run(masked, resume=path)["final"], ours["final"]), (strategy, step)
+        name, step = case
+        run = partial(fit, tmp_path, rank, num_ranks, (RULES | COMPRESSED)[name])
+        masked, path = partial(Masked, -torch.inf, step), tmp_path / "saved.ckpt"
+        ours, plain = run(masked, callbacks=[saver(path)]), run(partial(Masked, 0.0, step))
+        assert ours["final"][0] == -torch.inf
+        assert torch.equal(ours["final"][1:], plain["final"][1:])
+        assert torch.equal(run(masked, resume=path)["final"], ours["final"])
 
     on_ranks(tmp_path, num_ranks, work)

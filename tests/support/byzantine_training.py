@@ -68,16 +68,6 @@ class Silent(Callback):
             warnings.filterwarnings("ignore", message)
 
 
-class SaveEvery(Callback):
-    """Writes a checkpoint after every step."""
-
-    def __init__(self, folder):
-        self.folder = folder
-
-    def on_train_batch_end(self, trainer, *_):
-        trainer.save_checkpoint(f"{self.folder}/{trainer.global_step}.ckpt")
-
-
 def exchange():
     return AllToAll(HANG_TIMEOUT)
 

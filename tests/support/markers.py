@@ -6,12 +6,21 @@ import subprocess
 import sys
 from collections import Counter, defaultdict
 from contextlib import contextmanager
+from hashlib import sha256
 from multiprocessing.process import BaseProcess
 
 import pytest
 
 from lightning_sgd.catalogue import Plugin
 from support.settings import LEFT_OUT
+
+FAMILIES = {
+    **dict.fromkeys(("LocalSGDStrategy", "OverlapLocalSGDStrategy", "GossipPGAStrategy"), "rounds"),
+    **dict.fromkeys(
+        ("ByzantineStrategy", "StochasticSignStrategy", "ShardedStepStrategy"), "steps"
+    ),
+}
+"""Strategies that average weights in rounds, and those that exchange gradients in every step. Any other is its own."""
 
 
 @contextmanager
@@ -59,15 +68,32 @@ def limit_separate_jobs(items):
     return left_out
 
 
-def only_in_full_matrix(items):
+def in_full_matrix(*values, **settings):
+    """A case that repeats one which always runs, at a higher cost."""
+    return pytest.param(*values, marks=pytest.mark.full_matrix, **settings)
+
+
+def only_in_full_matrix(items, *, keeps_matrices=False):
     """The cases marked ``full_matrix``, and those of ``matrix`` tests that a covering subset omits."""
-    matrices = defaultdict(dict)
-    for item in items:
-        if item.get_closest_marker("matrix") and not item.get_closest_marker("full_matrix"):
-            values = {(name, id(value)) for name, value in item.callspec.params.items()}
-            matrices[item.function][item] = values
     omitted = {item for item in items if item.get_closest_marker("full_matrix")}
-    return omitted.union(*(cases.keys() - covering(cases) for cases in matrices.values()))
+    matrices = defaultdict(list)
+    for item in items:
+        if item.get_closest_marker("matrix") and item not in omitted and not keeps_matrices:
+            matrices[item.function].append(item)
+    for cases in matrices.values():
+        families = FAMILIES if cases[0].get_closest_marker("matrix").kwargs.get("by_family") else {}
+        if families:  # so that tests choose different members
+            cases.sort(key=lambda item: sha256(item.name.encode()).digest())
+        values = {item: _values(item, families) for item in cases}
+        omitted |= values.keys() - covering(values)
+    return omitted
+
+
+def _values(item, families):
+    return {
+        (name, families.get(value.name, value.name) if isinstance(value, Plugin) else id(value))
+        for name, value in item.callspec.params.items()
+    }
 
 
 def beyond_one_case_each(items):

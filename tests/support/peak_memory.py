@@ -1,7 +1,8 @@
-"""Measure the memory of a rank in copies of the weights. Spawned ranks can import this module."""
+"""Measure the memory of a rank in copies of the weights. Ranks of a fork server can import this module."""
 
 import ctypes
 import gc
+import os
 from pathlib import Path
 
 import torch
@@ -48,7 +49,14 @@ def fit_wide(folder, strategy, module=Wide, **settings):
     ctypes.CDLL(None).mallopt(-3, 2**16)  # M_MMAP_THRESHOLD: freed tensors return to the system
     devices.CPU_CHUNK, _frames.FRAME_BYTES = 2**15, 2**18
     torch.manual_seed(0)
-    run = make_trainer(folder, 4, strategy, max_steps=5, val_check_interval=3, **settings)
+    run = make_trainer(
+        folder,
+        int(os.environ["WORLD_SIZE"]),
+        strategy,
+        max_steps=5,
+        val_check_interval=3,
+        **settings,
+    )
     data = DataLoader(torch.randn(32, WIDTH))
     run.fit(module(), data, data)
     return run

@@ -113,7 +113,6 @@ class Reply:
     error: str = ""
     exit_code: int = 0
     is_reusable: bool = False
-    cpu_seconds: float = 0.0
 
 
 def dumps(value):
@@ -131,7 +130,6 @@ class Rank:
 
     def __init__(self):
         self.connection, theirs = Pipe()
-        self.cpu_seconds = 0.0
         self.pid = os.fork()
         if not self.pid:
             try:
@@ -146,7 +144,6 @@ class Rank:
         os.kill(self.pid, signal.SIGKILL)
         self.connection.close()
         pool.ranks.remove(self)
-        pool.cpu_seconds -= self.cpu_seconds  # it now counts among this process's children
         return os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
 
     def receive(self):
@@ -154,8 +151,6 @@ class Rank:
             reply = loads(self.connection.recv_bytes())
         except (EOFError, OSError):
             return Reply(exit_code=self.end() or 1)
-        pool.cpu_seconds += reply.cpu_seconds - self.cpu_seconds
-        self.cpu_seconds = reply.cpu_seconds
         if not reply.is_reusable:
             self.end()
         return reply
@@ -171,7 +166,6 @@ class Pool:
     show_warning: object = None
     is_open: bool = False
     shared: list = field(default_factory=list)  # see `on_every_rank`
-    cpu_seconds: float = 0.0
 
 
 pool = Pool()
@@ -210,7 +204,6 @@ def _serve(connection):
             reply.error, reply.exit_code = traceback.format_exc(), error.code if is_exit else 1
         sys.stdout.flush()
         sys.stderr.flush()
-        reply.cpu_seconds = time.process_time()
         content = dumps(reply)
         if not reply.is_reusable:
             connection.send_bytes(content)

@@ -244,6 +244,21 @@ def train(job, callbacks=(), plugins=()):
     return result
 
 
+def fake_scontrol(folder, monkeypatch):
+    """Put a program in the place of SLURM's that writes down what it is asked for; return that file."""
+    file, program = folder / "requests", folder / "bin" / "scontrol"
+    program.parent.mkdir()
+    program.write_text(f'#!/bin/sh\necho "$@" >> {file}\n')
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(program.parent), prepend=os.pathsep)
+    return file
+
+
+def enter_slurm(rank):
+    os.environ |= {"SLURM_PROCID": str(rank), "SLURM_LOCALID": str(rank), "SLURM_NODEID": "0"}
+    os.environ |= {"SLURM_NTASKS": "2", "SLURM_NTASKS_PER_NODE": "2", "SLURM_JOB_ID": "7"}
+
+
 def signal_group(pid, number):
     """Signal a process group from outside, as a launcher or a terminal does."""
     command = ["sh", "-c", f"kill -{int(number)} -{os.getpgid(pid)}"]

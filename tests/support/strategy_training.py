@@ -174,6 +174,13 @@ def ddp():
     return DDPStrategy(**FORK, find_unused_parameters=True)
 
 
+def close(ours, expected, rtol):
+    """Compare two traces, which have the weights of every rank by step."""
+    for step, (a, b) in enumerate(zip(ours, expected, strict=True), start=1):
+        for rank, (x, y) in enumerate(zip(a, b, strict=True)):
+            torch.testing.assert_close(x, y, rtol=rtol, atol=rtol, msg=f"step {step}, rank {rank}")
+
+
 def spread(weights):
     """Largest difference between ranks."""
     return max(float((each - weights[0]).abs().max()) for each in weights)

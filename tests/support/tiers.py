@@ -5,7 +5,8 @@ from __future__ import annotations
 import inspect
 import os
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from statistics import fmean
@@ -14,11 +15,12 @@ import pytest
 
 import lightning_sgd
 from lightning_sgd.catalogue import CATALOGUE
+from support import warm_python
 from support.persistent_ranks import pool
 
 ROOT = Path(__file__).resolve().parents[2]
 SLOW = ROOT / "tests" / "slow.txt"
-SLOW_SECONDS = 0.2
+SLOW_SECONDS = 0.15
 """Mean CPU time per case from which a test is slow."""
 NAME_EVERY_METHOD = {"devices", "sentences", "settings"}
 """Support modules whose import says nothing about a test's subject."""
@@ -48,23 +50,26 @@ def mark_tiers(items):
 
 
 def cpu_seconds():
-    """CPU time of this process, of its finished children and of its persistent ranks."""
-    return sum(os.times()[:4]) + pool.cpu_seconds
+    """CPU time of this process and of its finished children; on Linux also of those that serve many tests."""
+    ticks = 0
+    for child in filter(None, [*pool.ranks, warm_python.server]):
+        with suppress(OSError):
+            fields = Path(f"/proc/{child.pid}/stat").read_bytes().rpartition(b")")[2].split()
+            ticks += sum(map(int, fields[11:15]))
+    return sum(os.times()[:4]) + ticks / 100
 
 
-class DurationWriter:
-    """The plug-in behind ``--write-durations``. Tests that did not run keep their line."""
+class CPUTimes:
+    """The plug-in behind ``--cpu-log`` and ``--write-durations``. Tests that did not run keep their line."""
 
     def __init__(self):
-        self.seconds = defaultdict(list)
+        self.seconds, self.by_file = defaultdict(list), Counter()
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_makereport(self, call):
-        if call.when == "teardown":
-            report = yield
-            report.cpu_seconds = cpu_seconds() - self.start
-            return report
-        return (yield)
+    def pytest_runtest_makereport(self):
+        report = yield
+        report.cpu_seconds = cpu_seconds() - self.start
+        return report
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_protocol(self):
@@ -72,17 +77,23 @@ class DurationWriter:
         return (yield)
 
     def pytest_runtest_logreport(self, report):
-        if report.when == "teardown" and "ranks" not in report.keywords:
-            self.seconds[function_id(report.nodeid)].append(report.cpu_seconds)
+        if report.when == "teardown":
+            self.by_file[report.fspath] += report.cpu_seconds
+            if "ranks" not in report.keywords:
+                self.seconds[function_id(report.nodeid)].append(report.cpu_seconds)
 
-    def pytest_sessionfinish(self, session):
-        if hasattr(session.config, "workerinput"):
+    def pytest_terminal_summary(self, config):
+        if hasattr(config, "workerinput"):
             return
-        lines = map(str.split, SLOW.read_text(encoding="utf-8").splitlines())
-        means = {test: float(seconds) for seconds, test in lines}
-        means |= {test: fmean(seconds) for test, seconds in self.seconds.items()}
-        slow = (f"{x:.1f} {test}\n" for test, x in sorted(means.items()) if x >= SLOW_SECONDS)
-        SLOW.write_text("".join(slow), encoding="utf-8")
+        if log := config.getoption("--cpu-log"):
+            with Path(log).open("a", encoding="utf-8") as file:
+                file.writelines(f"{x:.1f} {name}\n" for name, x in self.by_file.items())
+        if config.getoption("--write-durations"):
+            lines = map(str.split, SLOW.read_text(encoding="utf-8").splitlines())
+            means = {test: float(seconds) for seconds, test in lines}
+            means |= {test: fmean(seconds) for test, seconds in self.seconds.items()}
+            slow = (f"{x:.1f} {test}\n" for test, x in sorted(means.items()) if x >= SLOW_SECONDS)
+            SLOW.write_text("".join(slow), encoding="utf-8")
 
 
 def methods_of(item):

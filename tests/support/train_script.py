@@ -10,7 +10,6 @@ import gc
 import json
 import os
 import signal
-import traceback
 from datetime import timedelta
 from pathlib import Path
 
@@ -96,9 +95,4 @@ def train(name: str, folder: Path, args: argparse.Namespace) -> None:
 
 if __name__ == "__main__":
     gc.freeze()  # or collections, also those at the exit, search all that was imported
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a forked worker inherits torchrun's handler
-    try:
-        main()
-    except Exception:
-        traceback.print_exc()  # `torchrun --run-path` would only write it to a file
-        raise SystemExit(1) from None
+    main()

@@ -32,6 +32,7 @@ def warm_up_training():
     if _warm_at == abc.get_cache_token():
         return
     import_module("torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook")
+    import_module("torch.distributed.tensor.debug")
     log._versions()
     with tempfile.TemporaryDirectory() as folder, isolate_rng(), warnings.catch_warnings():
         warnings.simplefilter("ignore")

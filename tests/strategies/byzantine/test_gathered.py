@@ -10,7 +10,8 @@ from itertools import count
 import numpy as np
 import pytest
 import torch
-from support.byzantine_training import SaveEvery, byzantine, simulate
+from support.byzantine_training import byzantine, simulate
+from support.checkpoint_training import SaveEvery
 from support.frozen_checkpoints import Samples
 from support.once import once
 from support.processes import run_ranks

@@ -8,10 +8,10 @@ import pytest
 import torch
 from lightning.pytorch.callbacks import EarlyStopping
 from support.byzantine_training import (
-    SaveEvery,
     byzantine,
 )
 from support.callback_training import Classifier, digits
+from support.checkpoint_training import SaveEvery
 from support.strategy_training import (
     NUM_BATCHES,
     Run,

@@ -6,6 +6,7 @@ import math
 
 import pytest
 import torch
+from support.markers import in_full_matrix
 from support.once import once
 from support.strategy_training import FORK, Run, ddp
 from torch.nn.functional import cross_entropy
@@ -110,10 +111,10 @@ DRILLS = {
     "mimic": Mimic(),
     "bit flip": BitFlip(num_coordinates=100),
 }
-HARMLESS_TO_THE_MEAN = ("label flip", "ALIE", "mimic")
+HARMLESS_TO_THE_MEAN = "ALIE", "mimic"
 
 
-@pytest.mark.parametrize("name", FAULTS)
+@pytest.mark.parametrize("name", [in_full_matrix(x) if x == "infinity" else x for x in FAULTS])
 def test_with_one_of_four_ranks_wrong_the_filter_trains_as_if_there_were_none(
     tmp_path, undisturbed, name
 ):
@@ -121,7 +122,7 @@ def test_with_one_of_four_ranks_wrong_the_filter_trains_as_if_there_were_none(
     assert train(tmp_path, byzantine(), Digits(**FAULTS[name])) > undisturbed - 0.02
 
 
-@pytest.mark.parametrize("name", [name for name in FAULTS if name not in HARMLESS_TO_THE_MEAN])
+@pytest.mark.parametrize("name", ["sign flip × 100", *map(in_full_matrix, ["NaN", "infinity"])])
 def test_beside_it_the_mean_fails(tmp_path, name):
     assert train(tmp_path, ddp(), Digits(**FAULTS[name], momentum=0.9)) < 0.5
 
@@ -143,6 +144,7 @@ def test_the_mean_fails_under_attack(tmp_path, name):
     assert train_under(DRILLS[name], Mean(0), tmp_path) < 0.5
 
 
+@pytest.mark.full_matrix
 def test_64_workers_on_one_device(tmp_path):
     # A quarter of the micro-batches of every step sends five times the mean of the others, backwards.
     def reached(rule, folder):

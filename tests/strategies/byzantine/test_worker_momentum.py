@@ -6,13 +6,13 @@ import pytest
 import torch
 from lightning.pytorch import Callback
 from support.byzantine_training import (
-    SaveEvery,
     Silent,
     assert_follows,
     byzantine,
     simulate,
 )
 from support.callback_training import Classifier, digits
+from support.checkpoint_training import SaveEvery
 from support.strategy_training import (
     Run,
     flat,
@@ -64,7 +64,7 @@ def test_momenta_centres_and_draws_resume_exactly(tmp_path, num_ranks, settings)
             ranks=num_ranks,
             data=digits(num_ranks),
             resume=resume,
-            callbacks=[SaveEvery(folder)],
+            callbacks=[SaveEvery(folder, only=[5])],
             max_epochs=-1,
             max_steps=10,
             limit_val_batches=1,

@@ -21,6 +21,7 @@ from support.elastic import (
     seconds,
     train,
 )
+from support.markers import in_full_matrix
 from support.older_lightning import IS_OLDER
 from support.settings import SETTINGS
 from torch import nn
@@ -338,7 +339,7 @@ def test_replicas_of_two_ranks(job, model):
     )
 
 
-@pytest.mark.parametrize("model", [Net, Sharded])
+@pytest.mark.parametrize("model", [Net, in_full_matrix(Sharded)])
 def test_a_replica_commits_on_all_its_ranks_or_on_none(job, model):
     """The ranks 1 lose their connection in an exchange, which the ranks 0 complete."""
     rounds = {"period": 4, "outer_optimizer": "nesterov"}
@@ -359,7 +360,7 @@ def test_a_replica_commits_on_all_its_ranks_or_on_none(job, model):
     assert_identical(fixed.result(), *results)
 
 
-@pytest.mark.parametrize("is_folder", [False, True])
+@pytest.mark.parametrize("is_folder", [in_full_matrix(False), True])
 def test_sharded_replicas_resume_exactly(job, is_folder):
     job.settings |= {"num_replicas": 2, "outer_optimizer": "adam", "compression": "int8"}
     job.settings["save_distributed_checkpoint"] = is_folder

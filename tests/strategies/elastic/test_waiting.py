@@ -1,8 +1,6 @@
 """Replicas that cannot go ahead say why: they wait, give up, or are rejected."""
 
 import re
-import subprocess
-import sys
 import time
 from functools import partial
 from pathlib import Path
@@ -22,6 +20,7 @@ from support.elastic import (
     summary,
 )
 from support.waiting import wait_until
+from support.warm_python import start
 
 from lightning_sgd import ResumableDataLoader
 from lightning_sgd.strategies.elastic_local_sgd.link import Link
@@ -42,13 +41,11 @@ def test_the_command_exits_with_one_line_and_no_abort(job):
     config = Path(__file__).parents[3] / "examples" / "elastic_local_sgd.yaml"
     given = {"lighthouse": job.url, "num_replicas": 2, "replica_id": 0, "timeout": "0:00:03"}
     options = [f"--trainer.strategy.{name}={value}" for name, value in given.items()]
-    command = [sys.executable, "-m", "lightning_sgd", "fit", f"--config={config}", *options]
-    ended = subprocess.run(
-        command, cwd=job.folder, capture_output=True, encoding="utf-8", check=False
-    )
-    assert ended.returncode == 2, ended.stderr
-    assert "Replica 0 waited 3 s for a connection to the lighthouse" in ended.stderr
-    assert "Traceback" not in ended.stderr
+    process = start("-m", "lightning_sgd", "fit", f"--config={config}", *options, cwd=job.folder)
+    output, _ = process.communicate()
+    assert process.returncode == 2, output
+    assert "Replica 0 waited 3 s for a connection to the lighthouse" in output
+    assert "Traceback" not in output
 
 
 @pytest.mark.parametrize(

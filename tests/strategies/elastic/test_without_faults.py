@@ -29,9 +29,10 @@ from lightning_sgd.cli import main
 pytestmark = MARKS
 
 
-def test_matches_a_plain_loop_and_validates_the_last_round(job):
+def test_matches_a_plain_loop_and_validates_the_last_round(job, capsys):
     job.lighthouse()
-    results = [each.result() for each in [job.replica(index) for index in range(3)]]
+    logger = CSVLogger(job.folder, "logs", version="")
+    results = [each.result() for each in [job.replica(index, logger=logger) for index in range(3)]]
     final, rounds = plain_loop()
     assert_identical(*results)
     torch.testing.assert_close(results[0]["weights"], final)
@@ -46,15 +47,8 @@ def test_matches_a_plain_loop_and_validates_the_last_round(job):
     # Rounds after steps 28 and 30, each a ring all-reduce of 66 weights and a header; the second is in the interval.
     assert results[0]["metrics"]["comm/bytes_per_step"] == pytest.approx(4 / 3 * 68 * 4 / 2)
     assert results[0]["metrics"]["elastic/replicas"] == 3
-
-
-def test_a_plan_counts_the_ranks_of_all_replicas(job, capsys):
-    job.lighthouse()
-    logger = CSVLogger(job.folder, "logs", version="")
-    for each in [job.replica(index, logger=logger) for index in range(3)]:
-        each.result()
     capsys.readouterr()
-    main(["plan", str(job.folder / "logs"), "--json"])
+    main(["plan", str(job.folder / "logs"), "--json"])  # which counts the ranks of all replicas
     found = json.loads(capsys.readouterr().out)
     assert [found["given"][x] for x in ("ranks", "gpus_per_node", "parameters")] == [3, 1, 66]
     assert "lower bound" in found["warnings"][0]
@@ -209,28 +203,21 @@ class RollsBack(Callback):
             param.grad *= 1000
 
 
-@pytest.mark.parametrize("saved", [4, 5], ids=["shared weights", "own weights"])
-def test_a_rollback_starts_the_rounds_anew(job, saved):
-    job.settings |= {"num_replicas": 2, "outer_optimizer": "nesterov", "compression": "int4"}
-    job.lighthouse(2)
-    replicas = [job.replica(index, callbacks=[RollsBack(saved)]) for index in range(2)]
-    results = [each.result() for each in replicas]
-    assert_identical(*results)
-    assert max(results[0]["validated"].values()) < 1
-    has_recovered = any(event["kind"] == "recovered" for event in results[0]["events"])
-    assert has_recovered == (saved == 5)
-
-
 class WithGraph(Net):
+    """Has a sparse buffer, which a recovery sends too."""
+
     def __init__(self):
         super().__init__()
         self.register_buffer("graph", torch.eye(5).to_sparse())
 
 
-def test_a_replica_recovers_a_module_with_a_sparse_buffer(job):
-    job.settings |= {"num_replicas": 2}
+@pytest.mark.parametrize("saved", [4, 5], ids=["shared weights", "own weights"])
+def test_a_rollback_starts_the_rounds_anew(job, saved):
+    job.settings |= {"num_replicas": 2, "outer_optimizer": "nesterov", "compression": "int4"}
     job.lighthouse(2)
-    replicas = [job.replica(i, model=WithGraph, callbacks=[RollsBack(5)]) for i in range(2)]
+    replicas = [job.replica(i, model=WithGraph, callbacks=[RollsBack(saved)]) for i in range(2)]
     results = [each.result() for each in replicas]
     assert_identical(*results)
-    assert any(event["kind"] == "recovered" for event in results[0]["events"])
+    assert max(results[0]["validated"].values()) < 1
+    has_recovered = any(event["kind"] == "recovered" for event in results[0]["events"])
+    assert has_recovered == (saved == 5)

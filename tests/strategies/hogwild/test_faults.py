@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
-import sys
 import time
 from contextlib import suppress
 from datetime import timedelta
@@ -20,6 +18,7 @@ from support.rank_processes import run_as_torchrun
 from support.strategy_training import FORK, flat, loader
 from support.training import trainer
 from support.waiting import HANG_SECONDS, HANG_TIMEOUT, short_timeout, wait_until
+from support.warm_python import start
 from torch.multiprocessing import ProcessExitedException, ProcessRaisedException
 
 from lightning_sgd import HogwildStrategy
@@ -182,8 +181,8 @@ def test_all_stop_after_the_same_step_and_can_go_on(tmp_path, memory, number, ra
 def test_ctrl_c_in_a_terminal_ends_all_processes(tmp_path):
     """It reaches the process that called ``fit`` and those that it has started."""
     settings = '--settings={"HogwildStrategy": {"start_method": "fork"}}'
-    command = [sys.executable, SCRIPT, tmp_path, "--strategies", "HogwildStrategy", settings]
-    process = subprocess.Popen([*command, "--epochs", "10000"], start_new_session=True)
+    options = "--strategies", "HogwildStrategy", settings, "--epochs", "10000"
+    process = start(SCRIPT, tmp_path, *options, stdout=None)
     wait_until((tmp_path / "HogwildStrategy" / "last.ckpt").exists)
     os.killpg(process.pid, signal.SIGINT)
     try:

@@ -1,0 +1,28 @@
+"""The strings that select an averaging strategy in ``Trainer(strategy=...)``."""
+
+import pytest
+from lightning.pytorch import Trainer
+
+from lightning_sgd import GossipPGAStrategy, LocalSGDStrategy, OverlapLocalSGDStrategy
+
+ANCHOR = {"period": 2, "pullback": 0.6, "anchor_momentum": 0.7}
+SUFFIXES = {"": "popen", "_fork": "fork", "_notebook": "fork", "_spawn": "spawn"}
+
+
+@pytest.mark.parametrize(
+    ("names", "kind", "expected"),
+    [
+        ("local_sgd Local_SGD localsgdstrategy LocalSGDStrategy", LocalSGDStrategy, {"period": 8}),
+        ("one_shot_averaging", LocalSGDStrategy, {"period": None, "average_of": "tail"}),
+        ("overlap_local_sgd Overlap_Local_SGD OverlapLocalSGDStrategy", OverlapLocalSGDStrategy, ANCHOR),
+        ("gossip_pga GossipPGAStrategy", GossipPGAStrategy, {"period": 6, "adaptive": False}),
+        ("Gossip_AGA", GossipPGAStrategy, {"period": 4, "adaptive": True}),
+        ("gossip", GossipPGAStrategy, {"period": None, "adaptive": False}),
+    ],
+)  # fmt: skip
+@pytest.mark.parametrize("suffix", SUFFIXES)
+def test_strategy_strings(names, kind, expected, suffix):
+    for name in names.split():
+        built = Trainer(strategy=name + suffix, accelerator="cpu", devices=2, logger=False).strategy
+        assert isinstance(built, kind)
+        assert (expected | {"_start_method": SUFFIXES[suffix]}).items() <= vars(built).items()
