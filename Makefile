@@ -100,13 +100,13 @@ CONFORMANCE := $(wildcard tests/callbacks/test_conformance*.py tests/*/test_conf
 	tests/optimizers/test_conformance_resume.py $(addprefix tests/strategies/test_,conformance.py checkpoints.py habits.py)
 
 test-standalone: $(VENV)/.dev ## Run a covering subset of the conformance suites in a pytorch_lightning Trainer; part of test-all
-	TEST_NAMESPACE=pytorch_lightning $(PYTEST) tests/standalone $(MAYBE_NONE)
-	TEST_NAMESPACE=pytorch_lightning $(PYTEST) $(if $(MATRIX),,--one-case-each) $(sort $(CONFORMANCE)) -k "not our_command and not printed_config" $(MAYBE_NONE)
+	TEST_NAMESPACE=pytorch_lightning $(PYTEST) -n $(CORES) $(if $(MATRIX),,--one-case-each) tests/standalone $(sort $(CONFORMANCE)) -k "not our_command and not printed_config" $(MAYBE_NONE)
 
 test-gpu: $(VENV)/.dev ## Run the device tests and benchmarks on real GPUs, over NCCL where there are two
 	PYTHON=$(BIN)/python bash .ci/test_gpu
 
 matrix: MATRIX = --full-matrix
+matrix: export NUM_FAULTS = 5
 matrix: test-all defaults ## Run every combination and measurement, and the example configs at full length
 	$(BIN)/python examples/run_all.py
 

@@ -5,10 +5,13 @@ from __future__ import annotations
 import subprocess
 import sys
 from itertools import product
+from unittest.mock import Mock
 
 import pytest
-from support.markers import covering
+from support.markers import covering, only_in_full_matrix
 from support.rank_processes import run_as_torchrun
+
+from lightning_sgd.catalogue import plugins
 
 
 def test_an_unmarked_test_cannot_fork(tmp_path):
@@ -24,3 +27,14 @@ def test_an_unmarked_test_cannot_start_python():
 def test_a_covering_subset_has_every_value_and_spreads_them():
     cases = {"".join(values): set(values) for values in product("abcd", "123", "xy")}
     assert covering(cases) == ["a1x", "b2y", "c3x", "d1y"]
+
+
+def test_a_matrix_by_family_has_one_strategy_of_each_family_unless_a_method_is_tested():
+    mark = {"matrix": pytest.mark.matrix(by_family=True).mark}.get
+    items = [Mock(function=len, get_closest_marker=mark) for _ in plugins("strategy")]
+    for item, plugin in zip(items, plugins("strategy"), strict=True):
+        item.name, item.callspec.params = plugin.name, {"plugin": plugin}
+    kept = {item.name for item in {*items} - only_in_full_matrix(items)}
+    assert len(kept & {"LocalSGDStrategy", "OverlapLocalSGDStrategy", "GossipPGAStrategy"}) == 1
+    assert (len(kept), kept > {"HogwildStrategy", "ElasticLocalSGDStrategy"}) == (4, True)
+    assert not only_in_full_matrix(items, keeps_matrices=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from support import callback_checks as checks
 from support import callback_interruptions as interruptions
+from support.markers import in_full_matrix
 
 pytestmark = pytest.mark.ranks
 
@@ -28,7 +29,7 @@ def test_a_module_that_fails_on_one_rank_does_not_hang_the_other(subject, tmp_pa
 
 # The resumed run keeps its files apart on purpose.
 @pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning")
-@pytest.mark.parametrize("world_size", [1, 2, pytest.param(4, marks=pytest.mark.full_matrix)])
+@pytest.mark.parametrize("world_size", [in_full_matrix(1), 2, in_full_matrix(4)])
 @pytest.mark.compatible("exact resume in mid-epoch (1, 2 and 4 ranks)")
 def test_resume_in_the_middle_of_an_epoch_is_bit_exact(subject, tmp_path, world_size):
     interruptions.check_resume(subject, tmp_path, world_size)

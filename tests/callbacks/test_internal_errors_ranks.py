@@ -27,7 +27,7 @@ import lightning_sgd as sgd
 from lightning_sgd._tensors import _rendezvous
 
 pytestmark = pytest.mark.ranks
-NUM_FAULTS = int(os.environ.get("NUM_FAULTS", "5"))
+NUM_FAULTS = int(os.environ.get("NUM_FAULTS", "3"))
 """Per case and rank."""
 EVERY = {"every_n_steps": 4, "max_overhead": None}
 PASSES = {"source": "extra", "num_batches": 20, "every_n_steps": 4}

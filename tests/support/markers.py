@@ -97,9 +97,9 @@ def _values(item, families):
 
 
 def beyond_one_case_each(items):
-    """The cases that a subset omits which runs every test once, and every plug-in once in each file."""
+    """The cases that a subset omits which runs every test once, and every plug-in once in each conformance file."""
     cases = {}
-    for item in items:
+    for item in (each for each in items if each.path.parent.name != "standalone"):
         values = item.callspec.params.values() if hasattr(item, "callspec") else ()
         names = {value.name for value in values if isinstance(value, Plugin)}
         cases[item] = {(item.path, name) for name in (item.originalname, *names)}

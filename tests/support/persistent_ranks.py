@@ -165,6 +165,7 @@ class Pool:
     num_modules: int = 0
     show_warning: object = None
     is_open: bool = False
+    was_patched: bool = False
     shared: list = field(default_factory=list)  # see `on_every_rank`
 
 
@@ -257,8 +258,10 @@ class Job:
 def fill():
     """Start the ranks that are missing. Call this between tests, so that they inherit nothing from one."""
     # What the test process has imported since, each rank would have to import again.
-    if pool.ranks and (len(sys.modules) > pool.num_modules + 100 or pool.namespaces.changes()):
+    has_imported = len(sys.modules) > pool.num_modules + 100
+    if pool.ranks and (has_imported or (pool.was_patched and pool.namespaces.changes())):
         close()
+    pool.was_patched = False
     if not pool.ranks:
         pool.namespaces, pool.num_modules = Namespaces(), len(sys.modules)
     pool.show_warning = warnings._showwarnmsg_impl
@@ -323,6 +326,7 @@ def _hand_over(function, ranks):
     if warnings._showwarnmsg_impl is not pool.show_warning:  # the test records warnings
         return False
     if pool.namespaces.changes().difference(*(changes for _, changes in pool.shared)):
+        pool.was_patched = True
         return False
     try:
         with warnings.catch_warnings():

@@ -24,7 +24,7 @@ from select import select
 PRELOADED = (
     *("lightning_sgd.cli.training", "sklearn.datasets", "matplotlib.backends.backend_agg"),
     *("torch.distributed.run", "torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook"),
-    *("torch.distributed.checkpoint", "torch.utils.tensorboard"),
+    *("torch.distributed.checkpoint", "torch.utils.tensorboard", "omegaconf"),
 )
 _RealPopen = subprocess.Popen
 _address = server = None
