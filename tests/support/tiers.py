@@ -66,9 +66,10 @@ class CPUTimes:
         self.seconds, self.by_file = defaultdict(list), Counter()
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_makereport(self):
+    def pytest_runtest_makereport(self, call):
         report = yield
-        report.cpu_seconds = cpu_seconds() - self.start
+        if call.when == "teardown":  # before that, the test's patches are in place
+            report.cpu_seconds = cpu_seconds() - self.start
         return report
 
     @pytest.hookimpl(wrapper=True)
