@@ -39,7 +39,6 @@ def classifier():
     )
 
 
-@pytest.mark.core
 @pytest.mark.parametrize("name", CALLBACKS)
 def test_no_program_is_silently_wrong_and_most_are_answered(name):
     verdicts = {seed: judge(generate(seed, has_divisors=True), name) for seed in SEEDS}

@@ -96,7 +96,6 @@ def test_the_interval_covers_the_spread_between_points():
     assert (scale.low, scale.high) == pytest.approx((30 / (3 + error), 30 / (3 - error)))
 
 
-@pytest.mark.core
 @pytest.mark.parametrize("seed", [0, 5])
 def test_generated_programs(seed):
     verdicts = noise_judge.judge(seed, max_overhead=None, every_n_steps=20)
