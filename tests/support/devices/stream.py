@@ -86,7 +86,7 @@ class Stream:
             self.pending.appendleft(operation)
             if outcome or not block:
                 return outcome or None
-            time.sleep(1e-3)
+            time.sleep(1e-4)
         return None
 
     def drain(self) -> None:
