@@ -254,6 +254,10 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         if self.in_background and is_useful:
             mixer.send()
 
+    @property
+    def _longest_period(self) -> float:
+        return 1  # neighbors meet in every step
+
     def _is_due(self, replica: Replica, num_since: int) -> bool:
         period = self._periods[replica.index].value if self.adaptive else self.period
         return period is not None and num_since >= period

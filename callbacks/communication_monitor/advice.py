@@ -47,7 +47,10 @@ def advise(trainer: Trainer, clock: StepClock, ranks: list[StepTimes], batch_siz
     compute = max(each.compute for each in ranks)  # the slowest rank sets the pace
     run = clock.describe_run(compute, trainer.world_size, trainer.num_nodes)
     run["batch_size"] = batch_size or run["batch_size"]
-    run |= measure_links(trainer, measured_inputs(run)["gpus_per_node"], run["parameters"])
+    try:
+        run |= measure_links(trainer, measured_inputs(run)["gpus_per_node"], run["parameters"])
+    except ConnectionError as error:
+        return action(f" No advice, because the links were not measured: {error}.")
     if is_ddp:
         run["ddp_waiting"] = max(times.seconds - compute, 1e-9)  # 0 would mean unknown
     record_measurements(trainer, "monitor", run)

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from textwrap import fill
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
+import numpy as np
 from lightning.pytorch.utilities import rank_zero_info
 from lightning.pytorch.utilities.combined_loader import CombinedLoader
 from torch.optim.lr_scheduler import SequentialLR
@@ -104,12 +105,19 @@ def examine_settings(trainer: Trainer) -> Iterator[Finding]:
 
 
 def _about_batches(trainer: Trainer) -> Finding:
-    own = float(trainer.num_training_batches)
-    counts = [count for (count,) in gather_within(trainer, [own], PATIENCE)]
+    own = [trainer.num_training_batches, trainer.accumulate_grad_batches]
+    counts, sizes = zip(*gather_within(trainer, own, PATIENCE), strict=True)
     steps = trainer.max_steps - trainer.global_step
-    needed = steps * trainer.accumulate_grad_batches if trainer.max_steps >= 0 else math.inf
-    if isinstance(trainer.strategy, HasReplicas):
-        refuse_unequal(counts, needed)
+    needed = steps * max(sizes) if trainer.max_steps >= 0 else math.inf
+    # Only steps must be equal, and under manual optimization their number is unknown.
+    if (
+        isinstance(trainer.strategy, HasReplicas)
+        and trainer.lightning_module.automatic_optimization
+    ):
+        if len(set(counts)) > 1 and len(set(np.ceil(np.divide(counts, sizes)))) == 1:
+            return Finding("ok", "batches", "equally many steps per epoch on all ranks")
+        if trainer.max_steps < 0 or trainer.enable_validation or trainer.checkpoint_callbacks:
+            refuse_unequal(counts, needed)
     return about_batches(counts, needed)
 
 

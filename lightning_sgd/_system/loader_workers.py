@@ -1,111 +1,101 @@
-"""Let the workers of a ``DataLoader`` outlive a signal to the whole job, and end with the process that they serve."""
+"""Let the workers of a ``DataLoader`` outlive a signal to the whole job, and end with the process that they serve.
+
+A worker that dies of a signal raises an error in its rank, wherever that is. So it starts with the signals blocked, and
+handles them once torch has installed its own handlers. Unlike a blocked signal, a handler does not survive ``exec``.
+"""
 
 from __future__ import annotations
 
+import copy
+import inspect
 import multiprocessing
 import os
 import signal
-import sys
-from collections.abc import Iterator
-from multiprocessing.context import BaseContext
-from multiprocessing.process import BaseProcess
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
 from threading import Thread
 from typing import Any
-from weakref import ref
+from weakref import proxy
 
 from torch.utils.data import DataLoader
 
-PARENT_POLL_SECONDS = 0.5
+PARENT_POLL_SECONDS, EXIT_SECONDS = 0.5, 1.0
+
+START_METHODS = ("fork", "spawn") if hasattr(signal, "SIGRTMIN") else ()
+"""Not forkserver, whose server dies of the signal and is shared with other code."""
+
+shielded_signals: set[int] = set()
+"""The signals that workers which start from now on will outlive."""
 
 
-class WorkerShield:
-    """Sets the ``multiprocessing_context`` of loaders until :meth:`remove`; all else about their workers stays.
-
-    A worker that dies of a signal raises an error in its rank, wherever that is. The signals are blocked before the
-    worker exists, so it is safe while it starts, and so are its threads and the programs that it runs.
-    """
-
-    def __init__(self) -> None:
-        self._loaders: list[ref[DataLoader[Any]]] = []  # a reloaded loader must be freed
-
-    def add(self, iterable: object, signals: set[int]) -> bool:
-        """Shield a loader, or those that it wraps. Return false if that is not possible for some workers."""
-        is_possible = True
-        for loader in _loaders(iterable):
-            original = loader.multiprocessing_context
-            if not loader.num_workers or isinstance(original, _Context):
-                continue
-            method = (original or multiprocessing).get_start_method()
-            is_possible &= method in _WORKERS
-            if method in _WORKERS:
-                loader.multiprocessing_context = _Context(original, method, signals)
-                self._loaders.append(ref(loader))
-        return is_possible
-
-    def remove(self) -> None:
-        """Give the loaders their own contexts back."""
-        while self._loaders:
-            loader = self._loaders.pop()()
-            if loader is not None and isinstance(
-                context := loader.multiprocessing_context, _Context
-            ):
-                loader.multiprocessing_context = context.original if loader.num_workers else None
-
-
-def _loaders(iterable: object) -> Iterator[DataLoader[Any]]:
-    """Yield the object and its attributes, if they are loaders; also from a list, such as the stages of a pipeline."""
+def loaders_with_workers(iterable: object) -> Iterator[DataLoader[Any]]:
+    """Yield the object and its attributes, if they are such loaders; also from a list, such as a pipeline's stages."""
     for value in (iterable, *getattr(iterable, "__dict__", {}).values()):
-        yield from (
-            x for x in (value if type(value) is list else [value]) if isinstance(x, DataLoader)
-        )
+        values = value if type(value) is list else [value]
+        yield from (x for x in values if isinstance(x, DataLoader) and x.num_workers)
 
 
-class _Context(BaseContext):
-    def __init__(self, original: BaseContext | None, method: str, signals: set[int]) -> None:
-        self.original, self.method, self.signals = original, method, signals
+class Process(multiprocessing.Process):
+    """A process of the default context, which is shielded if it is a loader's worker."""
 
-    def get_start_method(self, allow_none: bool = False) -> str:  # noqa: ARG002  # as in the base
-        return self.method
-
-    def Process(self, **settings: Any) -> BaseProcess:  # noqa: N802  # as in every context
-        worker = _WORKERS[self.method](**settings)
-        worker.signals = self.signals
-        return worker
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        _shield(self)
 
 
-class _Worker(BaseProcess):
-    signals: set[int]
+def shielded_context(context: Any) -> Any:
+    """Return a copy of a context that shields the workers, which keep their class."""
+    shielded = copy.copy(context)
+    if getattr(shielded.Process, "func", None) is not _make:
+        shielded.Process = partial(_make, shielded.Process)
+    return shielded
 
-    def start(self) -> None:
-        before = signal.pthread_sigmask(signal.SIG_BLOCK, self.signals)
-        try:
-            super().start()
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
-    def run(self) -> None:
-        Thread(target=_end_with_parent, daemon=True).start()
-        super().run()
+def _make(kind: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    return _shield(kind(*args, **kwargs))
+
+
+def _shield(process: Any) -> Any:
+    if getattr(process._target, "__name__", "") == "_worker_loop" and "start" not in vars(process):
+        call = inspect.signature(process._target).bind(*process._args)
+        signals = {*shielded_signals, signal.SIGRTMIN}
+        call.arguments["init_fn"] = partial(_prepare, signals, call.arguments["init_fn"])
+        process._args, process.start = call.args, partial(_start, process, signals)
+    return process
+
+
+def _start(process: Any, signals: set[int]) -> None:
+    del process.start  # spawn pickles the process
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
+    try:
+        process.start()
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+    # Not that of the process, which `multiprocessing` bypasses at exit.
+    process._popen.terminate = partial(_terminate, proxy(process._popen))
+
+
+def _terminate(popen: Any) -> None:
+    """End a worker with code 0, as torch expects. A handler in Python cannot tell who has sent a SIGTERM."""
+    if popen.poll() is None:
+        os.kill(popen.pid, signal.SIGRTMIN)
+        if popen.wait(EXIT_SECONDS) is None:  # it hangs in native code
+            popen.kill()
+
+
+def _prepare(signals: set[int], init: Callable[[int], None] | None, worker: int) -> None:
+    for number in signals:
+        signal.signal(number, lambda number, _: number == signal.SIGRTMIN and os._exit(0))
+        signal.siginterrupt(number, number == signal.SIGRTMIN)
+        os.register_at_fork(after_in_child=partial(signal.signal, number, signal.SIG_DFL))
+    Thread(target=_end_with_parent, daemon=True).start()
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, signals)
+    if init is not None:
+        init(worker)
 
 
 def _end_with_parent() -> None:
-    """Exit on the parent's SIGTERM, by which torch and ``multiprocessing`` end a worker, or when the parent is gone."""
-    parent = getattr(multiprocessing.parent_process(), "pid", None)
-    while os.getppid() == parent:
-        received = signal.sigtimedwait([signal.SIGTERM], PARENT_POLL_SECONDS)
-        if received is not None and received.si_pid == parent:
-            break
+    while os.getppid() == getattr(multiprocessing.parent_process(), "pid", None):
+        time.sleep(PARENT_POLL_SECONDS)
     os._exit(0)
-
-
-# Not forkserver, whose server dies of the signal and is shared with other code. Only Linux tells who sent a signal.
-_WORKERS: dict[str | None, type[_Worker]] = {}
-if sys.platform == "linux":
-
-    class _ForkedWorker(_Worker, multiprocessing.context.ForkProcess):
-        pass
-
-    class _SpawnedWorker(_Worker, multiprocessing.context.SpawnProcess):
-        pass
-
-    _WORKERS = {"fork": _ForkedWorker, "spawn": _SpawnedWorker}

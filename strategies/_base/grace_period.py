@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import signal
 import time
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
+from weakref import ref
 
+import torch
 from lightning.pytorch.callbacks import OnExceptionCheckpoint
 from lightning.pytorch.utilities import rank_zero_warn
 
@@ -15,7 +18,7 @@ from lightning_sgd._lightning.checkpoints import after_writes
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._lightning.signals import requeue_signal
-from lightning_sgd._system.loader_workers import WorkerShield
+from lightning_sgd._system import loader_workers
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
@@ -28,14 +31,23 @@ class GracePeriod:
     """Keeps the loader workers alive, and warns if a run that relies on a last checkpoint may not get one."""
 
     def __init__(self) -> None:
-        self._patches, self._workers = Patches(), WorkerShield()
-        self._has_warned_of_workers = False
+        self._patches, self._has_warned_of_workers = Patches(), False
+        self._contexts: list[tuple[ref[Any], Any]] = []  # a reloaded loader must be freed
 
-    def shield_workers(self, trainer: Trainer, loader: object) -> None:
-        """Let the workers of a loader outlive the signals to which the ranks react."""
-        requeue = requeue_signal(trainer)
-        signals = {signal.SIGTERM, signal.SIGINT, requeue or signal.SIGTERM}
-        is_shielded = self._workers.add(loader, signals)
+    def shield_workers(self, trainer: Trainer, iterable: object) -> None:
+        """Let the workers of a loader, or of those that it wraps, outlive the signals to which the ranks react."""
+        requeue, is_shielded = requeue_signal(trainer), True
+        loader_workers.shielded_signals = {signal.SIGTERM, signal.SIGINT, requeue or signal.SIGTERM}
+        for loader in loader_workers.loaders_with_workers(iterable):
+            context = loader.multiprocessing_context
+            if (context or multiprocessing).get_start_method() not in loader_workers.START_METHODS:
+                is_shielded = False
+            elif context is not None:
+                self._contexts.append((ref(loader), context))
+                loader.multiprocessing_context = loader_workers.shielded_context(context)
+            # A context would make torch reject a copy of the loader's settings without workers.
+            elif torch.multiprocessing.Process is multiprocessing.Process:
+                self._patches.replace(torch.multiprocessing, "Process", loader_workers.Process)
         if not (is_shielded or self._has_warned_of_workers) and (requeue or _saves(trainer)):
             self._has_warned_of_workers = True
             rank_zero_warn(
@@ -67,14 +79,16 @@ class GracePeriod:
             original(*args, **kwargs)
             after_writes(trainer.strategy.checkpoint_io, partial(compare, begin))
 
-        self._patches.remove()
         if _saves(trainer):
             self._patches.wrap(trainer, "save_checkpoint", save)
 
     def remove(self) -> None:
         """Restore the trainer and the loaders."""
         self._patches.remove()
-        self._workers.remove()
+        while self._contexts:
+            reference, context = self._contexts.pop()
+            if (loader := reference()) is not None:
+                loader.multiprocessing_context = context if loader.num_workers else None
 
 
 def _saves(trainer: Trainer) -> bool:

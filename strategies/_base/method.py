@@ -184,6 +184,11 @@ class Method(ABC):
         """Whether weights that hooks initialize differently on each rank must be made equal."""
         return True
 
+    @property
+    def _longest_period(self) -> float:
+        """Most steps between two rounds of the process group; 0 if its ranks meet in every step, or must not wait."""
+        return 0
+
     def finish_without_steps(self) -> None:
         """Leave the common model on every rank, after a resume with no step left."""
         self.prepare_train_end()

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import math
 import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
 from enum import IntEnum
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from lightning.pytorch.utilities import rank_zero_info
 
 from lightning_sgd._lightning.checkpoints import wrap_dump_checkpoint
 from lightning_sgd._lightning.launchers import outlive_children
-from lightning_sgd._lightning.loops import before_validation_batches, is_accumulating
+from lightning_sgd._lightning.loops import before_validation_batches
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._lightning.signals import (
     SIGTERM_HOOK,
@@ -24,7 +24,7 @@ from lightning_sgd._lightning.signals import (
     user_signal_handlers,
 )
 from lightning_sgd._run.log import announce
-from lightning_sgd.strategies._base.stop_agreement import NEVER, Pace, Phase, StopAgreement
+from lightning_sgd.strategies._base.stop_agreement import END, PAUSE, STEP, Pace, StopAgreement
 from lightning_sgd.strategies._comm.failures import ExchangeError
 
 if TYPE_CHECKING:
@@ -33,10 +33,7 @@ if TYPE_CHECKING:
     from lightning_sgd.strategies._comm.collectives import Collectives
 
 INTERVAL = 8
-"""Batches between two reports of progress, by default and in validation; a straggler lags by less than two."""
-
-STEP = 2**20
-"""What a position advances by per optimizer step or validation batch; an accumulated batch adds one."""
+"""Steps between two reports of progress by default; a straggler lags by less than two intervals."""
 
 
 class Note(IntEnum):
@@ -59,7 +56,8 @@ class SharedStop:
 
     Args:
         trainer: Its signal handlers and its hooks are replaced until :meth:`remove`.
-        interval: Training batches between two reports of progress; ``None`` for no reports, and 0 for no agreement.
+        interval: Optimizer steps between two reports of progress; ``None`` for no reports, and 0 for no agreement.
+        validates_together: Whether all ranks start a validation after the same step.
         before_validation: Puts the run back to the start of the current validation, for a block.
     """
 
@@ -68,22 +66,23 @@ class SharedStop:
         trainer: Trainer,
         exchange: Collectives,
         interval: int | None,
+        validates_together: bool,
         before_validation: Callable[[], AbstractContextManager[None]],
     ) -> None:
-        self.trainer, self.exchange, self.interval = trainer, exchange, interval
+        self.trainer, self.exchange = trainer, exchange
         self.is_agreed = self._was_requeued = False
         self._notes, self._before_validation = [False] * len(Note), before_validation
-        self._position, self._last_batch = 0, -1
-        self._patches, self._pace = Patches(), Pace(exchange)
+        self._stepped_in = trainer.fit_loop.epoch_loop.batch_progress.total.ready
+        self._patches, self._pace = Patches(), Pace(exchange, interval or 0)
         self._patches.replace(trainer.fit_loop.epoch_loop, SIGTERM_HOOK, self.check)
         self._agreement = None if interval == 0 else StopAgreement(exchange, self._is_wanted)
         if self._agreement is not None:
             validation = trainer.fit_loop.epoch_loop.val_loop
-            self._patches.wrap(validation, "run", self._pause)
-            self._patches.wrap(trainer.fit_loop, "on_run_end", self._pause)
-            wrap_dump_checkpoint(self._patches, trainer, self._pause)
+            self._patches.wrap(validation, "run", partial(self._pause, PAUSE, validates_together))
+            self._patches.wrap(trainer.fit_loop, "on_run_end", partial(self._pause, END, True))
+            wrap_dump_checkpoint(self._patches, trainer, partial(self._pause, PAUSE, True))
             before_validation_batches(trainer, self._patches, self._check_in_validation)
-            self._patches.wrap(validation, "on_run_end", self._end_validation)
+            self._patches.wrap(validation, "on_run_end", partial(self._pause, PAUSE, False))
         # Python lets the main thread alone set handlers.
         is_main = threading.current_thread() is threading.main_thread()
         self._replaced: dict[int, Any] = dict(self._replace_handlers()) if is_main else {}
@@ -123,7 +122,8 @@ class SharedStop:
         Ctrl-C and a request for a place in the queue have lost their purpose.
         """
         if self._agreement is not None:
-            self._agreement.is_due(NEVER, self.trainer.global_step)
+            self._agreement.advance(2 * END)
+            self._agreement.is_due(self.trainer.global_step)
             if self._meet()[Note.TERMINATE] or self._notes[Note.TERMINATE]:
                 mark_sigterm_received(self.trainer)
         self.remove()
@@ -135,57 +135,56 @@ class SharedStop:
                 self._meet()
         self.remove()
 
-    # Before each batch.
+    # Before each step and batch.
+
+    def begin_step(self) -> None:
+        """Count an optimizer step, before anything in it communicates."""
+        self._stepped_in = self.trainer.fit_loop.epoch_loop.batch_progress.total.ready
+        self._pace.num_steps += 1
+        if self._agreement is not None:
+            self._agreement.advance(STEP)
 
     def check(self) -> None:
         """React to signals if this is the agreed batch; Lightning calls this before every training batch.
 
         Raises:
-            SIGTERMException: After SIGTERM, on all ranks before the same batch.
+            SIGTERMException: After SIGTERM, on all ranks after the same step.
             KeyboardInterrupt: After Ctrl-C, likewise.
         """
-        trainer = self.trainer
-        progress = trainer.fit_loop.epoch_loop.batch_progress
-        # Lightning comes here twice for a batch if it finds the end of an epoch only by fetching.
-        if self._agreement is None or progress.total.ready == self._last_batch:
+        if self._agreement is None:
             return
-        self._last_batch, per_step = progress.total.ready, trainer.accumulate_grad_batches
-        num_missing = -progress.current.ready % per_step
-        # Streams may end their epochs, each with a shorter step, at different times: only steps are then alike.
-        size = per_step * (not num_missing) if math.isinf(trainer.num_training_batches) else 1
-        is_due = self._advance(Phase.TRAINING, size, is_step=not num_missing)
-        # Lightning does not save accumulated gradients, so a step is finished unless that takes long.
-        if is_due and not 0 < num_missing < INTERVAL:
-            self._react(nullcontext)
-
-    def _check_in_validation(self, phase: Phase = Phase.VALIDATING) -> None:
-        if self._advance(phase):
-            self._react(self._before_validation)
-
-    def _end_validation(self, original: Callable[[], Any]) -> Any:
-        # Ranks may have different numbers of batches. Those that have finished count on as if they had more.
-        while not self._pace.have_all_validated:
-            self._check_in_validation(Phase.VALIDATED)
-        return original()
-
-    def _pause(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        # A rank that still trains would otherwise wait for the next report of this one until the timeout.
-        if not self.trainer.interrupted:
-            self._pace.report(Phase.PAUSING, self.trainer.global_step)
-        return original(*args, **kwargs)
-
-    def _advance(self, phase: Phase, num_batches: int = 1, *, is_step: bool = True) -> bool:
-        """Move on to the next batch, and tell whether the ranks have agreed to react before it."""
-        assert self._agreement is not None
-        self._position += STEP - self._position % STEP if is_step else 1
-        step = self.trainer.global_step
-        interval = self.interval if phase == Phase.TRAINING else INTERVAL
-        if interval and self._pace.count(num_batches) >= interval:
+        trainer, step = self.trainer, self.trainer.global_step
+        if self._pace.is_due:
             self._pace.wait(step)
-            if self._is_wanted():  # before a report lets the others run further
-                self._agreement.is_due(self._position, step)
-            self._pace.report(phase, step)
-        return self._agreement.is_due(self._position, step)
+        # Lightning does not save accumulated gradients, so a step is finished unless that takes long.
+        if trainer.lightning_module.automatic_optimization:
+            num_done = trainer.fit_loop.epoch_loop.batch_progress.current.ready
+            can_stop = not 0 < -num_done % trainer.accumulate_grad_batches < INTERVAL
+        else:
+            can_stop = self._num_unstepped % (2 * INTERVAL) == 0
+        if can_stop and self._agreement.is_due(step):
+            self._react(nullcontext)
+        self._pace.report_steps(step)  # only now, since it lets the others run further
+        self._agreement.advance(1)
+
+    @property
+    def _num_unstepped(self) -> int:
+        return self.trainer.fit_loop.epoch_loop.batch_progress.total.ready - self._stepped_in
+
+    def _check_in_validation(self) -> None:
+        assert self._agreement is not None
+        if self._agreement.is_due(self.trainer.global_step, is_validating=True):
+            self._react(self._before_validation)
+        self._agreement.advance(1)
+
+    def _pause(
+        self, stride: int, reports: bool, run: Callable[..., Any], *args: Any, **kwargs: Any
+    ) -> Any:
+        if self._agreement is not None and not self.trainer.interrupted:
+            self._agreement.advance(stride)
+            report = self._pace.report_pause if reports else self._pace.report_steps
+            report(self.trainer.global_step)
+        return run(*args, **kwargs)
 
     def _meet(self) -> list[bool]:
         """Wait for all ranks, and return the signals that any has received."""
@@ -215,7 +214,7 @@ class SharedStop:
         self.is_agreed, trainer = True, self.trainer
         outlive_children(trainer.strategy)
         text = f"{reason}; all {self.exchange.num_ranks} stop after step {trainer.global_step}."
-        if is_accumulating(trainer):
+        if self._num_unstepped:
             text += " The gradients that were accumulated since are not saved."
         announce(trainer, type(trainer.strategy).__name__, "end", text)
 

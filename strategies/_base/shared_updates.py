@@ -1,18 +1,16 @@
 """Notice an optimizer that sends its updates to the other ranks, and so relies on DDP's equal gradients."""
 
 from collections.abc import Sequence
-from contextlib import suppress
 from itertools import compress
-from typing import Any
 
 from torch import Tensor
-from torch.distributed.distributed_c10d import _world
 
 from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.requirements import is_elementwise
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.fingerprints import checksums
+from lightning_sgd.strategies._comm.groups import num_collectives
 
 MAX_STEPS = 16
 """Steps to inspect while none is conclusive, as with a learning rate of zero."""
@@ -39,10 +37,10 @@ class SharedUpdateCheck:
 
     def _before_update(self, replica: Replica) -> None:
         if self._num_left and replica.num_steps >= self.first_step:
-            self._before = _num_collectives(), checksums(replica.tensors)
+            self._before = num_collectives(), checksums(replica.tensors)
 
     def _after_update(self, _: Replica) -> None:
-        self._has_communicated = self._before is not None and self._before[0] != _num_collectives()
+        self._has_communicated = self._before is not None and self._before[0] != num_collectives()
 
     def compare(self, replica: Replica) -> None:
         """Compare the ranks, which all call this together, before a round changes their weights."""
@@ -72,13 +70,3 @@ class SharedUpdateCheck:
 
     def _are_equal(self, tensors: Sequence[Tensor], step: int) -> list[bool]:
         return self.exchange.equal(self.exchange.checksums(tensors), step)
-
-
-def _num_collectives() -> int:
-    """Count the collectives and messages that this process has started, in all groups."""
-    groups: list[Any] = list(_world.pg_map)
-    total = 0
-    for group in groups:
-        with suppress(RuntimeError):  # gloo and NCCL count them, but not every backend does
-            total += group._get_sequence_number_for_group()
-    return total

@@ -5,23 +5,23 @@ from __future__ import annotations
 import atexit
 from collections.abc import Callable
 from datetime import timedelta
-from enum import IntEnum
-from threading import Event, Lock
+from threading import Condition
 from typing import TYPE_CHECKING, Any
 
+import torch
 import torch.distributed as dist
 
 from lightning_sgd.strategies._comm.collectives import Purpose, place
 from lightning_sgd.strategies._comm.diagnosis import raise_stray
-from lightning_sgd.strategies._comm.groups import ABORT_SECONDS
+from lightning_sgd.strategies._comm.groups import ABORT_SECONDS, num_collectives
 from lightning_sgd.strategies._comm.in_flight import ThreadedWork
 
 if TYPE_CHECKING:
     from lightning_sgd.strategies._comm.collectives import Collectives
     from lightning_sgd.strategies._comm.in_flight import PendingNumbers
 
-NEVER = 2**62
-"""The position that a rank proposes when it has no batch left."""
+PAUSE, STEP, END = 2**20, 2**30, 2**61
+"""Strides of a position: a validation or checkpoint, an optimizer step, the end of training. A batch adds one."""
 
 POLL_SECONDS, MAX_POLLS_PER_SECOND = 0.02, 2000
 """The shortest pause between a rank's requests to the store, and the most that all ranks make together."""
@@ -31,11 +31,13 @@ RECONNECT_TIMEOUT = timedelta(seconds=5)
 
 
 class StopAgreement:
-    """Finds the earliest position that no rank has passed, once a rank asks for one. Constructing it is a collective.
+    """Holds all ranks where none needs another, once a rank asks for a stop. Constructing it is a collective.
 
-    The rank sets a key in the store, which a thread of every rank polls. Each thread then holds its rank before the
-    next batch, until all know the latest of these positions. It takes a thread, because the rank itself may be blocked
-    in a round that the signaled rank has yet to reach. Polling keeps a gateway from dropping the connection as idle.
+    The rank sets a key in the store, which a thread of every rank polls. It takes a thread, because the rank itself may
+    be blocked in a round. Polling keeps a gateway from dropping the connection as idle.
+
+    From then on, ranks wait before a batch, while the threads compare them. A rank continues if it is behind another,
+    or if one that still runs has started a collective that it has not. The ranks agree once all wait at one position.
 
     Args:
         is_wanted: Whether this rank asks for a stop; also called in the thread.
@@ -46,7 +48,9 @@ class StopAgreement:
         # The store outlives a run.
         (run,) = max(exchange.gather_numbers([exchange.store.add("lightning_sgd/stop/runs", 1)]))
         self._prefix, self._num_requests = f"lightning_sgd/stop/{run}", 0
-        self._lock, self._position, self._is_closed = Lock(), 0, False
+        self._changed, self._position, self._is_closed = Condition(), 0, False
+        self._waits_at = 0  # the position that this rank counts as while it waits
+        self.advance(STEP)
         # A connection of its own, so that the rank's requests do not queue behind those of the thread.
         self._store: Any = exchange.store.clone()  # type: ignore[attr-defined]  # not in torch's stubs
         self.watch()
@@ -55,38 +59,77 @@ class StopAgreement:
     def watch(self) -> None:
         """Await the next request; training continues after SLURM's signal, and may get another."""
         self._num_requests += 1
-        self._stop_at: int | None = None  # this rank's proposal, then the agreed position
-        self._wake = Event()
-        self._thread = ThreadedWork(self._agree, after=[])
+        self._needed: list[int] = []  # the position and the collectives that all ranks must reach
+        self._has_ended = False
+        self._thread = ThreadedWork(self._run, after=[])
 
-    def is_due(self, position: int, step: int) -> bool:
-        """Pass a position, and tell whether it is the agreed one or later. This blocks only after a request."""
-        with self._lock:
-            self._position = position
-            if self._stop_at is None and (position == NEVER or self._is_wanted()):
-                self._stop_at = position
-        if self._stop_at is None and self._thread.is_running:
+    def advance(self, stride: int) -> None:
+        """Move to the next multiple of a stride. All ranks do so equally often, except for batches."""
+        with self._changed:
+            self._position += stride - self._position % stride
+            if stride > 1:
+                self._offset = self._position - num_collectives([self._exchange.world])
+
+    def is_due(self, step: int, *, is_validating: bool = False) -> bool:
+        """Tell whether all ranks stop here. This blocks only after a request, and at the end of training."""
+        if not (self._needed or self._has_ended or self._position >= 2 * END or self._is_wanted()):
             return False
-        self._wake.set()
-        with self._exchange.timed(Purpose.STATE, step):
-            self._thread.wait(self._exchange.timeout.total_seconds() + ABORT_SECONDS)
-        return position >= (self._stop_at or NEVER)
+        self._exchange.wait_for_device(step)  # where a collective may lack another rank
+        with self._changed, self._exchange.timed(Purpose.STATE, step):
+            # A validation is repeated, so it does not matter how far each rank has come.
+            self._waits_at = self._position - is_validating * (self._position % PAUSE)
+            self._changed.notify_all()
+            seconds = self._exchange.timeout.total_seconds() + ABORT_SECONDS
+            self._changed.wait_for(lambda: self._has_ended or not self._held_at(), seconds)
+            is_held, self._waits_at = self._held_at(), 0
+            if is_held or self._has_ended:
+                self._thread.wait(ABORT_SECONDS)
+        return self._has_ended
 
     def close(self) -> None:
         """End the thread without an answer to the others."""
         atexit.unregister(self.close)
-        self._is_closed = True
-        self._wake.set()
+        with self._changed:
+            self._is_closed = True
+            self._changed.notify_all()
         self._thread.join(ABORT_SECONDS)
 
-    def _agree(self) -> None:
+    def _reached(self) -> int:
+        """Return the start of the step or pause, plus the collectives in the default group since."""
+        return self._offset + num_collectives([self._exchange.world])
+
+    def _held_at(self) -> int:
+        """Return the position at which this rank waits; 0 if it runs, or must continue."""
+        position, reached = self._needed or (0, 0)
+        return self._waits_at if self._position >= position and self._reached() >= reached else 0
+
+    def _run(self) -> None:
         pause = max(POLL_SECONDS, self._exchange.num_ranks / MAX_POLLS_PER_SECOND)
-        while not (self._is_closed or self._stop_at == NEVER or self._is_requested()):
-            self._wake.wait(pause)
-        if not self._is_closed:
-            with self._lock:
-                proposal = self._stop_at = self._stop_at or self._position + 1
-            self._stop_at = self._exchange.largest(proposal)
+        try:
+            while not (self._is_closed or self._position >= 2 * END or self._is_requested()):
+                self._sleep(pause)
+            self._needed = [0, 0]
+            while not (self._is_closed or self._compare()):
+                self._sleep(POLL_SECONDS)
+        finally:
+            with self._changed:
+                self._has_ended = True
+                self._changed.notify_all()
+
+    def _sleep(self, seconds: float) -> None:
+        with self._changed:
+            self._changed.wait(seconds)
+
+    def _compare(self) -> bool:
+        """Tell whether all ranks wait at one position. Only the result can let a waiting rank continue."""
+        with self._changed:
+            held = self._held_at()
+            mine = [held, 0, -held] if held else [self._position, self._reached(), 0]
+        *needed, earliest = self._exchange.largest(mine)
+        with self._changed:
+            self._needed = needed
+            self._changed.notify_all()
+        return needed[0] == -earliest
 
     def _is_requested(self) -> bool:
         key = f"{self._prefix}/{self._num_requests}"
@@ -107,47 +150,43 @@ class StopAgreement:
                 raise
 
 
-class Phase(IntEnum):
-    """What a rank is doing."""
-
-    TRAINING = 0
-    PAUSING = 1  # it enters a validation, a checkpoint or the end of training
-    VALIDATING = 2
-    VALIDATED = 3  # it has no validation batch left
-
-
 class Pace:
-    """Keeps ranks less than two intervals apart: each reports to all others, and waits for their previous reports.
+    """Keeps ranks less than two intervals of steps apart: each reports its progress, and waits for the previous report.
 
-    Ranks that meet in every interval anyway, as in a round, never wait here.
-
-    Attributes:
-        have_all_validated: Whether all ranks had finished the running validation at their previous reports.
+    Args:
+        interval: 0 for no reports.
     """
 
-    def __init__(self, exchange: Collectives) -> None:
-        self._exchange, self._num_batches, self.have_all_validated = exchange, 0, False
-        self._pending: PendingNumbers | None = None
-        self._phases: list[int] = []
+    def __init__(self, exchange: Collectives, interval: int) -> None:
+        self._exchange, self._interval, self.num_steps = exchange, interval, 0
+        self._pending: tuple[bool, PendingNumbers] | None = None
 
-    def count(self, num_batches: int) -> int:
-        """Add batches, and return their number since the last report."""
-        self._num_batches += num_batches
-        return self._num_batches
+    @property
+    def is_due(self) -> bool:
+        """Whether an interval has passed since the last report."""
+        return 0 < self._interval <= self.num_steps
 
-    def report(self, phase: Phase, step: int) -> None:
-        """Wait for the previous reports, and start the next."""
+    def report_steps(self, step: int) -> None:
+        """Report the intervals that have passed."""
+        while self.is_due:
+            self.num_steps -= self._interval
+            self._report(step, is_pausing=False)
+
+    def report_pause(self, step: int) -> None:
+        """Report a pause, or a rank that still trains would wait for the next report of this one until the timeout."""
+        self.report_steps(step)
+        if self._interval:
+            self._report(step, is_pausing=True)
+
+    def _report(self, step: int, *, is_pausing: bool) -> None:
         self.wait(step)
-        self.have_all_validated = {phase, *self._phases} == {Phase.VALIDATED}
-        self._num_batches, self._pending = 0, self._exchange.start_numbers(phase, step)
+        ranks = torch.full((2,), -1, device="cpu")  # one that trains, and one that pauses
+        ranks[int(is_pausing)] = self._exchange.rank
+        self._pending = is_pausing, self._exchange.start_numbers(ranks, step)
 
     def wait(self, step: int) -> None:
-        """Wait for the last reports; raise if a rank has left the training, and so will not report again."""
-        pending, self._pending = self._pending, None
-        if pending is None:
-            return
-        self._phases = self._exchange.wait_numbers(pending)
-        kinds = [min(phase, Phase.VALIDATING) for phase in self._phases]
-        for peer, kind in enumerate(kinds):
-            if kind != kinds[self._exchange.rank]:
+        """Wait for the last report; raise if a rank has left the training, and so will not report again."""
+        if self._pending is not None:
+            (is_pausing, pending), self._pending = self._pending, None
+            if (peer := self._exchange.wait_numbers(pending)[not is_pausing]) >= 0:
                 raise_stray(self._exchange, peer, place(Purpose.STATE, step))

@@ -105,9 +105,12 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
 
     def make_shared_stop(self, exchange: Collectives) -> SharedStop:
         """Create the agreement of all ranks on when to react to signals."""
-        every = self.sigterm_every_n_batches
-        interval = INTERVAL if every is None else every
-        return SharedStop(self._trainer, exchange, interval, self._evaluation.before_validation)
+        every, period = self.sigterm_every_n_batches, self._longest_period
+        if every is None and period > 2 * INTERVAL:
+            every = INTERVAL
+        interval = None if every and not period else every
+        validation = self.validates_common_model, self._evaluation.before_validation
+        return SharedStop(self._trainer, exchange, interval, *validation)
 
     @contextmanager
     def tensor_init_context(self, empty_init: bool | None = None) -> Iterator[None]:
@@ -334,6 +337,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         """Take one step of this rank, with the hooks before and after it."""
         # Not in hooks of the optimizer: a GradScaler may skip its step on one rank but not on another, and all ranks
         # must communicate equally often.
+        if self.shared_stop is not None:
+            self.shared_stop.begin_step()
         self._follow_optimizers()
         replica = requirements.replica_of(optimizer, self.replicas)
         num_calls, is_empty = count(), False

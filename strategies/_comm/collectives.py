@@ -7,7 +7,9 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from enum import IntEnum
-from typing import TYPE_CHECKING
+from functools import partial
+from itertools import chain
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -39,7 +41,10 @@ from lightning_sgd.strategies._comm.in_flight import (
     PendingMean,
     PendingNumbers,
     PendingSendRecv,
+    ThreadedWork,
+    all_reduce_on_tree,
     start_messages,
+    tree_neighbors,
 )
 from lightning_sgd.strategies._comm.roll_call import RollCall
 
@@ -357,48 +362,45 @@ class Collectives:
             pending.wait()
         return pending.request.bool().tolist()
 
-    def start_numbers(self, number: int, step: int) -> PendingNumbers:
-        """Start to send an integer to every other rank, in one hop; a few bytes, which are not counted."""
-        with self.timed(Purpose.STATE, step):
-            pending = self._send_to_all([int(number)], step, tag=2)
-        self._in_flight.append(pending)
-        return pending
+    def start_numbers(self, numbers: Tensor, step: int) -> PendingNumbers:
+        """Start to sum floats or to find the largest integers, on the CPU and in a thread; not counted."""
+        op, tag = (torch.add, 3) if numbers.is_floating_point() else (torch.maximum, 2)
+        earlier = [x for x in self._in_flight if isinstance(x, PendingNumbers) and x.tag == tag]
+        run = partial(all_reduce_on_tree, numbers, op, self.messages, tag)
+        work = ThreadedWork(run, after=[work for each in earlier for work in each.works])
+        self._in_flight.append(
+            x := PendingNumbers(step=step, works=[work], numbers=numbers, tag=tag)
+        )
+        return x
 
-    def wait_numbers(self, pending: PendingNumbers) -> list[int]:
-        """Wait for the integers, and return them in order of rank."""
+    def wait_numbers(self, pending: PendingNumbers) -> list[Any]:
+        """Wait for the result, which is bitwise identical on all ranks."""
         self._in_flight.remove(pending)
         with self.timed(Purpose.STATE, pending.step):
             pending.wait()
-        return pending.numbers.flatten().tolist()
+        return pending.numbers.tolist()
 
-    def largest(self, number: int) -> int:
-        """Return the maximum over the ranks. Messages are matched by tag, so a second thread may call this."""
-        (pending := self._send_to_all([int(number)], 0, tag=1)).wait()  # checkpoints use tag 0
-        return int(pending.numbers.max())
+    def largest(self, numbers: Sequence[int]) -> list[int]:
+        """Return the maxima over the ranks. A second thread may call this, since it has a tag of its own."""
+        found = torch.tensor(numbers, device="cpu")
+        all_reduce_on_tree(found, torch.maximum, self.messages, tag=1)  # checkpoints use tag 0
+        return found.tolist()
 
     def start_sums(self, values: list[float], step: int) -> Callable[[], tuple[list[float], int]]:
-        """Start to sum numbers in one hop, and return what waits for the sums and adds the number of replicas."""
-        with self.timed(Purpose.ROUND, step):
-            pending = self._send_to_all(values, step, tag=3, dtype=torch.float64)
-        self._in_flight.append(pending)
-        size = self.num_ranks // self.peers.num_ranks
-        self._count(*send_traffic(8 * len(values), self.num_ranks - size))
+        """Start to sum numbers, and return what waits for the sums and adds the number of replicas."""
+        pending = self.start_numbers(torch.tensor(values, dtype=torch.float64, device="cpu"), step)
+        size, peers = (
+            self.num_ranks // self.peers.num_ranks,
+            tree_neighbors(self.rank, self.num_ranks),
+        )
+        num_outside = sum(peer // size != self.rank // size for peer in chain(*peers))
+        self._count(*send_traffic(8 * len(values), num_outside))
+        return lambda: (self.wait_numbers(pending), self.peers.num_ranks)
 
-        def wait() -> tuple[list[float], int]:
-            found, count = self.wait_numbers(pending), len(values)
-            return [sum(found[i::count]) for i in range(count)], self.peers.num_ranks
-
-        return wait
-
-    def _send_to_all(
-        self, values: Sequence[float], step: int, tag: int, dtype: torch.dtype = torch.int64
-    ) -> PendingNumbers:
-        numbers = torch.tensor([values] * self.num_ranks, dtype=dtype, device="cpu")
-        pending, group = PendingNumbers(step=step, numbers=numbers), self.messages
-        others, own = [x for x in range(self.num_ranks) if x != self.rank], numbers[self.rank]
-        pending.works += [group.recv([numbers[peer]], peer, tag) for peer in others]
-        pending.works += [group.send([own], peer, tag) for peer in others]
-        return pending
+    def wait_for_device(self, step: int) -> None:
+        """Block until the device has finished its queue, with the collectives of other code."""
+        with self.timed(Purpose.STATE, step):
+            self._wait(InFlight(step=step))
 
     def gather_numbers(self, numbers: Sequence[int]) -> list[list[int]]:
         """Gather as many integers from every rank on every rank, in order of rank."""

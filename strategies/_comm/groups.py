@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from contextlib import suppress
 from threading import Thread
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 import torch.distributed as dist
@@ -47,6 +47,15 @@ def group_for(
 def exists(group: dist.ProcessGroup | None) -> bool:
     """Tell whether a group has not been destroyed."""
     return group in _world.pg_map
+
+
+def num_collectives(groups: Sequence[Any] = ()) -> int:
+    """Count the collectives that this process has started, by default in all groups; gloo counts messages too."""
+    total = 0
+    for group in groups or list(_world.pg_map):
+        with suppress(RuntimeError):  # gloo and NCCL count them, but not every backend does
+            total += group._get_sequence_number_for_group()
+    return total
 
 
 def retire_groups() -> None:

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import reduce
 from threading import Thread
 
 import torch.distributed as dist
 from torch import Tensor
 
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
+
+FAN_OUT = 16
+"""Children of a rank in a tree: an all-reduce takes two hops for 17 ranks, and four for 273."""
 
 
 class ThreadedWork:
@@ -100,15 +104,40 @@ class PendingAny(InFlight):
 
 @dataclass(eq=False, kw_only=True)
 class PendingNumbers(InFlight):
-    """A few numbers from each rank, in the rows of ``numbers``."""
+    """An all-reduce of a few ``numbers``, in place."""
 
     numbers: Tensor
+    tag: int
+
+
+def tree_neighbors(rank: int, num_ranks: int) -> tuple[list[int], range]:
+    """Return the parent of a rank, unless it is the root, and its children."""
+    children = range(FAN_OUT * rank + 1, min(FAN_OUT * (rank + 1) + 1, num_ranks))
+    return [(rank - 1) // FAN_OUT] * (rank > 0), children
+
+
+def all_reduce_on_tree(
+    numbers: Tensor, op: Callable[[Tensor, Tensor], Tensor], group: dist.ProcessGroup, tag: int
+) -> None:
+    """All-reduce in a few hops, where gloo's ring takes two per rank. Threads with different tags may share a group."""
+    parents, children = tree_neighbors(group.rank(), group.size())
+    rows = [numbers.clone() for _ in range(1 + len(children))]
+    # Early, because gloo sends only when it has heard that the receiver is ready.
+    answer = [group.recv([numbers], parent, tag) for parent in parents]
+    for work in [group.recv([row], x, tag) for row, x in zip(rows[1:], children, strict=True)]:
+        work.wait()
+    combined = reduce(op, rows)
+    for work in [group.send([combined], parent, tag) for parent in parents] + answer:
+        work.wait()
+    result = numbers if parents else numbers.copy_(combined)
+    for work in [group.send([result], child, tag) for child in children]:
+        work.wait()
 
 
 def start_messages(
     send: Mapping[int, Sequence[Tensor]],
     receive: Mapping[int, Sequence[Tensor]],
-    group: dist.ProcessGroup,
+    group: dist.ProcessGroup | None,
     first_tag: int = 0,
 ) -> list[dist.Work]:
     """Start all receives, then all sends.

@@ -34,7 +34,6 @@ from lightning_sgd.strategies._base.agreement import broadcast_weights, verify_t
 from lightning_sgd.strategies._base.checkpoints import contents
 from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
 from lightning_sgd.strategies._base.master_weights import MasterWeightCheck
-from lightning_sgd.strategies._base.preemption import SharedStop
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.shared_updates import SharedUpdateCheck
 from lightning_sgd.strategies._base.unwrapped import StartMethod
@@ -261,12 +260,6 @@ class HogwildStrategy(EqualReplicasStrategy):
         found = [config.scheduler for config in self._trainer.lr_scheduler_configs]
         is_first = self.is_global_zero  # one warning is enough
         return [each for each in found if isinstance(each, DiminishingLR) and is_first]
-
-    def make_shared_stop(self, exchange: Collectives) -> SharedStop:
-        """Create the coordinated stop on signals, for which no process waits in training until a signal arrives."""
-        if self.shared is None or self.lockstep or not self.sigterm_every_n_batches:
-            return super().make_shared_stop(exchange)
-        return SharedStop(self._trainer, exchange, None, self._evaluation.before_validation)
 
     # Training.
 

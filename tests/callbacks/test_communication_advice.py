@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import logging
 import re
@@ -23,6 +24,7 @@ from torch.utils.data import DataLoader
 
 import lightning_sgd
 from lightning_sgd._tensors._rendezvous import ACTIVE
+from lightning_sgd.callbacks.communication_monitor.links import measure_links
 from lightning_sgd.cli import main
 
 pytestmark = [pytest.mark.ranks, pytest.mark.drill]
@@ -34,7 +36,7 @@ SLOW, FAST = 40e6, 8e9  # the model has 8e6 bits
 class Clock(Callback):
     """Only batches, rounds and collectives take time; what is no step takes a minute."""
 
-    straggler = None
+    straggler, is_broken = None, False
 
     def __init__(self, rate, ddp_waiting, devices):
         self.now, self.rate, self.ddp_waiting, self.devices = 0.0, rate, ddp_waiting, devices
@@ -43,7 +45,8 @@ class Clock(Callback):
         """Patch this process, which ends with the test."""
         time.perf_counter = lambda: self.now
         dist.all_reduce = self.taking(dist.all_reduce, self.ring)
-        dist.all_to_all_single = self.taking(dist.all_to_all_single, self.message)
+        dist.batch_isend_irecv = self.taking(dist.batch_isend_irecv, self.message)
+        dist.all_to_all_single = self.taking(dist.all_to_all_single, self.all_pairs)
         local_sgd = lightning_sgd.LocalSGDStrategy
         local_sgd._synchronize = self.taking(local_sgd._synchronize, lambda *_: ENCODING)
 
@@ -61,11 +64,18 @@ class Clock(Callback):
             return 600 * dist.get_rank()
         return (2 - 2 / dist.get_world_size()) * 8 * tensor.nbytes / self.rate
 
-    def message(self, _, sent, __=None, sizes=None):
-        is_inside = (
-            sizes and sizes.index(len(sent)) // self.devices == dist.get_rank() // self.devices
-        )
-        return 8 * sent.nbytes / INSIDE if is_inside else LATENCY
+    def message(self, operations):
+        if not any(frame.function == "measure_links" for frame in inspect.stack(0)):
+            return 0
+        if self.is_broken:
+            raise dist.DistBackendError("NCCL error: out of memory")
+        _, sent = operations
+        is_inside = sent.peer // self.devices == dist.get_rank() // self.devices
+        return 8 * sent.tensor.nbytes / INSIDE if is_inside else LATENCY
+
+    def all_pairs(self, *_):
+        assert not any(frame.function == "measure_links" for frame in inspect.stack(0))
+        return LATENCY
 
     def on_before_backward(self, trainer, *_):
         self.now += COMPUTE if trainer.global_step else 60
@@ -157,6 +167,22 @@ def test_a_slow_ddp_run_ends_with_the_line_of_the_planner(run, plan):
     found = plan()
     assert found["yaml"] == f"trainer:\n{line}"
     expect_given(found, ranks=2, samples=120, step_time=COMPUTE, bandwidth=SLOW, latency=LATENCY)
+
+
+def test_a_failed_measurement_costs_only_the_advice(run, monkeypatch):
+    monkeypatch.setattr(Clock, "is_broken", True)
+    [message] = run()
+    assert re.search(r"67% of it waiting.\s+No advice, because the links were not", message)
+
+
+def test_nccl_connects_nothing_on_a_full_gpu(monkeypatch):
+    free = [2**29]
+    monkeypatch.setattr(torch.cuda, "empty_cache", lambda: free.append(2**30 - 1))
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (free[-1], 2**36))
+    run = mock.Mock(global_rank=0, world_size=1, **{"strategy.root_device": torch.device("cuda")})
+    with pytest.raises(ConnectionError, match="less than 1 GiB free"):
+        measure_links(run, 1, 1000)
+    assert len(free) == 2
 
 
 def test_a_straggler_is_named_in_place_of_a_strategy(run, monkeypatch):

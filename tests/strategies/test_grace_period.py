@@ -6,6 +6,7 @@ import gc
 import multiprocessing
 import os
 import signal
+import subprocess
 import sys
 import threading
 import time
@@ -13,6 +14,7 @@ import warnings
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from itertools import repeat
 from types import SimpleNamespace
 
 import pytest
@@ -30,7 +32,6 @@ from torch.distributed import HashStore
 from torch.utils.data import DataLoader, Dataset
 
 from lightning_sgd import LocalSGDStrategy, ShardedStepStrategy
-from lightning_sgd._system.loader_workers import WorkerShield
 from lightning_sgd.strategies._base import grace_period
 from lightning_sgd.strategies._comm.attempts import of_this_attempt
 from lightning_sgd.strategies._comm.failures import ExchangeError
@@ -42,7 +43,11 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:.*exists and is not empty:UserWarning"),
 ]
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="workers are shielded only on Linux")
-SIGNALS = {signal.SIGTERM, signal.SIGINT}
+
+
+def shield(loader, folder):
+    (grace := grace_period.GracePeriod()).shield_workers(trainer(folder), loader)
+    return grace
 
 
 def saving(folder, *callbacks, **settings):
@@ -59,6 +64,11 @@ class Drawn(Dataset):
         return 8
 
     def __getitem__(self, index):
+        if index == 0 and torch.utils.data.get_worker_info():
+            for number in signal.SIGTERM, signal.SIGINT:
+                decoder = subprocess.Popen(["sleep", "60"])
+                decoder.send_signal(number)
+                assert decoder.wait() == -number
         return torch.rand(4), torch.tensor([float(os.environ.get("PREPARED", "0"))])
 
 
@@ -67,28 +77,48 @@ class Remembering(Regression):
         self.seen = [*getattr(self, "seen", []), torch.cat(batch, 1)]
         return super().training_step(batch, batch_idx)
 
+    def on_train_epoch_end(self):
+        data = self.trainer.train_dataloader
+        if not isinstance(context := data.multiprocessing_context, OwnContext):
+            DataLoader(data.dataset, num_workers=0, multiprocessing_context=context)
+
 
 def prepare(_):
     os.environ["PREPARED"] = "1"
+
+
+class OwnProcess(multiprocessing.Process):
+    def run(self):
+        prepare(None)
+        super().run()
+
+
+class OwnContext(type(multiprocessing.get_context())):
+    Process = OwnProcess
 
 
 @on_linux
 @pytest.mark.ranks
 @pytest.mark.parametrize(
     "settings",
-    [{}, {"worker_init_fn": prepare}, {"persistent_workers": True}],
-    ids=["plain", "init", "persistent"],
+    [
+        {"multiprocessing_context": OwnContext()},
+        {"worker_init_fn": prepare},
+        {"persistent_workers": True},
+    ],
+    ids=["context", "init", "persistent"],
 )
-def test_workers_are_seeded_and_prepared_as_without_the_strategy(tmp_path, settings):
+def test_workers_and_their_children_behave_as_without_the_strategy(tmp_path, settings):
     seen = []
     for strategy in ("auto", LocalSGDStrategy()):
         seed_everything(0, workers=True, verbose=False)
         data, model = DataLoader(Drawn(), 2, num_workers=2, **settings), Remembering(sgd)
-        trainer(tmp_path, strategy=strategy, use_distributed_sampler=False).fit(model, data)
+        saving(tmp_path, strategy=strategy, use_distributed_sampler=False).fit(model, data)
         seen.append(torch.cat(model.seen))
-        assert data.multiprocessing_context is None
+        assert data.multiprocessing_context is settings.get("multiprocessing_context")
+        assert torch.multiprocessing.Process is multiprocessing.Process
     assert torch.equal(*seen)
-    assert seen[1][:, -1].all() == ("worker_init_fn" in settings)
+    assert seen[1][:, -1].all() == ("persistent_workers" not in settings)
 
 
 @on_linux
@@ -101,7 +131,7 @@ def test_a_worker_that_is_still_starting_outlives_a_signal(tmp_path, method):
         os.setpgid(0, 0)
         signal.signal(signal.SIGTERM, lambda *_: None)
         data = DataLoader(range(40), 4, num_workers=1, multiprocessing_context=method)
-        assert WorkerShield().add(SimpleNamespace(pipeline=[data]), SIGNALS)
+        shield(SimpleNamespace(pipeline=[data]), tmp_path)
         found = iter(data)
         signal_group(os.getpid(), signal.SIGTERM)
         return torch.cat(list(found)).tolist()
@@ -111,51 +141,54 @@ def test_a_worker_that_is_still_starting_outlives_a_signal(tmp_path, method):
 
 
 class Stuck(Dataset):
-    def __init__(self, folder):
-        self.folder = folder
+    def __init__(self, folder, ending):
+        self.folder, self.ending = folder, ending
 
     def __len__(self):
         return 1
 
     def __getitem__(self, index):
         (self.folder / f"worker.{os.getpid()}").touch()
+        if self.ending == "in native code":  # which keeps the GIL, and outlasts any signal
+            sum(repeat(0))
         threading.Event().wait()
 
 
 @on_linux
 @pytest.mark.drill
 @pytest.mark.ranks
-@pytest.mark.parametrize("ending", ["terminate", "SIGKILL"])
+@pytest.mark.parametrize("ending", ["terminate", "in native code", "SIGKILL"])
 def test_a_worker_that_hangs_ends_with_its_rank(tmp_path, ending):
     def worker():
         return [int(file.suffix[1:]) for file in tmp_path.glob("worker.*")]
 
     def work(rank):
         multiprocessing.current_process().daemon = False
-        WorkerShield().add(data := DataLoader(Stuck(tmp_path), num_workers=1), SIGNALS)
+        shield(data := DataLoader(Stuck(tmp_path, ending), num_workers=1), tmp_path)
         found = iter(data)
         wait_until(worker)
         if ending == "SIGKILL":
             os.kill(os.getpid(), signal.SIGKILL)
         (child,) = multiprocessing.active_children()
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # as when torch ends its workers
         child.terminate()
         child.join()
         return child.exitcode, len(found)
 
     (outcome,) = run_as_torchrun(work, 1, tmp_path)
-    assert outcome.result == (None if ending == "SIGKILL" else (0, 1))
+    assert outcome.result == {"terminate": (0, 1), "in native code": (-9, 1)}.get(ending)
     wait_until(lambda: not is_running(*worker()))
 
 
 @on_linux
-def test_a_loader_that_was_replaced_is_freed():
-    shield, data = WorkerShield(), DataLoader(range(4), num_workers=1)
-    shield.add(data, SIGNALS)
+def test_a_loader_that_was_replaced_is_freed(tmp_path):
+    data = DataLoader(range(4), num_workers=1, multiprocessing_context="fork")
+    grace = shield(data, tmp_path)
     gone = weakref.ref(data)
     del data
     gc.collect()
     assert gone() is None
-    shield.remove()
+    grace.remove()
 
 
 @on_linux

@@ -24,6 +24,7 @@ from support.rank_processes import run_as_torchrun
 from support.strategy_training import flat, sgd
 from support.training import Regression, trainer
 from support.waiting import HANG_SECONDS, HANG_TIMEOUT, is_running, wait_until
+from torch.distributed.distributed_c10d import _world
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from lightning_sgd import GossipPGAStrategy, LocalSGDStrategy, OverlapLocalSGDStrategy
@@ -195,7 +196,7 @@ def test_a_signal_in_the_last_step_is_left_to_lightning(make, tmp_path):
     assert outcomes[1].result
 
 
-# The default of strategies with rounds: a report of progress in every eighth batch.
+# The default of strategies with short rounds: no reports of progress.
 
 ROUNDS = {
     "local": partial(LocalSGDStrategy, period=8),
@@ -221,12 +222,17 @@ class Straggler(Callback):
             wait_until(self.file.exists)
 
 
+def until_heard(trainer):
+    """Wait until all ranks know of a request to stop; real batches take longer than that."""
+    wait_until(lambda: any(trainer.strategy.shared_stop._agreement._needed))
+
+
 class UntilAgreed(Callback):
     """Holds rank 1 in its second step until its thread has answered a request to stop."""
 
     def on_before_backward(self, trainer, *_):
         if (trainer.global_rank, trainer.global_step) == (1, 1):
-            wait_until(lambda: trainer.strategy.shared_stop._agreement._stop_at)
+            until_heard(trainer)
 
 
 def weights_without_signals(make, folder):
@@ -234,21 +240,52 @@ def weights_without_signals(make, folder):
     return [each.result for each in run_as_torchrun(train(make, folder, {}), 2, folder)]
 
 
-@pytest.mark.parametrize("kind", ROUNDS)
-def test_with_all_defaults_a_step_between_rounds_waits_for_no_rank(tmp_path, kind):
+class Behind(Callback):
+    """Holds rank 1 after each round until rank 0 has begun the step of the next; notes the steps that communicate."""
+
+    def __init__(self, folder, period):
+        self.folder, self.period, self.count, self.communicating = folder, period, 0, []
+
+    def on_before_backward(self, trainer, *_):
+        num_rounds, index = divmod(trainer.global_step, self.period)
+        file = self.folder / f"round-{num_rounds}"
+        if (trainer.global_rank, index) == (0, self.period - 1):
+            file.touch()
+        if (trainer.global_rank, index) == (1, 0) and num_rounds:
+            wait_until(file.exists)
+
+    def on_train_batch_end(self, trainer, *_):
+        # gloo counts the collectives and messages of a group.
+        count = sum(group._get_sequence_number_for_group() for group in _world.pg_map)
+        self.communicating += [trainer.global_step] * (count > self.count)
+        self.count = count
+
+
+@pytest.mark.parametrize(
+    ("strategy", "period"),
+    [("local_sgd_int2", 4), (LocalSGDStrategy(16), 16), (ROUNDS["overlap"](), 4)],
+    ids=["local_sgd_int2", "period 16", "overlap"],
+)
+def test_with_all_defaults_a_step_between_rounds_waits_for_no_rank(tmp_path, strategy, period):
     def work(rank):
-        strategy, callbacks = ROUNDS[kind](timeout=HANG_TIMEOUT), [Straggler(tmp_path, 8)]
-        settings = {"default_root_dir": tmp_path, "max_steps": STEPS, "log_every_n_steps": 2}
+        behind, settings = Behind(tmp_path, period), {"max_steps": 48, "log_every_n_steps": 2}
         run = Trainer(
-            accelerator="cpu", devices=2, strategy=strategy, callbacks=callbacks, **settings
+            accelerator="cpu",
+            devices=2,
+            strategy=strategy,
+            callbacks=[behind],
+            default_root_dir=tmp_path,
+            **settings,
         )
-        run.fit(
-            Classifier(), datamodule=digits(8)
-        )  # an epoch, after which ranks validate, is longer
-        return run.global_step, [t.name for t in threading.enumerate() if t.name.endswith("(_run)")]
+        run.fit(Regression(torch.optim.AdamW), DataLoader(Stream(100, 100)))
+        return behind.communicating, [x for x in threading.enumerate() if x.name.endswith("(_run)")]
 
     for outcome in run_as_torchrun(work, 2, tmp_path):
-        assert outcome.result == (STEPS, []), outcome.error
+        assert outcome.error == ""
+        steps, threads = outcome.result
+        assert threads == []
+        if not isinstance(strategy, OverlapLocalSGDStrategy):  # whose thread sends at any time
+            assert steps == [1, *range(period, 49, period)]
 
 
 @pytest.mark.parametrize("kind", ROUNDS)
@@ -332,7 +369,7 @@ def test_a_signaled_rank_names_a_rank_that_was_killed(tmp_path, killed):
 
 
 class Lead(Callback):
-    """Holds rank 1 in a step until rank 0 is 15 batches ahead, and so as far as it may go; then signals a rank."""
+    """Holds rank 1 in a step until rank 0 is 16 steps ahead, and so as far as it may go; then signals a rank."""
 
     def __init__(self, folder, signaled):
         self.folder, self.signaled = folder, signaled
@@ -341,13 +378,13 @@ class Lead(Callback):
         (self.folder / f"{trainer.global_rank}-{trainer.global_step}").touch()
         if trainer.global_rank == 0:
             (self.folder / f"pid-{os.getpid()}").touch()
-        elif trainer.global_step == 15:
-            wait_until((self.folder / "0-30").exists)
+        elif trainer.global_step == 16:
+            wait_until((self.folder / "0-31").exists)
             time.sleep(0.3)  # for a hundred more batches, if nothing held rank 0
             (other,) = (int(x.name[4:]) for x in self.folder.glob("pid-*"))
             os.kill(os.getpid() if self.signaled else other, signal.SIGTERM)
-        elif trainer.global_step == 30:  # real batches take longer than a request through the store
-            wait_until(lambda: trainer.strategy.shared_stop._agreement._stop_at)
+        elif trainer.global_step == 17:
+            until_heard(trainer)
 
 
 @pytest.mark.parametrize("signaled", [0, 1])
@@ -361,7 +398,7 @@ class Lead(Callback):
     ids=["local_sgd-500", "local_sgd-none", "overlap_local_sgd-500"],
 )
 @pytest.mark.matrix
-def test_no_rank_runs_more_than_16_batches_after_a_signal(tmp_path, make, signaled):
+def test_no_rank_runs_more_than_16_steps_after_a_signal(tmp_path, make, signaled):
     def work(rank):
         callbacks = [Lead(tmp_path, signaled), OnExceptionCheckpoint(tmp_path)]
         run = trainer(tmp_path, devices=2, strategy=make(), callbacks=callbacks, **SAVING)
@@ -370,8 +407,8 @@ def test_no_rank_runs_more_than_16_batches_after_a_signal(tmp_path, make, signal
         )
 
     assert [x.error for x in run_as_torchrun(work, 2, tmp_path)] == ["SIGTERMException: 143"] * 2
-    # Rank 1 was in its 16th step.
-    assert torch.load(tmp_path / "on_exception.ckpt", weights_only=True)["global_step"] == 31
+    # Rank 1 was in its 17th step.
+    assert torch.load(tmp_path / "on_exception.ckpt", weights_only=True)["global_step"] == 32
 
 
 class Stream(IterableDataset):
@@ -383,47 +420,112 @@ class Stream(IterableDataset):
 
 
 class Validated(Regression):
-    """Counts its validation batches; rank 1 signals itself in a given one."""
-
-    def __init__(self, signal_in=None):
+    def __init__(self):
         super().__init__(sgd)
-        self.signal_in, self.num_validated = signal_in, 0
+
+    def validation_step(self, batch):
+        pass
+
+
+class Signaled(Validated):
+    """Rank 1 signals itself in its tenth validation batch, once rank 0 has come to a given batch."""
+
+    def __init__(self, file, lengths, ahead, reduction):
+        super().__init__()
+        self.file, self.lengths, self.ahead, self.reduction = file, lengths, ahead, reduction
+        self.num_validated, self.has_finished = 0, False
 
     def validation_step(self, batch):
         self.num_validated += 1
-        if (self.global_rank, self.num_validated) == (1, self.signal_in):
+        place = self.global_rank, self.num_validated
+        if place == (0, self.ahead):
+            self.file.touch()
+        if place == (1, 10):
+            wait_until(self.file.exists)
             os.kill(os.getpid(), signal.SIGTERM)
+        if place in ((0, self.ahead), (1, 10)):
+            until_heard(self.trainer)
+        is_last = self.num_validated == self.lengths[self.global_rank]
+        if self.reduction == "each batch" or (self.reduction == "last batch" and is_last):
+            torch.distributed.barrier()
+        self.log("one", 1.0, sync_dist=True)
+
+    def on_validation_epoch_end(self):
+        self.has_finished = True
 
 
-@pytest.mark.parametrize("signal_in", [None, 50])
-def test_ranks_may_have_validations_of_different_lengths(tmp_path, signal_in):
+VALIDATIONS = {
+    # Lengths, the batch of rank 0 at the signal, collectives: what the ranks may have validated, and if they finish.
+    ((200, 200), 10, "each batch"): ((10, 11), (10, 11), False),
+    ((400, 400), 300, ""): ((300,), range(10, 301), False),
+    ((30, 200), 20, ""): ((20,), range(10, 21), False),
+    ((20, 40), 20, "last batch"): ((20,), (40,), True),
+    ((3, 200), 3, ""): ((3,), (200,), True),
+}
+
+
+def test_ranks_leave_a_validation_together_unless_one_has_no_batch_left(tmp_path):
     def work(rank):
-        strategy, model = LocalSGDStrategy(timeout=HANG_TIMEOUT), Validated(signal_in)
-        run = trainer(tmp_path, devices=2, strategy=strategy, num_sanity_val_steps=0)
-        with suppress(SystemExit):
-            run.fit(model, DataLoader(Stream(5, 5)), DataLoader(Stream(3, 200)))
-        return run.interrupted, model.num_validated
+        results = []
+        for index, (lengths, *rest) in enumerate(VALIDATIONS):
+            model = Signaled(tmp_path / f"ahead-{index}", lengths, *rest)
+            strategy = LocalSGDStrategy(timeout=HANG_TIMEOUT)
+            run = trainer(tmp_path, devices=2, strategy=strategy, num_sanity_val_steps=0)
+            with pytest.raises(SystemExit, match="143"):
+                run.fit(model, DataLoader(Stream(5, 5)), DataLoader(Stream(*lengths)))
+            results.append((model.num_validated, model.has_finished, run.global_step))
+        return results
 
-    first, second = (outcome.result for outcome in run_as_torchrun(work, 2, tmp_path))
-    if signal_in is None:
-        assert (first, second) == ((False, 6), (False, 400))
-    else:
-        assert (first, second[0]) == ((True, 3), True)
-        assert 50 <= second[1] <= 50 + 16
+    for rank, outcome in enumerate(run_as_torchrun(work, 2, tmp_path)):
+        assert outcome.error == ""
+        for expected, (count, *rest) in zip(VALIDATIONS.values(), outcome.result, strict=True):
+            assert count in expected[rank]
+            assert rest == [expected[2], 5]
 
 
-def test_streams_whose_epochs_end_at_different_steps_stop_after_the_same_step(tmp_path):
-    def work(rank):
-        strategy = LocalSGDStrategy(period=20, timeout=HANG_TIMEOUT)
-        settings = {"max_epochs": -1, "accumulate_grad_batches": 2, "callbacks": [Signals({1: 90})]}
-        run = trainer(tmp_path, devices=2, strategy=strategy, **settings)
-        with suppress(SystemExit):
-            run.fit(Regression(sgd), DataLoader(Stream(3, 8)))
+class Tokens(Regression):
+    """Rank 0 steps in every second of ten batches, and rank 1 in the first five; an epoch ends with a collective."""
+
+    def __init__(self, signal_in):
+        super().__init__(sgd)
+        self.automatic_optimization, self.signal_in = False, signal_in
+
+    def training_step(self, batch, batch_idx):
+        if (self.global_rank, self.current_epoch, batch_idx) == self.signal_in:
+            os.kill(os.getpid(), signal.SIGTERM)
+        if self.global_rank == 0 or batch_idx < 5:
+            self.manual_backward(self.net(batch[0]).square().mean())
+            if self.global_rank == 1 or batch_idx % 2:
+                self.optimizers().step()
+                self.optimizers().zero_grad()
+
+    def on_train_epoch_end(self):
+        torch.distributed.barrier()
+
+
+def test_ranks_with_other_batches_per_step_stop_after_the_same_step(tmp_path):
+    def stop(model, lengths, period, **settings):
+        strategy = LocalSGDStrategy(period=period, timeout=HANG_TIMEOUT)
+        run = trainer(tmp_path, devices=2, strategy=strategy, max_epochs=-1, **settings)
+        with pytest.raises(SystemExit, match="143"):
+            run.fit(model, DataLoader(Stream(*lengths)))
         return run.global_step
+
+    def work(rank):
+        # The epochs of these streams end at different steps.
+        settings = {"accumulate_grad_batches": 2, "callbacks": [Signals({1: 90})]}
+        steps = [stop(Regression(sgd), (3, 8), 20, **settings)]
+        # In the middle of a step, and in the step after which rank 0 ends its epoch and rank 1 skips five batches.
+        for signal_in in (0, 1, 2), (1, 1, 4):
+            steps.append(stop(model := Tokens(signal_in), (10, 10), 1))
+            assert all(param.grad is None for param in model.parameters())
+        return steps
 
     first, second = run_as_torchrun(work, 2, tmp_path)
     assert (first.error, second.error) == ("", "")
-    assert 90 < first.result == second.result <= 99
+    assert first.result == second.result
+    for step, signaled in zip(first.result, (91, 7, 10), strict=True):
+        assert signaled <= step <= signaled + (16 if signaled > 90 else 1)
 
 
 def test_a_rank_that_runs_out_of_data_is_found_long_before_the_round(tmp_path):
@@ -506,7 +608,7 @@ def test_a_dropped_connection_to_the_store_is_opened_again(tmp_path):
 
         def on_before_backward(self, trainer, *_):
             if (trainer.global_rank, trainer.global_step) == (1, 9):
-                wait_until(lambda: trainer.strategy.shared_stop._agreement._stop_at)
+                until_heard(trainer)
 
     assert [x.error for x in run_as_torchrun(work, 2, tmp_path)] == ["SIGTERMException: 143"] * 2
     saved = torch.load(tmp_path / "on_exception.ckpt", weights_only=True)

@@ -6,8 +6,10 @@ One process plays the ranks in turn.
 from __future__ import annotations
 
 from argparse import Namespace
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
+from queue import SimpleQueue
 from types import SimpleNamespace
 
 import pytest
@@ -17,6 +19,7 @@ from lightning.pytorch import LightningModule
 from lightning.pytorch.plugins import TorchCheckpointIO
 from lightning.pytorch.trainer.states import TrainerFn
 from support.training import trainer
+from support.waiting import HANG_SECONDS
 
 from lightning_sgd._run import checkpoint_checks
 from lightning_sgd._run.manifest import Manifest
@@ -30,6 +33,7 @@ from lightning_sgd.strategies._base.checkpoints.placement import in_memory
 from lightning_sgd.strategies._base.checkpoints.rank_checkpoints import Rank, RankCheckpoints
 from lightning_sgd.strategies._comm import failures
 from lightning_sgd.strategies._comm.failures import FailureReports, Waiting
+from lightning_sgd.strategies._comm.in_flight import all_reduce_on_tree
 from lightning_sgd.strategies._comm.roll_call import RollCall
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*every rank starts from")
@@ -201,6 +205,48 @@ def test_a_roll_call_times_out_and_ignores_an_earlier_run(clock):
     first, second = roll_calls(2, store)
     first.pass_step()
     assert second.find_absent() == [0]
+
+
+# Reports of progress, the agreement on a stop, and the sums of the compensation.
+
+
+class Mailboxes:
+    """One rank's view of a process group, whose messages also carry the number of hops behind them."""
+
+    def __init__(self, index, boxes):
+        self.rank, self.size, self.boxes = lambda: index, boxes.__len__, boxes
+        self.num_messages = self.num_hops = 0
+
+    def send(self, tensors, peer, tag):
+        self.num_messages += 1
+        self.box(peer, self.rank(), tag).put((tensors[0].clone(), self.num_hops + 1))
+        return SimpleNamespace(wait=lambda: None)
+
+    def recv(self, tensors, peer, tag):
+        def wait():
+            content, num_hops = self.box(self.rank(), peer, tag).get(timeout=HANG_SECONDS)
+            tensors[0].copy_(content)
+            self.num_hops = max(self.num_hops, num_hops)
+
+        self.num_messages += 1
+        return SimpleNamespace(wait=wait)
+
+    def box(self, receiver, *key):
+        return self.boxes[receiver].setdefault(key, SimpleQueue())
+
+
+@pytest.mark.parametrize(("num_ranks", "num_hops"), [(1, 0), (17, 2), (18, 4), (512, 6)])
+def test_an_all_reduce_of_numbers_takes_few_messages_and_hops(num_ranks, num_hops):
+    numbers = torch.rand(num_ranks, 4, dtype=torch.float64, generator=torch.Generator())
+    expected, boxes = numbers.sum(0), [{} for _ in numbers]
+    groups = [Mailboxes(rank, boxes) for rank in range(num_ranks)]
+    with ThreadPoolExecutor(num_ranks) as pool:
+        list(pool.map(lambda x, group: all_reduce_on_tree(x, torch.add, group, 3), numbers, groups))
+    torch.testing.assert_close(numbers[0], expected)
+    assert (numbers == numbers[0]).all()
+    assert max(group.num_hops for group in groups) == num_hops
+    assert max(group.num_messages for group in groups) <= 34
+    assert sum(group.num_messages for group in groups) == 4 * (num_ranks - 1)
 
 
 # Checkpoints.

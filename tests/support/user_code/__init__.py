@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 from lightning.pytorch import LightningModule
 from torch import nn
+from torch.utils.data import DataLoader
 
 NUM_RANKS, NUM_EPOCHS, STEPS_PER_EPOCH = 2, 4, 5
 TRAINING_HOOKS = "on_train_batch_start", "on_train_batch_end", "on_train_epoch_end"
@@ -189,7 +190,10 @@ class Module(LightningModule):
         self.automatic_optimization = program.optimizers == "automatic"
         self.layout, self.lr, self.has_late = program.optimizers, 0.1, False
         self.num_steps, self.weight, self.saved, self.trace = 0, 1.0, None, []
-        self.pending = list(program.events)
+        self.pending, self.accumulate = list(program.events), program.accumulate
+
+    def loaders(self):
+        return [DataLoader(x, batch_size=None) for x in (batches(self.program, self.rank), [0])]
 
     def flat(self):
         return torch.cat([param.detach().flatten() for param in self.parameters()])
@@ -233,10 +237,12 @@ class Module(LightningModule):
             return self.loss(batch)
         self.zero_grad()
         self.manual_backward(self.loss(batch))
+        return self.step_optimizers()
+
+    def step_optimizers(self):
         optimizers = self.optimizers()
         for optimizer in optimizers if isinstance(optimizers, list) else [optimizers]:
             optimizer.step()
-        return None
 
     def validation_step(self, batch):
         pass

@@ -14,6 +14,7 @@ import torch
 
 from support.user_code import LIKE_DDP, LIKE_LOOP, generate
 from support.user_code.judge import CRASHED, OUTCOMES, RIGHT, WRONG, judge
+from support.user_code.uneven import unevenness
 
 
 def table(verdicts):
@@ -39,7 +40,8 @@ def main():
     parser.add_argument("--output", type=Path, help="write the table to this file")
     options = parser.parse_args()
     if options.show is not None:
-        sys.stdout.write(f"{pformat(generate(options.show))}\n")
+        program = generate(options.show)
+        sys.stdout.write(f"{pformat(program)}\n{pformat(unevenness(program))}\n")
         return 0
     torch.set_num_threads(1)
     logging.disable(logging.WARNING)

@@ -12,13 +12,13 @@ import torch
 import torch.distributed as dist
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.strategies import DDPStrategy
-from torch.utils.data import DataLoader
 
 import lightning_sgd
 from support.rank_processes import run_as_torchrun
 from support.training import trainer
-from support.user_code import LIKE_DDP, NUM_EPOCHS, NUM_RANKS, Module, batches, generate
+from support.user_code import LIKE_DDP, NUM_EPOCHS, NUM_RANKS, Module, generate
 from support.user_code.loop import Loop
+from support.user_code.uneven import UnevenModule, unevenness
 from support.waiting import HANG_TIMEOUT
 
 RIGHT, REJECTED, CRASHED, WRONG = "right", "clearly rejected", "crashed", "silently wrong"
@@ -31,10 +31,14 @@ ROUNDING = 2
 """A compressed run may differ by this many levels of each round so far; errors feed back through training."""
 
 
-def train(program, rank, make_strategy, folder):
+def train(module, make_strategy, folder):
     """Return this rank's weights after each step, and at the end."""
-    module, file = Module(program, rank), folder / "last.ckpt"
-    loaders = [DataLoader(x, batch_size=None) for x in (batches(program, rank), [0])]
+    program, rank, loaders, file = (
+        module.program,
+        module.rank,
+        module.loaders(),
+        folder / "last.ckpt",
+    )
 
     def fit(num_epochs, *callbacks, **options):
         trainer(
@@ -44,7 +48,7 @@ def train(program, rank, make_strategy, folder):
             max_epochs=num_epochs,
             callbacks=list(callbacks),
             enable_checkpointing=bool(callbacks),
-            accumulate_grad_batches=program.accumulate,
+            accumulate_grad_batches=module.accumulate,
             gradient_clip_val=program.clip,
             use_distributed_sampler=False,
             num_sanity_val_steps=0,
@@ -71,12 +75,13 @@ def verdict(program, rank, folder):
     """Return the outcome on this rank, and its reason."""
     if program.name in LIKE_DDP:
         ddp = partial(DDPStrategy, find_unused_parameters=True)
-        expected, errors = train(program, rank, ddp, folder), 0.0
+        expected, errors = train(Module(program, rank), ddp, folder), 0.0
     else:
         expected, errors = (loop := Loop(program)).run()[rank], torch.tensor(loop.errors)
     strategy = partial(getattr(lightning_sgd, program.strategy), **program.settings)
+    module = (UnevenModule if unevenness(program) else Module)(program, rank)
     try:
-        found = train(program, rank, strategy, folder)
+        found = train(module, strategy, folder)
     except Exception as error:
         if isinstance(error, ValueError) and re.match(r"Expected `\w+` to be .*, got", str(error)):
             return REJECTED, str(error)
