@@ -109,7 +109,9 @@ class Meetings:
     @property
     def _is_last_step(self) -> bool:
         trainer = self._trainer
-        is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
-        return trainer.global_step + 1 == trainer.max_steps or (
-            is_last_epoch and trainer.is_last_batch
-        )
+        is_last = trainer.is_last_batch
+        if trainer.current_epoch + 1 != trainer.max_epochs:
+            is_last = False
+        elif not trainer.lightning_module.automatic_optimization:  # a rank may have batches left
+            is_last = not self._coordinator.anywhere(not is_last)
+        return is_last or trainer.global_step + 1 == trainer.max_steps

@@ -50,7 +50,7 @@ def unevenness(program):
             for _ in ranks
         ],
         skipped=[
-            rng.choices([0, 0, is_manual, 3 * is_manual], k=STEPS_PER_EPOCH + 1) for _ in ranks
+            rng.choices([0, 0, 1 * is_manual, 3 * is_manual], k=STEPS_PER_EPOCH + 1) for _ in ranks
         ],
         hooks=[hook for hook in HOOKS if rng.random() < 0.4],
     )
@@ -71,12 +71,14 @@ class UnevenModule(Module):
         self.uneven, self.metric, self.slots = (uneven := unevenness(program)), MeanMetric(), []
         for step, repeats in enumerate(uneven.repeats[rank]):
             sources = [step * program.accumulate + i for i in range(program.accumulate)] * repeats
-            self.slots += [Slot()] * uneven.skipped[rank][step]
+            window = [None] * uneven.skipped[rank][step] + sources
             self.slots += [
-                Slot(source, 1 / repeats, i == 0, i == len(sources) - 1)
-                for i, source in enumerate(sources)
+                Slot(source, 1 / repeats, i == 0, i == len(window) - 1)
+                for i, source in enumerate(window)
             ]
-        self.slots += [Slot()] * uneven.skipped[rank][-1]
+        # Ranks average when the batch after a change in the number of optimizers starts.
+        if not any(event.action == "regroup" for event in program.events):
+            self.slots += [Slot()] * uneven.skipped[rank][-1]
         if self.automatic_optimization:
             self.accumulate *= uneven.repeats[rank][0]
 
