@@ -86,7 +86,7 @@ class DriftCorrection:
             new = new_correction(mine, peers.num_ranks, all_reduce)
             peers.slices.put(new[: len(mine)], correction, Purpose.GRADIENTS, step)
             total.zero_()
-        flags = peers.wait_any(peers.start_any([param in self._used for param in params], step))
+        flags = peers.anywhere([param in self._used for param in params], step)
         self._active = {param for param, flag in zip(params, flags, strict=True) if flag}
         self._used, self._num_summed = set(), torch.zeros(())
         for correction, is_active in zip(self._corrections.views, flags, strict=True):

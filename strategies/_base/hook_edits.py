@@ -103,7 +103,7 @@ def discrete_tensors(
     """Return the tensors that have no mean: integers, and masks on every rank. All ranks call this together."""
     if not tensors:
         return []
-    flags = exchange.wait_any(exchange.start_any(have_means(tensors, named), step))
+    flags = exchange.anywhere(have_means(tensors, named), step)
     return [x for x, has_mean in zip(tensors, flags, strict=True) if not has_mean]
 
 

@@ -72,8 +72,8 @@ class SharedStop:
         self.trainer, self.exchange = trainer, exchange
         self.is_agreed = self._was_requeued = False
         self._notes, self._before_validation = [False] * len(Note), before_validation
-        self._stepped_in = trainer.fit_loop.epoch_loop.batch_progress.total.ready
-        self._patches, self._pace = Patches(), Pace(exchange, interval or 0)
+        self._num_unstepped = 0  # batches since the last step
+        self._patches, self._pace = Patches(), Pace(exchange, interval)
         self._patches.replace(trainer.fit_loop.epoch_loop, SIGTERM_HOOK, self.check)
         self._agreement = None if interval == 0 else StopAgreement(exchange, self._is_wanted)
         if self._agreement is not None:
@@ -139,8 +139,7 @@ class SharedStop:
 
     def begin_step(self) -> None:
         """Count an optimizer step, before anything in it communicates."""
-        self._stepped_in = self.trainer.fit_loop.epoch_loop.batch_progress.total.ready
-        self._pace.num_steps += 1
+        self._num_unstepped, self._pace.num_steps = 0, self._pace.num_steps + 1
         if self._agreement is not None:
             self._agreement.advance(STEP)
 
@@ -154,8 +153,7 @@ class SharedStop:
         if self._agreement is None:
             return
         trainer, step = self.trainer, self.trainer.global_step
-        if self._pace.is_due:
-            self._pace.wait(step)
+        self._pace.wait(step, if_due=True)
         # Lightning does not save accumulated gradients, so a step is finished unless that takes long.
         if trainer.lightning_module.automatic_optimization:
             num_done = trainer.fit_loop.epoch_loop.batch_progress.current.ready
@@ -164,12 +162,9 @@ class SharedStop:
             can_stop = self._num_unstepped % (2 * INTERVAL) == 0
         if can_stop and self._agreement.is_due(step):
             self._react(nullcontext)
-        self._pace.report_steps(step)  # only now, since it lets the others run further
+        self._pace.report(step)  # only now, since it lets the others run further
         self._agreement.advance(1)
-
-    @property
-    def _num_unstepped(self) -> int:
-        return self.trainer.fit_loop.epoch_loop.batch_progress.total.ready - self._stepped_in
+        self._num_unstepped += 1
 
     def _check_in_validation(self) -> None:
         assert self._agreement is not None
@@ -177,20 +172,16 @@ class SharedStop:
             self._react(self._before_validation)
         self._agreement.advance(1)
 
-    def _pause(
-        self, stride: int, reports: bool, run: Callable[..., Any], *args: Any, **kwargs: Any
-    ) -> Any:
+    def _pause(self, stride: int, reports: bool, run: Any, *args: Any, **kwargs: Any) -> Any:
         if self._agreement is not None and not self.trainer.interrupted:
             self._agreement.advance(stride)
-            report = self._pace.report_pause if reports else self._pace.report_steps
-            report(self.trainer.global_step)
+            self._pace.report(self.trainer.global_step, is_pausing=reports)
         return run(*args, **kwargs)
 
     def _meet(self) -> list[bool]:
         """Wait for all ranks, and return the signals that any has received."""
-        step = self.trainer.global_step
-        self._pace.wait(step)
-        return self.exchange.wait_any(self.exchange.start_any(self._notes, step))
+        self._pace.wait(step := self.trainer.global_step)
+        return self.exchange.anywhere(self._notes, step)
 
     def _react(self, resumable: Callable[[], AbstractContextManager[None]]) -> None:
         assert self._agreement is not None

@@ -51,7 +51,7 @@ def expect_waiting_times(timeout: timedelta, sigterm_every_n_batches: int | None
     remedy = "For example, pass datetime.timedelta(minutes=30)."
     is_long = isinstance(timeout, timedelta) and timeout > timedelta(0)
     expect(is_long, "timeout", "a timedelta above 0", timeout, remedy)
-    remedy = "Use 1 to keep the ranks within two batches, or 0 to let each stop alone."
+    remedy = "Use 1 to keep the ranks within two steps, or 0 to let each stop alone."
     if sigterm_every_n_batches is not None:
         expect_whole(sigterm_every_n_batches, 0, "sigterm_every_n_batches", remedy)
 

@@ -49,7 +49,7 @@ class SharedUpdateCheck:
         exchange, params, step = self.exchange, replica.tensors, replica.num_steps
         moved = [a != b for a, b in zip(self._before[1], checksums(params), strict=True)]
         mine, self._before = [self._has_communicated, *moved], None
-        has_communicated, *moved = exchange.wait_any(exchange.start_any(mine, step))
+        has_communicated, *moved = exchange.anywhere(mine, step)
         self._num_left -= 1
         if not (params := list(compress(params, moved))):
             return

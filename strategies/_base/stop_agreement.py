@@ -1,24 +1,18 @@
 """Agree on the batch before which all ranks react to a signal, and keep the ranks close enough to get there soon."""
 
-from __future__ import annotations
-
 import atexit
 from collections.abc import Callable
 from datetime import timedelta
-from threading import Condition
-from typing import TYPE_CHECKING, Any
+from threading import Condition, Event
+from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from lightning_sgd.strategies._comm.collectives import Purpose, place
+from lightning_sgd.strategies._comm.collectives import Collectives, Purpose, place
 from lightning_sgd.strategies._comm.diagnosis import raise_stray
 from lightning_sgd.strategies._comm.groups import ABORT_SECONDS, num_collectives
 from lightning_sgd.strategies._comm.in_flight import ThreadedWork
-
-if TYPE_CHECKING:
-    from lightning_sgd.strategies._comm.collectives import Collectives
-    from lightning_sgd.strategies._comm.in_flight import PendingNumbers
 
 PAUSE, STEP, END = 2**20, 2**30, 2**61
 """Strides of a position: a validation or checkpoint, an optimizer step, the end of training. A batch adds one."""
@@ -50,6 +44,7 @@ class StopAgreement:
         self._prefix, self._num_requests = f"lightning_sgd/stop/{run}", 0
         self._changed, self._position, self._is_closed = Condition(), 0, False
         self._waits_at = 0  # the position that this rank counts as while it waits
+        self._wake = Event()
         self.advance(STEP)
         # A connection of its own, so that the rank's requests do not queue behind those of the thread.
         self._store: Any = exchange.store.clone()  # type: ignore[attr-defined]  # not in torch's stubs
@@ -78,7 +73,7 @@ class StopAgreement:
         with self._changed, self._exchange.timed(Purpose.STATE, step):
             # A validation is repeated, so it does not matter how far each rank has come.
             self._waits_at = self._position - is_validating * (self._position % PAUSE)
-            self._changed.notify_all()
+            self._wake.set()
             seconds = self._exchange.timeout.total_seconds() + ABORT_SECONDS
             self._changed.wait_for(lambda: self._has_ended or not self._held_at(), seconds)
             is_held, self._waits_at = self._held_at(), 0
@@ -89,9 +84,8 @@ class StopAgreement:
     def close(self) -> None:
         """End the thread without an answer to the others."""
         atexit.unregister(self.close)
-        with self._changed:
-            self._is_closed = True
-            self._changed.notify_all()
+        self._is_closed = True
+        self._wake.set()
         self._thread.join(ABORT_SECONDS)
 
     def _reached(self) -> int:
@@ -117,8 +111,8 @@ class StopAgreement:
                 self._changed.notify_all()
 
     def _sleep(self, seconds: float) -> None:
-        with self._changed:
-            self._changed.wait(seconds)
+        self._wake.wait(seconds)
+        self._wake.clear()
 
     def _compare(self) -> bool:
         """Tell whether all ranks wait at one position. Only the result can let a waiting rank continue."""
@@ -151,42 +145,25 @@ class StopAgreement:
 
 
 class Pace:
-    """Keeps ranks less than two intervals of steps apart: each reports its progress, and waits for the previous report.
+    """Keeps ranks less than two intervals of steps apart: each reports, and waits for the previous reports."""
 
-    Args:
-        interval: 0 for no reports.
-    """
-
-    def __init__(self, exchange: Collectives, interval: int) -> None:
+    def __init__(self, exchange: Collectives, interval: int | None) -> None:
         self._exchange, self._interval, self.num_steps = exchange, interval, 0
-        self._pending: tuple[bool, PendingNumbers] | None = None
+        self._pending: tuple[bool, Callable[[], list[int]]] | None = None
 
-    @property
-    def is_due(self) -> bool:
-        """Whether an interval has passed since the last report."""
-        return 0 < self._interval <= self.num_steps
-
-    def report_steps(self, step: int) -> None:
-        """Report the intervals that have passed."""
-        while self.is_due:
-            self.num_steps -= self._interval
-            self._report(step, is_pausing=False)
-
-    def report_pause(self, step: int) -> None:
-        """Report a pause, or a rank that still trains would wait for the next report of this one until the timeout."""
-        self.report_steps(step)
+    def report(self, step: int, *, is_pausing: bool = False) -> None:
+        """Report the intervals that have passed, and a pause, or a rank that trains on would wait until the timeout."""
         if self._interval:
-            self._report(step, is_pausing=True)
+            num_due, self.num_steps = divmod(self.num_steps, self._interval)
+            for kind in [False] * num_due + [True] * is_pausing:
+                self.wait(step)
+                ranks = torch.full((2,), -1, device="cpu")  # one that trains, and one that pauses
+                ranks[int(kind)] = self._exchange.rank
+                self._pending = kind, self._exchange.start_numbers(ranks, step)
 
-    def _report(self, step: int, *, is_pausing: bool) -> None:
-        self.wait(step)
-        ranks = torch.full((2,), -1, device="cpu")  # one that trains, and one that pauses
-        ranks[int(is_pausing)] = self._exchange.rank
-        self._pending = is_pausing, self._exchange.start_numbers(ranks, step)
-
-    def wait(self, step: int) -> None:
-        """Wait for the last report; raise if a rank has left the training, and so will not report again."""
-        if self._pending is not None:
-            (is_pausing, pending), self._pending = self._pending, None
-            if (peer := self._exchange.wait_numbers(pending)[not is_pausing]) >= 0:
+    def wait(self, step: int, *, if_due: bool = False) -> None:
+        """Wait for the last reports; raise if a rank has left the training, and so will not report again."""
+        if self._pending is not None and self.num_steps >= if_due * (self._interval or 0):
+            (kind, receive), self._pending = self._pending, None
+            if (peer := receive()[not kind]) >= 0:
                 raise_stray(self._exchange, peer, place(Purpose.STATE, step))

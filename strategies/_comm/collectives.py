@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from enum import IntEnum
 from functools import partial
-from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -37,14 +36,12 @@ from lightning_sgd.strategies._comm.fingerprints import checksums, short_hash
 from lightning_sgd.strategies._comm.groups import close_groups, exists, group_for
 from lightning_sgd.strategies._comm.in_flight import (
     InFlight,
-    PendingAny,
     PendingMean,
-    PendingNumbers,
     PendingSendRecv,
     ThreadedWork,
     all_reduce_on_tree,
     start_messages,
-    tree_neighbors,
+    tree,
 )
 from lightning_sgd.strategies._comm.roll_call import RollCall
 
@@ -344,41 +341,27 @@ class Collectives:
             self._raise_mismatch(purpose, step)
         return is_equal[2:]
 
-    def start_any(self, flags: Sequence[bool], step: int) -> PendingAny:
-        """Start to find out for each of some flags whether any rank passes true; a few bytes, which are not counted."""
-        pending = PendingAny(step=step, request=torch.tensor(flags, dtype=torch.uint8))
+    def anywhere(self, flags: Sequence[bool], step: int) -> list[bool]:
+        """Tell for each of some flags whether any rank passes true; a few bytes, which are not counted."""
+        found = torch.tensor(flags, dtype=torch.uint8)
         with self.timed(Purpose.STATE, step):
-            work = dist.all_reduce(
-                pending.request, op=dist.ReduceOp.MAX, group=self.objects, async_op=True
-            )
-            pending.works.append(work)
-        self._in_flight.append(pending)
-        return pending
+            dist.all_reduce(found, op=dist.ReduceOp.MAX, group=self.objects)
+        return found.bool().tolist()
 
-    def wait_any(self, pending: PendingAny) -> list[bool]:
-        """Wait for the answers, which are the same on all ranks."""
-        self._in_flight.remove(pending)
-        with self.timed(Purpose.STATE, pending.step):
-            pending.wait()
-        return pending.request.bool().tolist()
-
-    def start_numbers(self, numbers: Tensor, step: int) -> PendingNumbers:
-        """Start to sum floats or to find the largest integers, on the CPU and in a thread; not counted."""
+    def start_numbers(self, numbers: Tensor, step: int) -> Callable[[], list[Any]]:
+        """Start to sum floats, or to find the largest integers, in a thread; return what waits for the result."""
         op, tag = (torch.add, 3) if numbers.is_floating_point() else (torch.maximum, 2)
-        earlier = [x for x in self._in_flight if isinstance(x, PendingNumbers) and x.tag == tag]
-        run = partial(all_reduce_on_tree, numbers, op, self.messages, tag)
-        work = ThreadedWork(run, after=[work for each in earlier for work in each.works])
-        self._in_flight.append(
-            x := PendingNumbers(step=step, works=[work], numbers=numbers, tag=tag)
-        )
-        return x
+        earlier = [x for each in self._in_flight for x in each.works if isinstance(x, ThreadedWork)]
+        work = ThreadedWork(partial(all_reduce_on_tree, numbers, op, self.messages, tag), earlier)
+        self._in_flight.append(pending := InFlight(step=step, works=[work]))
 
-    def wait_numbers(self, pending: PendingNumbers) -> list[Any]:
-        """Wait for the result, which is bitwise identical on all ranks."""
-        self._in_flight.remove(pending)
-        with self.timed(Purpose.STATE, pending.step):
-            pending.wait()
-        return pending.numbers.tolist()
+        def wait() -> list[Any]:
+            self._in_flight.remove(pending)
+            with self.timed(Purpose.STATE, step):
+                pending.wait()
+            return numbers.tolist()
+
+        return wait
 
     def largest(self, numbers: Sequence[int]) -> list[int]:
         """Return the maxima over the ranks. A second thread may call this, since it has a tag of its own."""
@@ -388,14 +371,11 @@ class Collectives:
 
     def start_sums(self, values: list[float], step: int) -> Callable[[], tuple[list[float], int]]:
         """Start to sum numbers, and return what waits for the sums and adds the number of replicas."""
-        pending = self.start_numbers(torch.tensor(values, dtype=torch.float64, device="cpu"), step)
-        size, peers = (
-            self.num_ranks // self.peers.num_ranks,
-            tree_neighbors(self.rank, self.num_ranks),
-        )
-        num_outside = sum(peer // size != self.rank // size for peer in chain(*peers))
+        wait = self.start_numbers(torch.tensor(values, dtype=torch.float64, device="cpu"), step)
+        size, (parents, children) = self.num_ranks // self.peers.num_ranks, tree(self.messages)
+        num_outside = sum(x // size != self.rank // size for x in (*parents, *children))
         self._count(*send_traffic(8 * len(values), num_outside))
-        return lambda: (self.wait_numbers(pending), self.peers.num_ranks)
+        return lambda: (wait(), self.peers.num_ranks)
 
     def wait_for_device(self, step: int) -> None:
         """Block until the device has finished its queue, with the collectives of other code."""

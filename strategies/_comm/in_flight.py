@@ -95,24 +95,10 @@ class PendingMean(InFlight):
     wires: list[Tensor]  # what is sent: the buffers, or this rank's slices of them
 
 
-@dataclass(eq=False, kw_only=True)
-class PendingAny(InFlight):
-    """For each flag whether any rank has it set, in place of ``request``."""
-
-    request: Tensor
-
-
-@dataclass(eq=False, kw_only=True)
-class PendingNumbers(InFlight):
-    """An all-reduce of a few ``numbers``, in place."""
-
-    numbers: Tensor
-    tag: int
-
-
-def tree_neighbors(rank: int, num_ranks: int) -> tuple[list[int], range]:
-    """Return the parent of a rank, unless it is the root, and its children."""
-    children = range(FAN_OUT * rank + 1, min(FAN_OUT * (rank + 1) + 1, num_ranks))
+def tree(group: dist.ProcessGroup) -> tuple[list[int], range]:
+    """Return the parent of this rank, unless it is the root, and its children."""
+    rank = group.rank()
+    children = range(group.size())[FAN_OUT * rank + 1 :][:FAN_OUT]
     return [(rank - 1) // FAN_OUT] * (rank > 0), children
 
 
@@ -120,7 +106,7 @@ def all_reduce_on_tree(
     numbers: Tensor, op: Callable[[Tensor, Tensor], Tensor], group: dist.ProcessGroup, tag: int
 ) -> None:
     """All-reduce in a few hops, where gloo's ring takes two per rank. Threads with different tags may share a group."""
-    parents, children = tree_neighbors(group.rank(), group.size())
+    parents, children = tree(group)
     rows = [numbers.clone() for _ in range(1 + len(children))]
     # Early, because gloo sends only when it has heard that the receiver is ready.
     answer = [group.recv([numbers], parent, tag) for parent in parents]

@@ -57,7 +57,7 @@ class ReplicaGroup(Collectives):
                 f"Ranks {self.ranks} form a replica, but differ in their trainable parameters or number of "
                 f"micro-batches after step {step}. Unfreeze the same layers in the same step on all ranks.",
             )
-        return list(flags) if same_flags else self.wait_any(self.start_any(flags, step))
+        return list(flags) if same_flags else self.anywhere(flags, step)
 
     def mean_(self, tensors: Sequence[Tensor], purpose: Purpose, step: int) -> None:
         """Average tensors in place, in float32 or better, one bucket at a time."""

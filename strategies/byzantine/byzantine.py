@@ -106,8 +106,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
             compared; 0 disables audits.
         initial_weights: ``broadcast`` the weights of rank 0, or only ``verify`` that they match on all ranks.
             Verifying trusts no single rank, and requires the same seed on all.
-        sigterm_every_n_batches: Interval in batches at which the ranks report their progress, so that all stop within
-            two intervals of a SIGTERM. With 0, each rank stops independently.
+        sigterm_every_n_batches: With 0, each rank stops alone on SIGTERM; otherwise all stop after the same step.
         process_group_backend: As in ``DDPStrategy``; defaults to NCCL on GPUs and gloo elsewhere.
         timeout: How long a rank waits for the others before raising an error.
         start_method: How processes are started on one machine; ``popen`` for scripts, ``fork`` for notebooks.

@@ -107,8 +107,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
             although no replica was lost, and halves again after a fast exchange.
         startup_timeout: How long a new run waits for all replicas before it starts with ``min_replicas``.
         address: IP address at which other replicas reach this host. Defaults to the one that routes to the lighthouse.
-        sigterm_every_n_batches: Interval in batches at which the ranks of this replica report their progress, so that
-            all stop within two intervals of a SIGTERM. Other replicas continue.
+        sigterm_every_n_batches: With 0, each rank stops alone on SIGTERM; otherwise its replica stops together.
         process_group_backend: Backend between the ranks of this replica; defaults to NCCL on GPUs and gloo elsewhere.
         start_method: How this replica's processes are started; ``popen`` for scripts, ``fork`` for notebooks.
         save_distributed_checkpoint: Save a folder in which each rank of this replica writes its own part, instead of

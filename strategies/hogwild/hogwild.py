@@ -89,8 +89,7 @@ class HogwildStrategy(EqualReplicasStrategy):
         threads_per_process: Number of intra-op threads per process.
         lockstep: For debugging: all processes read the same parameters, then write in turn. Runs are bitwise
             identical, at the pace of the slowest process.
-        sigterm_every_n_batches: With 0, each process stops independently on SIGTERM. Otherwise all stop after the same
-            batch; with ``lockstep``, this is the interval in batches at which they report their progress.
+        sigterm_every_n_batches: With 0, each rank stops alone on SIGTERM; otherwise all stop after the same step.
         timeout: How long a process waits for the others before raising an error.
 
     Raises:

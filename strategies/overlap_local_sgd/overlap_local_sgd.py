@@ -104,8 +104,8 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         buffers: How to treat floating-point buffers, such as batch norm statistics, for validation, checkpoints and
             the final model: ``average`` them, keep them ``local``, or copy from ``rank0``.
         initial_weights: ``broadcast`` the weights of rank 0, or only ``verify`` that they match on all ranks.
-        sigterm_every_n_batches: Interval in batches at which the ranks report their progress, so that all stop within
-            two intervals of a SIGTERM. Null means 8. With 0, each rank stops independently.
+        sigterm_every_n_batches: Optimizer steps between reports that let all ranks stop within two intervals of a
+            SIGTERM; by default 8 if rounds are over 16 steps apart, else none. With 0, each rank stops alone.
         process_group_backend: As in ``DDPStrategy``; defaults to NCCL on GPUs and gloo elsewhere.
         timeout: How long a rank waits for the others before raising an error.
         start_method: How processes are started on one machine; ``popen`` for scripts, ``fork`` for notebooks.

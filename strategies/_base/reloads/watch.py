@@ -126,7 +126,7 @@ class ReloadWatch:
         flags = [*edit.changed, *edit.rewritten, *[False] * count, not edit.is_certain]
         if exchange is not None:
             flags[2 * count : -1] = [not x for x in exchange.peers.equal(edit.hashes, step)]
-            flags = exchange.wait_any(exchange.start_any(flags, step))
+            flags = exchange.anywhere(flags, step)
         changed, rewritten, differs = torch.tensor(flags[:-1], dtype=torch.bool, device="cpu").view(
             3, count
         )
