@@ -124,7 +124,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
     """
 
     own_keys = ("mixers", "periods", "losses")
-    sends_messages = True
+    sends_messages, _longest_period = True, 1  # neighbors meet in every step
 
     metric_keys: ClassVar[tuple[str, ...]] = (
         "comm/bytes_per_step",
@@ -253,10 +253,6 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         is_useful = not replica.is_shared and not self._is_due(replica, replica.num_since + 1)
         if self.in_background and is_useful:
             mixer.send()
-
-    @property
-    def _longest_period(self) -> float:
-        return 1  # neighbors meet in every step
 
     def _is_due(self, replica: Replica, num_since: int) -> bool:
         period = self._periods[replica.index].value if self.adaptive else self.period

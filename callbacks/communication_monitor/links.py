@@ -31,16 +31,11 @@ CONNECTION_BYTES = 2**30
 
 
 def measure_links(trainer: Trainer, ranks_per_node: int, num_parameters: float) -> dict[str, float]:
-    """Return the latency in seconds and the bandwidths in bits per second, equal on all ranks; a collective.
-
-    Raises:
-        ConnectionError: On all ranks, if one lacks the memory or an exchange has failed.
-    """
+    """Return the latency in seconds and bandwidths in bits per second, or raise ``ConnectionError``; a collective."""
     rank, num_ranks, k = trainer.global_rank, trainer.world_size, ranks_per_node
-    is_full = False
-    if (device := trainer.strategy.root_device).type == "cuda":
+    if on_gpu := (device := trainer.strategy.root_device).type == "cuda":
         torch.cuda.empty_cache()  # NCCL allocates outside of torch's cache
-        is_full = torch.cuda.mem_get_info(device)[0] < CONNECTION_BYTES
+    is_full = on_gpu and torch.cuda.mem_get_info(device)[0] < CONNECTION_BYTES
     size, is_any_full = reduce_max(trainer, [num_parameters, is_full])  # all must send the same
     if is_any_full:
         raise ConnectionError("a GPU has less than 1 GiB free")

@@ -4,8 +4,6 @@ A worker that dies of a signal raises an error in its rank, wherever that is. So
 handles them once torch has installed its own handlers. Unlike a blocked signal, a handler does not survive ``exec``.
 """
 
-from __future__ import annotations
-
 import copy
 import inspect
 import multiprocessing
@@ -13,6 +11,7 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from threading import Thread
 from typing import Any
@@ -46,9 +45,8 @@ class Process(multiprocessing.Process):
 
 def shielded_context(context: Any) -> Any:
     """Return a copy of a context that shields the workers, which keep their class."""
-    shielded = copy.copy(context)
-    if getattr(shielded.Process, "func", None) is not _make:
-        shielded.Process = partial(_make, shielded.Process)
+    shielded, make = copy.copy(context), context.Process
+    shielded.Process = make if getattr(make, "func", None) is _make else partial(_make, make)
     return shielded
 
 
@@ -57,11 +55,12 @@ def _make(kind: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
 
 
 def _shield(process: Any) -> Any:
-    if getattr(process._target, "__name__", "") == "_worker_loop" and "start" not in vars(process):
-        call = inspect.signature(process._target).bind(*process._args)
-        signals = {*shielded_signals, signal.SIGRTMIN}
-        call.arguments["init_fn"] = partial(_prepare, signals, call.arguments["init_fn"])
-        process._args, process.start = call.args, partial(_start, process, signals)
+    with suppress(TypeError, ValueError):  # not every target has a signature
+        call = inspect.signature(process._target).bind_partial(*process._args)
+        if {"index_queue", "init_fn"} <= call.arguments.keys() and "start" not in vars(process):
+            signals = {*shielded_signals, signal.SIGRTMIN}
+            call.arguments["init_fn"] = partial(_prepare, signals, call.arguments["init_fn"])
+            process._args, process.start = call.args, partial(_start, process, signals)
     return process
 
 

@@ -61,6 +61,9 @@ class Method(ABC):
     sends_messages: ClassVar[bool] = False
     """Whether a subclass uses point-to-point or all-to-all communication, which gloo offers on the CPU only."""
 
+    _longest_period: float = 0
+    """Most steps between two rounds of the process group; 0 if its ranks meet in every step, or must not wait."""
+
     _takes_shards: ClassVar[bool] = False
     """Whether a replica may be sharded by FSDP2."""
 
@@ -183,11 +186,6 @@ class Method(ABC):
     def _needs_equal_start(self) -> bool:
         """Whether weights that hooks initialize differently on each rank must be made equal."""
         return True
-
-    @property
-    def _longest_period(self) -> float:
-        """Most steps between two rounds of the process group; 0 if its ranks meet in every step, or must not wait."""
-        return 0
 
     def finish_without_steps(self) -> None:
         """Leave the common model on every rank, after a resume with no step left."""

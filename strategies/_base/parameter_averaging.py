@@ -76,7 +76,6 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     make_outer: MakeOptimizer | None = None
     drift_correction = False
     _compensates = False  # for the shortening that the rounds measure
-    schedule = PeriodSchedule(None)
     warmup_steps = 0
     fragments = 1
     _takes_shards = True
@@ -123,6 +122,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         fits = fragments == 1 or (isinstance(period, int) and fragments <= period)
         expect(fits, "fragments", "1, or at most `period` if that is constant", fragments, remedy)
         self.outer_lr, self.fragments, self.compression = outer_lr, fragments, compression
+        self._longest_period = max(x or math.inf for x in self.schedule.table.values()) / fragments
 
     def _due_fragment(self, replica: Replica) -> int | None:
         """Return the fragment whose period has ended with this step, if any."""
@@ -130,11 +130,6 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             return 0 if self.schedule.is_due(replica.num_steps, replica.num_since) else None
         step, period = replica.num_steps - self.warmup_steps, self.schedule.table[0]
         return next(iter(due_fragments(step, period or 1, self.fragments)), None)
-
-    @property
-    def _longest_period(self) -> float:
-        longest = max(period or math.inf for period in self.schedule.table.values())
-        return 0 if self.num_replicas == 1 or self.replicas_are_jobs else longest / self.fragments
 
     def _describe_exchange(self) -> str:
         parts = f" in {self.fragments} fragments" if self.fragments > 1 else ""

@@ -30,6 +30,7 @@ from lightning_sgd.strategies._comm.failures import ExchangeError
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
 
+    from lightning_sgd.strategies._base.evaluation import Evaluation
     from lightning_sgd.strategies._comm.collectives import Collectives
 
 INTERVAL = 8
@@ -57,28 +58,22 @@ class SharedStop:
     Args:
         trainer: Its signal handlers and its hooks are replaced until :meth:`remove`.
         interval: Optimizer steps between two reports of progress; ``None`` for no reports, and 0 for no agreement.
-        validates_together: Whether all ranks start a validation after the same step.
-        before_validation: Puts the run back to the start of the current validation, for a block.
     """
 
     def __init__(
-        self,
-        trainer: Trainer,
-        exchange: Collectives,
-        interval: int | None,
-        validates_together: bool,
-        before_validation: Callable[[], AbstractContextManager[None]],
+        self, trainer: Trainer, exchange: Collectives, interval: int | None, evaluation: Evaluation
     ) -> None:
         self.trainer, self.exchange = trainer, exchange
         self.is_agreed = self._was_requeued = False
-        self._notes, self._before_validation = [False] * len(Note), before_validation
+        self._notes, self._evaluation = [False] * len(Note), evaluation
         self._num_unstepped = 0  # batches since the last step
         self._patches, self._pace = Patches(), Pace(exchange, interval)
         self._patches.replace(trainer.fit_loop.epoch_loop, SIGTERM_HOOK, self.check)
         self._agreement = None if interval == 0 else StopAgreement(exchange, self._is_wanted)
         if self._agreement is not None:
             validation = trainer.fit_loop.epoch_loop.val_loop
-            self._patches.wrap(validation, "run", partial(self._pause, PAUSE, validates_together))
+            is_joint = evaluation.method.validates_common_model
+            self._patches.wrap(validation, "run", partial(self._pause, PAUSE, is_joint))
             self._patches.wrap(trainer.fit_loop, "on_run_end", partial(self._pause, END, True))
             wrap_dump_checkpoint(self._patches, trainer, partial(self._pause, PAUSE, True))
             before_validation_batches(trainer, self._patches, self._check_in_validation)
@@ -169,7 +164,7 @@ class SharedStop:
     def _check_in_validation(self) -> None:
         assert self._agreement is not None
         if self._agreement.is_due(self.trainer.global_step, is_validating=True):
-            self._react(self._before_validation)
+            self._react(self._evaluation.before_validation)
         self._agreement.advance(1)
 
     def _pause(self, stride: int, reports: bool, run: Any, *args: Any, **kwargs: Any) -> Any:

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose, place
 from lightning_sgd.strategies._comm.diagnosis import raise_stray
 from lightning_sgd.strategies._comm.groups import ABORT_SECONDS, num_collectives
-from lightning_sgd.strategies._comm.in_flight import ThreadedWork
+from lightning_sgd.strategies._comm.in_flight import ThreadedWork, all_reduce_on_tree
 
 PAUSE, STEP, END = 2**20, 2**30, 2**61
 """Strides of a position: a validation or checkpoint, an optimizer step, the end of training. A batch adds one."""
@@ -42,9 +42,8 @@ class StopAgreement:
         # The store outlives a run.
         (run,) = max(exchange.gather_numbers([exchange.store.add("lightning_sgd/stop/runs", 1)]))
         self._prefix, self._num_requests = f"lightning_sgd/stop/{run}", 0
-        self._changed, self._position, self._is_closed = Condition(), 0, False
-        self._waits_at = 0  # the position that this rank counts as while it waits
-        self._wake = Event()
+        self._changed, self._is_closed = Condition(), False
+        self._position = self._waits_at = 0  # the latter while this rank waits
         self.advance(STEP)
         # A connection of its own, so that the rank's requests do not queue behind those of the thread.
         self._store: Any = exchange.store.clone()  # type: ignore[attr-defined]  # not in torch's stubs
@@ -55,7 +54,7 @@ class StopAgreement:
         """Await the next request; training continues after SLURM's signal, and may get another."""
         self._num_requests += 1
         self._needed: list[int] = []  # the position and the collectives that all ranks must reach
-        self._has_ended = False
+        self._has_ended, self._wake = False, Event()
         self._thread = ThreadedWork(self._run, after=[])
 
     def advance(self, stride: int) -> None:
@@ -101,29 +100,27 @@ class StopAgreement:
         pause = max(POLL_SECONDS, self._exchange.num_ranks / MAX_POLLS_PER_SECOND)
         try:
             while not (self._is_closed or self._position >= 2 * END or self._is_requested()):
-                self._sleep(pause)
+                self._wake.wait(pause)
             self._needed = [0, 0]
             while not (self._is_closed or self._compare()):
-                self._sleep(POLL_SECONDS)
+                self._wake.wait(POLL_SECONDS)
+                self._wake.clear()
         finally:
             with self._changed:
                 self._has_ended = True
                 self._changed.notify_all()
-
-    def _sleep(self, seconds: float) -> None:
-        self._wake.wait(seconds)
-        self._wake.clear()
 
     def _compare(self) -> bool:
         """Tell whether all ranks wait at one position. Only the result can let a waiting rank continue."""
         with self._changed:
             held = self._held_at()
             mine = [held, 0, -held] if held else [self._position, self._reached(), 0]
-        *needed, earliest = self._exchange.largest(mine)
+        found = torch.tensor(mine, device="cpu")
+        all_reduce_on_tree(found, torch.maximum, self._exchange.messages, tag=1)
         with self._changed:
-            self._needed = needed
+            *self._needed, earliest = found.tolist()
             self._changed.notify_all()
-        return needed[0] == -earliest
+        return bool(self._needed[0] == -earliest)
 
     def _is_requested(self) -> bool:
         key = f"{self._prefix}/{self._num_requests}"
@@ -132,16 +129,13 @@ class StopAgreement:
                 self._store.add(key, 1)  # unlike `set`, it fails if the request does not arrive
             return bool(self._store.check([key]))
         except dist.DistNetworkError:
-            self._reconnect()
-            return False
-
-    def _reconnect(self) -> None:
-        self._store.set_timeout(RECONNECT_TIMEOUT)
+            self._store.set_timeout(RECONNECT_TIMEOUT)
         try:
             self._store = self._store.clone()
         except dist.DistError:
             if self._is_wanted():  # otherwise training goes on, and the network may come back
                 raise
+        return False
 
 
 class Pace:

@@ -105,12 +105,11 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
 
     def make_shared_stop(self, exchange: Collectives) -> SharedStop:
         """Create the agreement of all ranks on when to react to signals."""
-        every, period = self.sigterm_every_n_batches, self._longest_period
-        if every is None and period > 2 * INTERVAL:
+        period = 0 if self.replicas_are_jobs or self.num_replicas == 1 else self._longest_period
+        if (every := self.sigterm_every_n_batches) is None and period > 2 * INTERVAL:
             every = INTERVAL
         interval = None if every and not period else every
-        validation = self.validates_common_model, self._evaluation.before_validation
-        return SharedStop(self._trainer, exchange, interval, *validation)
+        return SharedStop(self._trainer, exchange, interval, self._evaluation)
 
     @contextmanager
     def tensor_init_context(self, empty_init: bool | None = None) -> Iterator[None]:
@@ -251,10 +250,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         if self.exchange is None or not (is_new and self._needs_equal_start):
             return
         self._layout.reshard(self._module)
-        setup, self.exchange.traffic = (
-            self.exchange.traffic,
-            Traffic(),
-        )  # as uncounted as in `setup`
+        setup, self.exchange.traffic = self.exchange.traffic, Traffic()  # uncounted, as in `setup`
         agreement.equalize_parameters(
             self.exchange, self._module, verify=self.initial_weights == "verify"
         )

@@ -143,11 +143,8 @@ class Collectives:
         """Add the two levels of communication, whose traffic and failures count as those of this object."""
         self.inside, self._between = inside, between
         for level in self._levels:
-            level._parent, level.failure_reports, level._queue = (
-                self,
-                self.failure_reports,
-                self._queue,
-            )
+            level._parent, level._queue = self, self._queue
+            level.failure_reports = self.failure_reports
 
     @property
     def peers(self) -> Collectives:
@@ -350,6 +347,7 @@ class Collectives:
 
     def start_numbers(self, numbers: Tensor, step: int) -> Callable[[], list[Any]]:
         """Start to sum floats, or to find the largest integers, in a thread; return what waits for the result."""
+        # Checkpoints use tag 0, and the agreement on a stop tag 1.
         op, tag = (torch.add, 3) if numbers.is_floating_point() else (torch.maximum, 2)
         earlier = [x for each in self._in_flight for x in each.works if isinstance(x, ThreadedWork)]
         work = ThreadedWork(partial(all_reduce_on_tree, numbers, op, self.messages, tag), earlier)
@@ -362,12 +360,6 @@ class Collectives:
             return numbers.tolist()
 
         return wait
-
-    def largest(self, numbers: Sequence[int]) -> list[int]:
-        """Return the maxima over the ranks. A second thread may call this, since it has a tag of its own."""
-        found = torch.tensor(numbers, device="cpu")
-        all_reduce_on_tree(found, torch.maximum, self.messages, tag=1)  # checkpoints use tag 0
-        return found.tolist()
 
     def start_sums(self, values: list[float], step: int) -> Callable[[], tuple[list[float], int]]:
         """Start to sum numbers, and return what waits for the sums and adds the number of replicas."""

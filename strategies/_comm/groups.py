@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from contextlib import suppress
 from threading import Thread
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakValueDictionary
 
 import torch.distributed as dist
@@ -49,12 +49,12 @@ def exists(group: dist.ProcessGroup | None) -> bool:
     return group in _world.pg_map
 
 
-def num_collectives(groups: Sequence[Any] = ()) -> int:
-    """Count the collectives that this process has started, by default in all groups; gloo counts messages too."""
+def num_collectives(groups: Sequence[dist.ProcessGroup] = ()) -> int:
+    """Count the collectives that this process has started, by default in others' groups; gloo adds messages."""
     total = 0
-    for group in groups or list(_world.pg_map):
+    for group in groups or {*_world.pg_map} - {*_groups.values()}:
         with suppress(RuntimeError):  # gloo and NCCL count them, but not every backend does
-            total += group._get_sequence_number_for_group()
+            total += cast("Any", group)._get_sequence_number_for_group()
     return total
 
 

@@ -82,9 +82,7 @@ class PendingSendRecv(InFlight):
     """Messages to and from neighbours; ``receive`` holds the buffers by source rank."""
 
     receive: Mapping[int, Sequence[Tensor]]
-    wires: Mapping[
-        int, Sequence[Tensor]
-    ]  # what arrives: the buffers, or this rank's slices of them
+    wires: Mapping[int, Sequence[Tensor]]  # what arrives: the buffers, or slices of them
 
 
 @dataclass(eq=False, kw_only=True)
@@ -97,9 +95,8 @@ class PendingMean(InFlight):
 
 def tree(group: dist.ProcessGroup) -> tuple[list[int], range]:
     """Return the parent of this rank, unless it is the root, and its children."""
-    rank = group.rank()
-    children = range(group.size())[FAN_OUT * rank + 1 :][:FAN_OUT]
-    return [(rank - 1) // FAN_OUT] * (rank > 0), children
+    rank, ranks = group.rank(), range(group.size())
+    return [(rank - 1) // FAN_OUT] * (rank > 0), ranks[FAN_OUT * rank + 1 :][:FAN_OUT]
 
 
 def all_reduce_on_tree(

@@ -109,9 +109,8 @@ class Meetings:
     @property
     def _is_last_step(self) -> bool:
         trainer = self._trainer
-        is_last = trainer.is_last_batch
-        if trainer.current_epoch + 1 != trainer.max_epochs:
-            is_last = False
-        elif not trainer.lightning_module.automatic_optimization:  # a rank may have batches left
-            is_last = not self._coordinator.anywhere(not is_last)
+        is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
+        is_last = is_last_epoch and trainer.is_last_batch
+        if is_last_epoch and not trainer.lightning_module.automatic_optimization:
+            is_last = not self._coordinator.anywhere(not is_last)  # a rank may have batches left
         return is_last or trainer.global_step + 1 == trainer.max_steps
