@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from functools import partial
 
 import pytest
@@ -25,6 +26,7 @@ from lightning_sgd import (
     TailAveraging,
     TrajectoryRegularization,
 )
+from lightning_sgd._run import preflight
 from lightning_sgd._run.preflight import HEADING, about_batches, about_schedule, refuse_unequal
 
 sgd = partial(SGD, lr=0.1)
@@ -140,6 +142,26 @@ def test_ranks_with_models_of_their_own_need_as_many_batches(tmp_path, limit):
     expected = r"to be the same length on every rank, got \[3, 2\]. Set `limit_train_batches` to 2, or give"
     with pytest.raises(Exception, match=expected):
         run.fit(Uneven(sgd))
+
+
+@pytest.mark.parametrize(
+    ("ranks", "settings", "is_manual", "level"),
+    [
+        ([[24, 1], [48, 2]], {}, False, "ok"),
+        ([[20, 4], [19, 4]], {}, False, "ok"),
+        ([[20, 1], [19, 1]], {}, True, "warning"),
+        ([[20, 1], [19, 1]], {"max_steps": 50}, False, "warning"),
+        ([[20, 1], [19, 1]], {"max_steps": 50, "enable_checkpointing": True}, False, None),
+        ([[21, 4], [19, 4]], {}, False, None),
+    ],
+)
+def test_only_unequal_steps_are_rejected(tmp_path, monkeypatch, ranks, settings, is_manual, level):
+    monkeypatch.setattr(preflight, "gather_within", lambda *_: ranks)
+    run, module = trainer(tmp_path, strategy=LocalSGDStrategy(), **settings), Regression(sgd)
+    module.automatic_optimization = not is_manual
+    run.strategy.connect(module)
+    with nullcontext() if level else pytest.raises(ValueError, match="the same length"):
+        assert preflight._about_batches(run).level == level
 
 
 def test_a_training_that_ends_before_the_shorter_rank_is_not_refused():

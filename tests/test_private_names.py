@@ -5,8 +5,16 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
 
-HOMONYMS = {"_fused_sgd_", "_get_iterator", "_indices", "_parameters", "_values", "_version"}
-"""Names that we define too, but read on objects of torch."""
+HOMONYMS = {
+    "_fused_sgd_",
+    "_get_iterator",
+    "_indices",
+    "_parameters",
+    "_target",
+    "_values",
+    "_version",
+}
+"""Names that we define too, but read on objects of torch or the standard library."""
 
 
 def defined_in(nodes):

@@ -51,7 +51,8 @@ def shielded_context(context: Any) -> Any:
 
 
 def _make(kind: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    return _shield(kind(*args, **kwargs))
+    worker = kind(*args, **kwargs)  # some contexts make threads
+    return _shield(worker) if isinstance(worker, multiprocessing.process.BaseProcess) else worker
 
 
 def _shield(process: Any) -> Any:

@@ -192,6 +192,23 @@ def test_a_loader_that_was_replaced_is_freed(tmp_path):
 
 
 @on_linux
+def test_what_is_no_worker_process_is_left_alone(tmp_path):
+    def loop(index_queue, init_fn):
+        pass
+
+    context = type("Threads", (OwnContext,), {"Process": threading.Thread})()
+    data = DataLoader(range(4), num_workers=1, multiprocessing_context=context)
+    grace = shield(SimpleNamespace(own=data, plain=DataLoader(range(4), num_workers=1)), tmp_path)
+    others = [
+        data.multiprocessing_context.Process(target=loop, args=(None, None)),
+        *(torch.multiprocessing.Process(target=x, args=(1,)) for x in (None, max, prepare)),
+    ]
+    worker = torch.multiprocessing.Process(target=loop, args=(None, None))
+    grace.remove()
+    assert ["start" in vars(each) for each in (worker, *others)] == [True] + [False] * 4
+
+
+@on_linux
 def test_workers_that_cannot_be_shielded_are_named_if_the_run_relies_on_them(tmp_path):
     data = DataLoader(samples(), num_workers=1, multiprocessing_context="forkserver")
     grace_period.GracePeriod().shield_workers(trainer(tmp_path), data)
