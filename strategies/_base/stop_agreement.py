@@ -43,7 +43,7 @@ class StopAgreement:
         (run,) = max(exchange.gather_numbers([exchange.store.add("lightning_sgd/stop/runs", 1)]))
         self._prefix, self._num_requests = f"lightning_sgd/stop/{run}", 0
         self._changed, self._is_closed = Condition(), False
-        self._position = self._waits_at = 0  # the latter while this rank waits
+        self._position = self._waits_at = 0  # `_waits_at` is 0 while this rank runs
         self.advance(STEP)
         # A connection of its own, so that the rank's requests do not queue behind those of the thread.
         self._store: Any = exchange.store.clone()  # type: ignore[attr-defined]  # not in torch's stubs
@@ -114,6 +114,7 @@ class StopAgreement:
         """Tell whether all ranks wait at one position. Only the result can let a waiting rank continue."""
         with self._changed:
             held = self._held_at()
+            # The maximum of −held is minus the earliest position, or 0 if any rank runs.
             mine = [held, 0, -held] if held else [self._position, self._reached(), 0]
         found = torch.tensor(mine, device="cpu")
         all_reduce_on_tree(found, torch.maximum, self._exchange.messages, tag=1)

@@ -504,8 +504,8 @@ class Tokens(Regression):
 
 
 def test_ranks_with_other_batches_per_step_stop_after_the_same_step(tmp_path):
-    def stop(model, lengths, period, **settings):
-        strategy = LocalSGDStrategy(period=period, timeout=HANG_TIMEOUT)
+    def stop(model, lengths, period, every=None, **settings):
+        strategy = LocalSGDStrategy(period, sigterm_every_n_batches=every, timeout=HANG_TIMEOUT)
         run = trainer(tmp_path, devices=2, strategy=strategy, max_epochs=-1, **settings)
         with pytest.raises(SystemExit, match="143"):
             run.fit(model, DataLoader(Stream(*lengths)))
@@ -514,7 +514,7 @@ def test_ranks_with_other_batches_per_step_stop_after_the_same_step(tmp_path):
     def work(rank):
         # The epochs of these streams end at different steps.
         settings = {"accumulate_grad_batches": 2, "callbacks": [Signals({1: 90})]}
-        steps = [stop(Regression(sgd), (3, 8), 20, **settings)]
+        steps = [stop(Regression(sgd), (3, 8), 20, every=4, **settings)]
         # In the middle of a step, and in the step after which rank 0 ends its epoch and rank 1 skips five batches.
         for signal_in in (0, 1, 2), (1, 1, 4):
             steps.append(stop(model := Tokens(signal_in), (10, 10), 1))
@@ -524,8 +524,8 @@ def test_ranks_with_other_batches_per_step_stop_after_the_same_step(tmp_path):
     first, second = run_as_torchrun(work, 2, tmp_path)
     assert (first.error, second.error) == ("", "")
     assert first.result == second.result
-    for step, signaled in zip(first.result, (91, 7, 10), strict=True):
-        assert signaled <= step <= signaled + (16 if signaled > 90 else 1)
+    for step, allowed in zip(first.result, (range(91, 100), (7, 8), (10, 11)), strict=True):
+        assert step in allowed
 
 
 def test_a_rank_that_runs_out_of_data_is_found_long_before_the_round(tmp_path):
