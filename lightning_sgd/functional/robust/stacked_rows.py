@@ -81,8 +81,10 @@ def sums_of_squares(rows: Rows) -> Tensor:
     device = where_double_is(rows)
     if rows[0].is_cpu and rows[0].numel() > BLOCK:
         # The same sums in the same order, in a fraction of the calls; these cost more than the arithmetic.
-        norms = [torch.linalg.vector_norm(block, dim=1) for _, block in column_blocks(rows)]
-        total = torch.stack(norms).double().square().cumsum(dim=0)[-1]
+        norms = rows[0].new_empty(-(-rows[0].numel() // BLOCK), len(rows), dtype=torch.float64)
+        for index, (_, block) in enumerate(column_blocks(rows)):
+            norms[index] = torch.linalg.vector_norm(block, dim=1)  # a list would fragment the heap
+        total = norms.square().cumsum(dim=0)[-1]
         if all_finite(total):
             return total
     total = torch.zeros(len(rows), dtype=torch.float64, device=device)

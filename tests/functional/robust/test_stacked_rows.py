@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from weakref import WeakValueDictionary
+
 import numpy as np
 import pytest
 import torch
+from torch.overrides import TorchFunctionMode
 
 from lightning_sgd.functional.robust.stacked_rows import (
+    BLOCK,
     check_rows,
     column_blocks,
     combine,
@@ -52,6 +56,33 @@ def test_shards_add_up():
     torch.testing.assert_close(norms, squared_row_norms(rows), rtol=1e-6, atol=0)
     grams = sum(row_gram(shard, 3) for shard in shards)
     torch.testing.assert_close(grams, row_gram(rows, 3), rtol=1e-5, atol=1e-4)
+
+
+class LiveTensors(TorchFunctionMode):
+    """Counts the most results of torch functions that are alive at once."""
+
+    def __init__(self):
+        super().__init__()
+        self.alive, self.peak = WeakValueDictionary(), 0
+
+    def __torch_function__(self, function, types, args=(), kwargs=None):
+        result = function(*args, **kwargs or {})
+        if isinstance(result, torch.Tensor):
+            self.alive[id(result)] = result
+            self.peak = max(self.peak, len(self.alive))
+        return result
+
+
+@pytest.mark.parametrize("convert", [list, torch.Tensor.bfloat16], ids=["list", "bfloat16"])
+def test_norms_keep_no_tensor_per_block(convert):
+    # Small tensors between the copied blocks keep glibc from reusing these, which costs a copy of the rows.
+    def peak(num_blocks):
+        rows = convert(torch.ones(2, num_blocks * BLOCK))
+        with LiveTensors() as tensors:
+            assert squared_row_norms(rows).tolist() == pytest.approx([num_blocks * BLOCK] * 2)
+        return tensors.peak
+
+    assert peak(12) == peak(3) > 0
 
 
 def test_norms_beyond_single_precision():
