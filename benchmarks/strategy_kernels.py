@@ -244,7 +244,7 @@ def counting(totals: Counter[str]) -> Iterator[None]:
         mock.patch("lightning_sgd.strategies._comm.replica_groups.ThreadedWork", CountedWork),
         mock.patch.object(devices, "CHUNK", devices.CHUNK * WIDTH**2 // FULL_WIDTH**2),
         # Samples of the weights do not shrink with the width, and only here would be a visible fraction of the model.
-        mock.patch.object(watch, "Sampler", lambda params: Sampler(params[:1])),
+        mock.patch.object(watch, "Sampler", lambda params: Sampler(list(params)[:1])),
         mock.patch.object(lr_compensation, "SAMPLE_SIZE", 256),
         mock.patch.object(quantization, "SAMPLE_SIZE", 256),
         Counting(totals),

@@ -218,6 +218,10 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
     def _has_state(self) -> bool:
         return super()._has_state or self.average_of == "tail"
 
+    @property
+    def _distorts_edits(self) -> bool:
+        return super()._distorts_edits or self.average_of == "tail"
+
     def _carry_over(self, replica: Replica, before: list[Tensor]) -> None:
         if self._tails:
             self._tails[replica.index].carry_over(before, replica.tensors)

@@ -19,7 +19,8 @@ from torch.utils._python_dispatch import (
 )
 
 from lightning_sgd._lightning.namespaces import KNOWN_PACKAGES
-from lightning_sgd.callbacks._monitoring.copy_on_write import Watcher, restore_all
+from lightning_sgd._tensors.watcher import Watcher
+from lightning_sgd.callbacks._monitoring.copy_on_write import restore_all
 from lightning_sgd.callbacks._monitoring.module_state import (
     ATOMS,
     COLLECTIONS,

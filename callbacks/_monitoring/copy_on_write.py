@@ -9,9 +9,9 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from lightning_sgd._inputs._errors import deliberate
+from lightning_sgd._tensors.watcher import Watcher
 
 _UNDECLARED_WRITES = "running_mean", "running_var"
 """Arguments that batch normalization modifies although its schema does not say so."""
@@ -57,20 +57,6 @@ def copy_on_write(tensors: Sequence[Tensor]) -> Iterator[None]:
                 "Move that update from `training_step` to `on_train_batch_end`."
             )
         )
-
-
-class Watcher(TorchDispatchMode):
-    """A mode that only observes calls."""
-
-    supports_higher_order_operators = True
-
-    def __init__(self) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]  # untyped in torch
-
-    @classmethod
-    def ignore_compile_internals(cls) -> bool:
-        """Leave ``torch.compile`` enabled: FlexAttention and ``torch.cond`` depend on it."""
-        return True
 
 
 class _WriteWatcher(Watcher):

@@ -103,24 +103,32 @@ class CommonModel(ABC):
         """Put the common values in place, unless they are there already."""
         if self._own is None and self.is_diverged:
             self._own, self._placed = {}, {}
+            if self.reloads is not None:
+                self.reloads.note("own")
             self._load()
             self._placed |= {x: x.detach().clone() for x in self._own if x not in self._placed}
             if self.reloads is not None:
-                self.reloads.note_common()
+                self.reloads.note("common")
 
     def swap_in_finally(self) -> None:
         """Put the values in place that :meth:`finalize` will keep; a checkpoint can still save this rank's own."""
         self.swap_in()
         self._own = self._own or {}
 
-    def find_reloaded(self, *, keeps_edits: bool = True) -> set[Tensor]:
+    def find_reloaded(self) -> set[Tensor]:
         """Return the tensors that hooks on all ranks have loaded over the common model; a collective."""
-        if self.reloads is None or not self._own:
-            return set()
-        if not (found := self.reloads.over_common(keeps_edits=keeps_edits)):
+        if not self._own or not (found := self._loaded_weights()):
             return set()
         others = [x for x in self._own if not x.requires_grad]  # such as batch statistics
         return {*found, *(x for x in others if not is_unedited(x, self._placed[x]).all())}
+
+    def _loaded_weights(self) -> list[Tensor]:
+        if self.reloads is not None:
+            return self.reloads.over_common()
+        # The ranks have equal weights, so only buffers that were edited along with these are at stake.
+        weights = self._weights() if self._unedited else []
+        rows = zip(weights, checksums(weights), self._unedited or (), strict=False)
+        return [x for x, now, before in rows if x.requires_grad and now != before]
 
     def _reloaded_since_step(self) -> set[Tensor]:
         """Return the parameters whose origin or average is outdated until the next step; a collective."""
@@ -140,6 +148,7 @@ class CommonModel(ABC):
     def watch_edits(self) -> None:
         """Note the checksums of the model; :meth:`combine_edits` acts from now until the next :meth:`swap_out`."""
         is_watched = self.combines_weights and self.roll_call is not None
+        is_watched |= self.reloads is None and bool(self._own)
         self._unedited = checksums(self._weights()) if is_watched else []
 
     def combine_edits(self) -> None:
@@ -184,8 +193,6 @@ class CommonModel(ABC):
             self._load()
         self.follow_new_buffers()
         self.combine_edits()
-        if self.reloads is not None:
-            self.reloads.keep_common()
         self._own, self._placed, self._edited, self.is_closed = None, {}, None, True
         self._unedited = None
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from typing import Any
 
 import torch
@@ -35,6 +35,14 @@ class DriftCorrection:
         if not self._totals.holds(tensors := self.replica.tensors):
             self._corrections = _carried_over(self._corrections, tensors)
             self._totals = _carried_over(self._totals, tensors)
+
+    def restart(self, reloaded: Set[Tensor]) -> None:
+        """Let some parameters start from zero."""
+        if reloaded >= set(self.replica.tensors):
+            self._reset()
+        for flat in self._corrections, self._totals:
+            for index in positions(list(reloaded), flat.tensors):
+                flat.views[index].zero_()
 
     def apply(self, trainer: Trainer, clipping: tuple[float, str] | None = None) -> None:
         """Correct a step's gradients before they are unscaled, and clipped by the Trainer or as ``clipping`` says."""

@@ -93,7 +93,7 @@ class Evaluation:
         if common.is_diverged or self.is_active:
             # The optimizer's state may belong to the edited weights. A hook that replaces them has undone its edits.
             has_failed, keeps_edits = self.method.has_failed_rank, written.is_intact
-            reloaded = set() if has_failed else common.find_reloaded(keeps_edits=keeps_edits)
+            reloaded = set() if has_failed else common.find_reloaded()
             with common.own(keeps_edits=keeps_edits and not has_failed, reloaded=reloaded):
                 own = common.snapshot(module.state_dict())
         if self.layout.is_sharded and not self.method.has_failed_rank:
@@ -187,7 +187,7 @@ class Evaluation:
         before = traffic - Traffic()
         with self._active():
             if self.method.reloads is not None:  # for a checkpoint after `fit`
-                self.method.reloads.sample()
+                self.method.reloads.marked = self.method.reloads.peek()
             self.method.prepare_train_end()
             self._common.swap_in_finally()
             self._common.watch_edits()

@@ -163,8 +163,11 @@ class Method(ABC):
 
     def restart(self, reloaded: list[Tensor]) -> None:
         """Drop the state that belongs to the earlier values of some parameters."""
-        for replica in self.replicas:
-            replica.restart(set(reloaded))
+
+    @property
+    def _has_gradient_state(self) -> bool:
+        """Whether :meth:`before_step` applies such state."""
+        return True
 
     def uses_earlier_weights(self, replica: Replica) -> bool:
         """Tell whether :meth:`after_step` will apply such state, so that a reload must be known by then."""

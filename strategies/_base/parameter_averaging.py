@@ -49,6 +49,7 @@ from lightning_sgd.strategies._base.rounds import Rounds, RoundSettings, refuse_
 from lightning_sgd.strategies._base.shared_updates import SharedUpdateCheck
 from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod, UnwrappedStrategy
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
+from lightning_sgd.strategies._comm.fingerprints import short_hash
 from lightning_sgd.strategies._comm.finite_means import FiniteCounterparts, NonFiniteError, count
 from lightning_sgd.strategies._comm.replica_groups import Counterparts, ReplicaGroup
 
@@ -201,6 +202,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     def _round_settings(self) -> RoundSettings:
         return RoundSettings(
             peers=self._peers,
+            shards=self._layout.inside if self._layout.is_sharded else None,
             make_outer=self.make_outer,
             num_fragments=self.fragments,
             compression=self.compression,
@@ -237,7 +239,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         output = super().training_step(*args, **kwargs)
         self._rounds.is_in_batch = False
         if self._rounds.is_joint_due:
-            self._follow_reloads(samples=True, waits=True)
+            self._before_round(samples=True)
             self._rounds.synchronize_joint()
             self._note_step()
             self._peak_bytes.end_step(self.traffic)
@@ -246,7 +248,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     def before_step(self, replica: Replica) -> None:
         """Average the gradients inside the replica, unless FSDP2 has; during the warm-up, also between replicas.
 
-        After the warm-up, correct them for drift, and let the origins follow the parameters.
+        After the warm-up, correct them for drift.
         """
         self._peak_bytes.begin_step(self.traffic)
         limit = self._clipping.take(replica)
@@ -258,8 +260,6 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             self._rounds.corrections[replica.index].apply(self._trainer, limit)
         if limit is not None:
             self.precision_plugin.clip_gradients(replica.optimizer, *limit)
-        if replica.num_steps >= self.warmup_steps:
-            self._rounds.begin_step(replica)
 
     @property
     def _needs_equal_start(self) -> bool:
@@ -340,8 +340,17 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         if self.num_replicas == 1 and not self._has_state:
             return None
         ranks = self.exchange, self.common_model.roll_call
-        has_all = self.num_ranks == self.num_replicas * self._replica_size
-        return ReloadWatch(self._module, self.replicas, *ranks, can_compare=has_all)
+        first = self.warmup_steps if self._distorts_edits else math.inf
+        return ReloadWatch(self._module, self.replicas, *ranks, warns_after=first)
+
+    @property
+    def _distorts_edits(self) -> bool:
+        """Whether an edit of all replicas leads to other weights than it has written."""
+        return self.make_outer is not None or any(each.is_delayed for each in self._rounds)
+
+    @property
+    def _has_gradient_state(self) -> bool:
+        return bool(self._rounds.corrections)
 
     def uses_earlier_weights(self, replica: Replica) -> bool:
         """Tell whether this step ends a round that has an origin or a drift correction."""
@@ -352,7 +361,6 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         exchange = self.exchange
         differ = exchange is not None and bool(exchange.differing(reloaded, self.num_replica_steps))
         self._rounds.restart(set(reloaded), differ and not self._rounds.settings.is_elastic)
-        super().restart(reloaded)
         for replica in self.replicas:
             replica.is_shared &= not differ
 
@@ -380,19 +388,14 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         expect(not absent, "requires_grad", "the same on all ranks", got, remedy)
         verify_trainable(self.exchange, self._module, replica.tensors)
         self.common_model.settle(replica, before, self._module)
-        known = set(before)
-        if (
-            self._rounds.has_state
-            and self._peers is not None
-            and replica.num_steps >= self.warmup_steps
-        ):
-            assert self.exchange is not None
-            new = [tensor for tensor in replica.tensors if tensor not in known]
-            # All ranks need the same origin, also of a layer that each has initialized or loaded by itself.
-            differ = bool(self.exchange.differing(new, replica.num_steps))
-            self._rounds.begin_step(
-                replica, may_differ=differ and not self._rounds.settings.is_elastic
-            )
+
+    def _begin_origins(self, replica: Replica, new: list[Tensor]) -> None:
+        """Give all ranks the same origin, also of parameters that each has initialized or perturbed by itself."""
+        is_equal = True
+        if new and self.exchange is not None and self._peers is not None:
+            mine = short_hash(str(self.exchange.checksums(new)).encode())
+            is_equal, _ = self.exchange.meet(Purpose.STATE, replica.num_steps, mine)
+        self._rounds.begin_step(replica, may_differ=not is_equal)
 
     # Compensation of the learning rate.
 
@@ -414,10 +417,12 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         return min(self._rounds.meter_of(replica).factor, math.sqrt(self.num_replicas))
 
     def before_update(self, optimizer: Optimizer) -> None:
-        """Scale the learning rate for this update."""
+        """Let the origins follow the parameters, and scale the learning rate for this update."""
+        replica = replica_of(optimizer, self.replicas)
+        if replica.num_steps >= self.warmup_steps:
+            self._begin_origins(replica, self._rounds.without_origin(replica))
         super().before_update(optimizer)
         if self._is_compensating:
-            replica = replica_of(optimizer, self.replicas)
             replica.scaled_step.scale(self._lr_factor(replica), replica.scaled_step.kinds())
 
     def _describe_compensation(self) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence, Set
+from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -42,6 +43,7 @@ class Replica:
         tensors: The trainable parameters as of the last step, tied ones once.
         on_change: Called with the replica and its previous parameters after these have changed.
         on_update: Called with the replica after all hooks of a step, before its optimizer updates the weights.
+        during_update: Contexts that such a listener enters until the optimizer returns.
         on_step: Called with the replica after each step of its optimizer.
         finish_exchange: Waits for an exchange in the background that uses :attr:`flat`.
     """
@@ -57,6 +59,7 @@ class Replica:
         self.tensors = [param for param in self.listed if param.requires_grad]
         self.on_change: list[Callable[[Replica, list[Tensor]], None]] = []
         self.on_update: list[Callable[[Replica], None]] = []
+        self.during_update = ExitStack()
         self.on_step: list[Callable[[Replica], None]] = []
         self.finish_exchange: Callable[[], None] | None = None
         self._flat: FlatBuffers | None = None

@@ -10,7 +10,7 @@ from typing import TypeVar
 import torch
 import torch.distributed as dist
 from lightning.pytorch.strategies import DDPStrategy
-from torch.nn import SyncBatchNorm
+from torch.nn import Parameter, SyncBatchNorm
 from torch.nn.parameter import is_lazy
 
 from lightning_sgd._inputs.validation import Words, expect, expect_whole, warn_no_effect
@@ -98,13 +98,14 @@ def refuse_unsupported(strategy: DDPStrategy, why_unsynced: str, takes_shards: b
 
 
 def refuse_unattached(strategy: DDPStrategy) -> None:
-    """Raise if no optimizer holds a parameter of the module, whose weights would then never move."""
+    """Raise after a backward pass if the module has gradients, but the optimizers hold only unused parameters."""
     assert strategy.lightning_module is not None
     params = set(strategy.lightning_module.parameters())
     held = (x for each in strategy.optimizers for g in each.param_groups for x in g["params"])
+    is_used = any(x in params or x.grad is not None or not isinstance(x, Parameter) for x in held)
     expected = f"an optimizer of the module's parameters with {type(strategy).__name__}"
     remedy = "Create it in `configure_optimizers`: `configure_model` may replace the parameters, as `fully_shard` does."
-    is_attached = not params or not params.isdisjoint(held)
+    is_attached = is_used or all(x.grad is None for x in params)
     expect(is_attached, "configure_optimizers", expected, Words("none that holds one"), remedy)
 
 

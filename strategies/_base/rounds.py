@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
@@ -43,6 +43,7 @@ class RoundSettings:
 
     Attributes:
         peers: Connects the replicas; ``None`` for a single one, whose model is the mean.
+        shards: Connects the ranks of this replica, if it is sharded.
         make_outer: Builds the outer optimizer; ``None`` for an average.
         is_elastic: Whether peers are connected only in a round, and need the origin to recover.
         in_background: Whether training continues during an exchange.
@@ -50,6 +51,7 @@ class RoundSettings:
     """
 
     peers: Peers | None = None
+    shards: Collectives | None = None
     make_outer: MakeOptimizer | None = None
     num_fragments: int = 1
     compression: Compression | None = None
@@ -119,13 +121,28 @@ class Round:
         self.reset_feedback()
         self.tensors, self.meter.last_mean = tensors, None
 
-    def restart(self, reloaded: Set[Tensor], may_differ: bool) -> None:
-        """Begin anew at the present values of some parameters, without momentum or a mean that is on its way."""
+    @contextmanager
+    def restarting(self, reloaded: Set[Tensor], may_differ: bool) -> Iterator[None]:
+        """Begin anew at the present values of some parameters; the others keep their error feedback after the block."""
+        self.wait()
         tensors, self.meter.last_mean = self.tensors, None
-        if self.origin is not None and self.origin.weights and not reloaded.isdisjoint(tensors):
-            for kept in [tensor for tensor in tensors if tensor not in reloaded], tensors:
-                self.follow(kept)
+        kept = [tensor for tensor in tensors if tensor not in reloaded]
+        residuals = [each.residuals if kept else {} for each in self.feedback]
+        if self.origin is not None and self.origin.weights and len(kept) < len(tensors):
+            for chosen in kept, tensors:
+                self.follow(chosen)
                 self.begin_step(may_differ)
+        yield
+        peers = cast("PackedPeers", self.settings.peers)
+        for fragment, feedback in enumerate(self.feedback if any(residuals) else ()):
+            feedback.residuals, mask = (
+                residuals[fragment],
+                FlatBuffers(self._parts(tensors, fragment)),
+            )
+            for view, tensor in zip(mask.views, tensors, strict=True):
+                view.fill_(tensor in reloaded)
+            for index, buffer in enumerate(mask.buffers):
+                feedback.forget(index, peers.slices.take(buffer).bool(), peers.rank)
 
     def reset_feedback(self) -> None:
         """Drop the rounding errors of the compression."""
@@ -187,7 +204,9 @@ class Round:
             origin = self.origin.flats[fragment]
             flags = {"is_delayed": self.is_delayed, "is_finite": self._is_finite, "keeps": keeps}
             feedback.on_pack = self.meter.note_quantized if self.meter.is_measuring else None
-            return PackedMean(peers, feedback, flat, origin, step, **flags)
+            return PackedMean(
+                peers, feedback, flat, origin, step, shards=self.settings.shards, **flags
+            )
         flat = flat.clone() if keeps else flat
         if self.is_delayed and isinstance(peers, Collectives):
             return Mean(flat, partial(peers.wait_mean, peers.all_reduce_mean_async(flat, step)))
@@ -288,6 +307,13 @@ class Rounds:
         own = self._own[replica.index]
         return (own if own.tensors else self._joint or own).meter
 
+    def without_origin(self, replica: Replica) -> list[Tensor]:
+        """Return the parameters to which :meth:`begin_step` will give one."""
+        own = self._own[replica.index] if self._own else None
+        if own is None or own.origin is None or same_tensors(own.tensors, list(own.origin.weights)):
+            return []
+        return [x for x in own.tensors if x not in own.origin.weights]
+
     def begin_step(self, replica: Replica, *, may_differ: bool = False) -> None:
         """Let the origins follow the parameters, before each step after the warm-up."""
         if not self._is_split:
@@ -299,14 +325,17 @@ class Rounds:
                 blocks = not (each.is_delayed or self.settings.is_elastic)
                 each.begin_step(may_differ or (blocks and not each.replica.is_shared))
         if self._joint is not None:
-            self._joint.begin_step(not all(each.is_shared for each in self.replicas))
+            self._joint.begin_step(may_differ or not all(each.is_shared for each in self.replicas))
 
     def restart(self, reloaded: Set[Tensor], may_differ: bool) -> None:
         """Begin anew at the present values of some parameters; all ranks call this together."""
-        for each in self:
-            each.restart(reloaded, may_differ)
+        with ExitStack() as stack:
+            for each in self:
+                stack.enter_context(each.restarting(reloaded, may_differ))
+            for replica in self.replicas:
+                replica.restart(reloaded)
         for correction in self.corrections:
-            correction.load_state_dict({})
+            correction.restart(reloaded)
 
     @property
     def has_state(self) -> bool:

@@ -1,6 +1,6 @@
 """The base of strategies that leave the module unwrapped and communicate outside of forward and backward pass."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from datetime import timedelta
 from itertools import count
@@ -11,10 +11,11 @@ import torch.distributed as dist
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.strategies import Strategy
 from lightning.pytorch.trainer.states import TrainerFn
+from lightning.pytorch.utilities import rank_zero_info
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_sgd._inputs.validation import expect_one_of
+from lightning_sgd._inputs.validation import Words, expect, expect_one_of
 from lightning_sgd._lightning.bases import TrainerDDPStrategy
 from lightning_sgd._lightning.checkpoints import CheckpointPath
 from lightning_sgd._lightning.launchers import ProgressLauncher, connect_ranks
@@ -37,7 +38,7 @@ from lightning_sgd.strategies._base.grace_period import GracePeriod
 from lightning_sgd.strategies._base.gradient_hooks import STEP_HOOKS, LocalGradientCheck, user_hooks
 from lightning_sgd.strategies._base.method import Method
 from lightning_sgd.strategies._base.preemption import INTERVAL, SharedStop
-from lightning_sgd.strategies._base.reloads.watch import ReloadWatch
+from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.replica_layout import RanksPerReplica, ReplicaLayout, has_shards
 from lightning_sgd.strategies._base.traffic_log import TrafficLog
 from lightning_sgd.strategies._comm import attempts
@@ -74,7 +75,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         self.initial_weights, self.ranks_per_replica = initial_weights, ranks_per_replica
         self.sigterm_every_n_batches = sigterm_every_n_batches
         self.shared_stop: SharedStop | None = None
-        self._has_step_hooks = False
+        self._has_step_hooks = self._is_judged = self._has_restarted = self._is_attached = False
         self._local_gradients: LocalGradientCheck | None = None
         self._layout, self._checkpoints = ReplicaLayout(timeout), RankCheckpoints(self)
         self._evaluation, self._grace_period = Evaluation(self, self._layout), GracePeriod()
@@ -175,20 +176,14 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         self._connect()
         super().setup(trainer)
         self._begin_with_optimizers()
-        self._checkpoints.restored = None
+        self._checkpoints.restored, self._has_restarted = None, False
         self._evaluation.attach(trainer)
         self._grace_period.time_saves(trainer, has_folders=self._is_gathered)
 
     def _check_optimizers(self) -> None:
         requirements.refuse_unsupported(self, self.against_sync_batchnorm, self._takes_shards)
         self._layout.reshard(self._module)
-        if self._has_optimizer:
-            requirements.refuse_unattached(self)
-
-    @property
-    def _has_optimizer(self) -> bool:
-        """False if ``configure_optimizers`` returns ``None``, as that of a module that only collects statistics may."""
-        return any(optimizer.param_groups for optimizer in self.optimizers)
+        self._is_attached = False
 
     def _begin_with_optimizers(self) -> None:
         self._check_optimizers()
@@ -198,11 +193,9 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         trainable = [tensor for replica in self.replicas for tensor in replica.tensors]
         agreement.verify_trainable(self.exchange, self._module, trainable)
         assert self.common_model is not None
-        self.reloads = self.make_reload_watch()
-        # A method without a watch samples in validations only, where a load ends the offsets of each rank's buffers.
-        self.common_model.reloads = self.reloads or ReloadWatch(
-            self._module, self.replicas, None, None, can_compare=True
-        )
+        if self.reloads is not None:
+            self.reloads.release()
+        self.reloads = self.common_model.reloads = self.make_reload_watch()
         self._has_step_hooks = bool(user_hooks(self._trainer, STEP_HOOKS))
 
     def _setup_evaluation(self, trainer: Trainer) -> None:
@@ -281,6 +274,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
             self._begin_anew()
         self._follow_optimizers()
         self.mark_diverged()
+        if self.reloads is not None:
+            self.reloads.is_new_batch = True
 
     def _follow_optimizers(self) -> None:
         """Let optimizers that user code has put in the place of others take over."""
@@ -311,8 +306,6 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         self, closure_loss: Tensor, optimizer: Optimizer | None, *args: Any, **kwargs: Any
     ) -> Tensor:
         """Run the backward pass, and notice if the module's ``backward`` accesses the local gradients."""
-        if self.replicas and not self._has_optimizer:
-            requirements.refuse_unattached(self)
         check = self._local_gradients if self._replaces_all_reduce else None
         with nullcontext() if check is None else check.during_backward():
             return super().backward(closure_loss, optimizer, *args, **kwargs)
@@ -320,6 +313,11 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
     def post_backward(self, closure_loss: Tensor) -> None:
         """Note the gradients, to detect edits before they are combined."""
         super().post_backward(closure_loss)
+        if self.replicas and not self._is_attached:
+            requirements.refuse_unattached(self)
+            self._is_attached = True
+        if self.reloads is not None:
+            self.reloads.after_backward()
         if self._local_gradients is not None and self._replaces_all_reduce:
             self._local_gradients.after_backward(x for r in self.replicas for x in r.tensors)
 
@@ -349,7 +347,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
             replica.loss = result.detach() if isinstance(result, Tensor) else None
             drop_stale_gradients(optimizer)
             self._repeat_initial_weights()
-            self._follow_reloads(samples=True, waits=False)
+            self._judge_early(replica)
             is_empty = self._is_empty_step(replica)
             self._update_replica(replica)
             if check is not None:
@@ -362,13 +360,14 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
             output = super().optimizer_step(optimizer, closure_then_exchange, model, **kwargs)
         finally:
             replica.scaled_step.restore()
+            replica.during_update.close()
         if is_empty:
             self._after_empty_step(replica)
         else:
             replica.step()
             try:
                 if self.uses_earlier_weights(replica):
-                    self._follow_reloads(samples=False, waits=True)
+                    self._before_round(samples=False)
                 self.after_step(replica)
             except ExchangeError:  # raised before a result is written
                 self._evaluation.is_updating = self._steps_slices
@@ -381,25 +380,57 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         return output
 
     def before_update(self, optimizer: Optimizer) -> None:
-        """Tell the replica's listeners, and sample the weights again if hooks have run since the closure."""
+        """Tell the replica's listeners, and restart if the weights that it steps from were loaded."""
         replica = requirements.replica_of(optimizer, self.replicas)
+        self._judge(replica)
         for listener in replica.on_update:
             listener(replica)
-        if self.reloads is not None and self._has_step_hooks:
-            self.reloads.sample()
 
     def _note_step(self) -> None:
         if self.reloads is not None:
-            self.reloads.sample(has_stepped=True)
+            self.reloads.after_step()
 
-    def _follow_reloads(self, *, samples: bool, waits: bool) -> None:
-        """Restart from weights that user code has loaded: before each step, and again before a round."""
-        if self.reloads is None:
+    def _judge_early(self, replica: Replica) -> None:
+        """Hooks may still restore perturbed weights, but state that enters the gradient cannot wait for them."""
+        watch, self._is_judged = self.reloads if self._has_gradient_state else None, False
+        if not self._has_step_hooks or (watch and watch.peek(is_in_step=True)):
+            self._judge(replica, is_quiet=True)
+
+    def _judge(self, replica: Replica, *, is_quiet: bool = False) -> None:
+        if self.reloads is not None and not self._is_judged:
+            self._is_judged = True
+            self._restart_any(self.reloads.before_update(replica, is_quiet=is_quiet))
+
+    def _before_round(self, *, samples: bool) -> None:
+        if self.reloads is not None:
+            self._restart_any(self.reloads.before_round(samples=samples))
+
+    def _restart_any(self, loaded: list[Tensor]) -> None:
+        if not loaded:
             return
-        if samples:
-            self.reloads.sample()
-        if reloaded := self.reloads.take(waits=waits):
-            self.restart(reloaded)
+        if not self._has_restarted:
+            rank_zero_info(
+                f"{type(self).__name__}: restarting at step {self._trainer.global_step} from loaded weights, "
+                f"for {len(loaded)} of the parameters. Later restarts are not announced."
+            )
+        self._has_restarted = True
+        self.restart(loaded)
+
+    def mark_loaded(self, params: Tensor | Iterable[Tensor] | None = None) -> None:
+        """Continue from exactly the weights that you have written, without the strategy's state for the earlier ones.
+
+        Call it on all ranks, in the hook that writes them. It has no effect if the strategy keeps no such state.
+
+        Args:
+            params: The parameters that were written. Default: all of them.
+        """
+        held = [x for replica in self.replicas for x in replica.listed]
+        given = held if params is None else [params] if isinstance(params, Tensor) else list(params)
+        if self.reloads is not None:
+            is_known = {*held, *self._module.parameters()}.issuperset(given)
+            got, remedy = Words("other objects"), "Pass `layer.parameters()`, or nothing for all."
+            expect(is_known, "params", "parameters of the module", got, remedy)
+            self.reloads.marked += given
 
     def on_validation_start(self) -> None:
         """Validate the common model."""
@@ -437,8 +468,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
             self.launcher.failure = None
         if self.common_model is not None:
             self.common_model.roll_call = None
-            if self.common_model.reloads is not None:
-                self.common_model.reloads.release()
+        if self.reloads is not None:
+            self.reloads.release()
         for replica in self.replicas:
             replica.release()
         if self.lightning_module is None or not has_shards(self._module):

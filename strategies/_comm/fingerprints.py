@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from lightning_sgd._tensors.devices import to_host
-from lightning_sgd._tensors.shards import local_part
 
 ROW_WORDS = 1021
 """Row length of a checksum, in 32-bit words. Odd, so that flipping every sign bit changes the sum."""
@@ -27,9 +27,9 @@ def fingerprint(tensors: Iterable[Tensor]) -> int:
     digest = hashlib.sha256()
     for tensor in tensors:
         # NumPy has no bfloat16, so bytes are compared; −0 and 0, or two kinds of NaN, are then different.
-        dense = tensor if tensor.layout == torch.strided else torch.tensor(checksum(tensor))
-        flat = dense.detach().cpu().contiguous().reshape(-1)
-        digest.update(flat.view(torch.uint8).numpy().data)
+        is_dense = tensor.layout == torch.strided and not _inner(tensor)
+        dense = tensor.detach().cpu() if is_dense else torch.tensor(checksum(tensor))
+        digest.update(_as_bytes(dense).numpy().data)
     return _to_int(digest.digest())
 
 
@@ -57,11 +57,25 @@ def checksums(tensors: Sequence[Tensor]) -> list[int]:
     return [fingerprint([each]) for each in to_host(sums)]
 
 
+def _inner(tensor: Any) -> list[Tensor]:
+    """Return the tensors that a subclass wraps, as ``DTensor`` and those of torchao do."""
+    names = tensor.__tensor_flatten__()[0] if hasattr(tensor, "__tensor_flatten__") else ()
+    return [x for name in names if isinstance(x := getattr(tensor, name), Tensor)]
+
+
+def _as_bytes(tensor: Tensor) -> Tensor:
+    dense = tensor.detach().resolve_conj().resolve_neg().contiguous()
+    # Not `flatten`, which keeps the stride of a single element.
+    return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
+
+
 def _word_sums(tensor: Tensor) -> list[Tensor]:
+    if inner := _inner(tensor):
+        return [part.to(tensor.device) for x in inner for part in _word_sums(x)]
     if tensor.layout != torch.strided:
         coo = tensor.detach().to_sparse_coo().coalesce()
         return [*_word_sums(coo.indices()), *_word_sums(coo.values())]
-    content = local_part(tensor.detach()).contiguous().reshape(-1).view(torch.uint8)
+    content = _as_bytes(tensor)
     size = len(content) - len(content) % (4 * ROW_WORDS)
     if not size:
         return [content]

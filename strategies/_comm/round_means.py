@@ -11,7 +11,7 @@ from torch import Tensor
 from lightning_sgd._tensors.devices import chunks, to_host, upload
 from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers, runs, subtract
 from lightning_sgd.functional.distributed.quantization import BLOCK, ErrorFeedback
-from lightning_sgd.strategies._comm.collectives import Purpose
+from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.finite_means import FiniteMeans
 from lightning_sgd.strategies._comm.replica_groups import PendingPacked, Slices
 
@@ -29,6 +29,7 @@ class Peers(Protocol):
 class PackedPeers(Peers, Protocol):
     """Peers that also exchange quantized blocks, as :class:`Counterparts` describes it."""
 
+    rank: int
     slices: Slices
 
     def start_packed(
@@ -47,7 +48,7 @@ class Mean:
         receive: Waits for the exchange; ``None`` if it has ended.
 
     Attributes:
-        is_offset: Whether :meth:`write` keeps what parameters of 16 bits lack of the origin.
+        is_offset: Whether :meth:`write` accounts for what parameters of 16 bits lack of the origin.
     """
 
     is_offset = False
@@ -76,10 +77,13 @@ class Mean:
 class PackedMean(Mean):
     """Starts to average a displacement, whose mean stays packed until it is read; the origin must not change before.
 
+    If the displacement of a replica is far larger than its weights, or not finite, the weights are averaged exactly.
+
     Args:
         origin: The weights of ``flat`` at the start of the round, identical in all replicas.
         is_delayed: Whether to let go of ``flat``, and read the mean into new buffers.
-        keeps: Whether the contents of ``flat`` must stay.
+        keeps: Whether the contents of ``flat`` must stay; if not, a delayed mean cannot fall back to them.
+        shards: The ranks of this replica if it is sharded, which must fall back together.
     """
 
     def __init__(
@@ -93,16 +97,21 @@ class PackedMean(Mean):
         is_delayed: bool,
         is_finite: bool,
         keeps: bool,
+        shards: Collectives | None,
     ) -> None:
         self._wire, self._origin, self._tensors = feedback.wire, origin, flat.tensors
         self._scratch, self._is_finite = None if is_delayed else flat, is_finite
         self.is_offset = self._wire.is_rotated and any(x.itemsize < 4 for x in flat.tensors)
+        self._own = flat if keeps or not is_delayed else None
+        self._feedback, self._shards = feedback, shards
         if self.is_offset:
             self._offset(flat := flat.clone() if keeps else flat, 1)
         pending, slices = [], peers.slices
         for i, (now, begin) in enumerate(zip(flat.buffers, origin.buffers, strict=True)):
             mine = slices.take(now), slices.take(begin), slices.length(now)
-            packed = feedback.pack(i, *mine, peers.num_ranks, is_finite=is_finite)
+            packed = feedback.pack(
+                i, *mine, peers.num_ranks, is_finite=is_finite, flags_far=bool(self._own)
+            )
             combine = partial(feedback.combine, i, now.dtype)
             pending.append(peers.start_packed(packed, combine, Purpose.ROUND, step))
         super().__init__(origin, partial(self._collect, peers, pending, step))
@@ -121,13 +130,22 @@ class PackedMean(Mean):
             mine = peers.wait_packed(each).flatten(0, 1)[: peers.slices.length(buffer) // BLOCK]
             whole = peers.slices.join(upload(mine.flatten(), buffer.device), Purpose.ROUND, step)
             self._packed.append(whole.view(-1, self._wire.block_bytes))
-        if isinstance(peers, FiniteMeans):
-            probes = to_host([self._wire.probe(packed) for packed in self._packed])
-            if not all(x.isfinite() for x in probes):
+        probes = to_host([self._wire.probe(packed) for packed in self._packed])
+        has_failed = not all(x.isfinite() for x in probes)
+        if self._own is None:
+            if has_failed and isinstance(peers, FiniteMeans):
                 peers.check(self.read(), Purpose.ROUND, step)
+        elif self._shards.anywhere([has_failed], step)[0] if self._shards else has_failed:
+            if self._scratch is not None:
+                self._scratch.pack()  # without the offset
+            self._flat = self._scratch or self._own.clone()
+            self._packed, self._feedback.residuals, self.is_offset = [], {}, True
+            peers.all_reduce_mean(self._flat, Purpose.ROUND, step)
 
     def read(self) -> FlatBuffers:
         """Decode the mean."""
+        if not self._packed:
+            return self._flat
         self.write(out := self._scratch or self._origin.clone())
         out.tensors = self._tensors  # in which the check looks for the source of a NaN
         if self.is_offset:
@@ -136,5 +154,7 @@ class PackedMean(Mean):
 
     def write(self, out: FlatBuffers) -> None:
         """Add the decoded displacement to the origin."""
+        if not self._packed:
+            super().write(out)
         for i, packed in enumerate(self._packed):
             self._wire.add(self._origin.buffers[i][HEADER:], packed, out=out.buffers[i][HEADER:])

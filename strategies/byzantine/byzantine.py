@@ -24,7 +24,7 @@ from lightning_sgd._inputs.validation import (
 )
 from lightning_sgd._run._message import detail, returns_str
 from lightning_sgd.aggregation import Aggregator, Attack, Mimic, get_aggregator
-from lightning_sgd.functional.distributed.flat_buffers import carry_over
+from lightning_sgd.functional.distributed.flat_buffers import carry_over, spans
 from lightning_sgd.strategies._base.agreed_buffers import BufferRule
 from lightning_sgd.strategies._base.gradient_aggregation import GradientAggregationStrategy, Workers
 from lightning_sgd.strategies._base.reloads.watch import ReloadWatch
@@ -400,11 +400,12 @@ class ByzantineStrategy(GradientAggregationStrategy):
         """Watch the weights if workers have momentum. Each rank decides alone, since it cannot trust the others."""
         if not self.momenta.beta:
             return None
-        return ReloadWatch(self._module, self.replicas, None, None, can_compare=False)
+        return ReloadWatch(self._module, self.replicas)
 
     def restart(self, reloaded: list[Tensor]) -> None:
-        """Drop the momentum of this rank's workers."""
-        self.momenta = WorkerMomentum(self.momenta.beta)
+        """Drop the workers' momentum of these parameters."""
+        for replica in self.replicas:
+            self.momenta.forget(replica, spans(reloaded, replica.tensors))
 
     def _carry_over(self, replica: Replica, before: list[Tensor]) -> None:
         def moved(values: Tensor | None) -> Tensor | None:

@@ -48,6 +48,11 @@ class WorkerMomentum:
         if (momentum := self._momenta.get(replica.index)) is not None:
             self._momenta[replica.index] = carry_over(momentum, before, replica.tensors)
 
+    def forget(self, replica: Replica, spans: list[slice]) -> None:
+        """Let some coordinates start at zero."""
+        for span in spans if replica.index in self._momenta else ():
+            self._momenta[replica.index][:, span].zero_()
+
     def _of(self, replica: GradientReplica, rows: Tensor) -> Tensor:
         momentum = self._momenta.get(replica.index)
         if momentum is None or not _covers(momentum, rows):

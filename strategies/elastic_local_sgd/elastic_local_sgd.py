@@ -347,13 +347,22 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         self._committed.begin_step()
         self._meetings.begin_step()
 
+    def _begin_origins(self, replica: Replica, new: list[Tensor]) -> None:
+        """Let replicas whose hooks have given them different origins receive the state of one of them."""
+        self._rounds.begin_step(replica)
+        if not replica.num_steps:
+            self._extend_history(new)
+
+    def _extend_history(self, params: list[Tensor]) -> None:
+        coordinator, weights = self._running, self._committed.checksums(params)
+        coordinator.history = short_hash(f"{coordinator.history} {weights}".encode())
+
     def restart(self, reloaded: list[Tensor]) -> None:
         """Start anew from the reloaded weights. Replicas that have others receive the state of one of them."""
         super().restart(reloaded)
         self._committed.committed_buffers = {}
-        coordinator, weights = self._running, self._committed.checksums(reloaded)
-        coordinator.recovery.cancel()
-        coordinator.history = short_hash(f"{coordinator.history} {weights}".encode())
+        self._running.recovery.cancel()
+        self._extend_history(reloaded)
 
     def after_step(self, replica: Replica) -> None:
         """Meet the other replicas after the first step, after each period, and after the last step."""

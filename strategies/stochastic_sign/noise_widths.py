@@ -38,10 +38,10 @@ class NoiseWidths:
             new = common_widths(sizes.to(replica.gradients.rows.dtype))
             self.values = smooth_widths(self.values, new, compressor.smoothing)
 
-    def forget(self) -> None:
-        """Set the widths to zero, which stands for unknown too, and unlike ``None`` takes no collective."""
+    def forget(self, params: list[Tensor], among: list[Tensor]) -> None:
+        """Set some widths to zero, which stands for unknown too, and unlike ``None`` takes no collective."""
         if self.values is not None:
-            self.values = torch.zeros_like(self.values)
+            self.values[positions(params, among[: len(self.values)])] = 0
 
     def carry_over(self, before: list[Tensor], after: list[Tensor]) -> None:
         """Follow a change of the trainable parameters. A new one has no width, so all are measured again."""

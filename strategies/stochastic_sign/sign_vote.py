@@ -138,9 +138,17 @@ class SignVote:
         """Continue from :meth:`whole_memory`, on any number of ranks."""
         self._loaded = whole
 
-    def forget(self) -> None:
-        """Drop the residual or the last outcome, right before a vote."""
-        self._loaded = self._memory = None
+    def forget(self, spans: list[slice]) -> None:
+        """Drop the residual of some coordinates. The last outcome, which only breaks ties, goes with all of them."""
+        if not self.error_feedback:
+            numel = self.numel if self._loaded is None else len(self._loaded)
+            if sum(x.stop - x.start for x in spans) == numel:
+                self._loaded = self._memory = None
+            return
+        for memory, begin in (self._loaded, 0), (self._memory, self.rank * self.shard_size):
+            for span in spans:
+                if memory is not None:
+                    memory[max(span.start - begin, 0) : max(span.stop - begin, 0)].zero_()
 
     # One step.
 

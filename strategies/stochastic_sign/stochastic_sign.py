@@ -22,7 +22,7 @@ from lightning_sgd._inputs.validation import (
 )
 from lightning_sgd._run._message import detail, returns_str
 from lightning_sgd._tensors.devices import upload
-from lightning_sgd.functional.distributed.flat_buffers import carry_over
+from lightning_sgd.functional.distributed.flat_buffers import carry_over, spans
 from lightning_sgd.functional.distributed.stochastic_sign import common_widths, exceeds_noise
 from lightning_sgd.strategies._base.agreed_buffers import BufferRule
 from lightning_sgd.strategies._base.gradient_aggregation import (
@@ -293,13 +293,13 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         """Watch the weights if a vote depends on earlier ones. Each rank decides alone, since others may be faulty."""
         if self.compressor.width_rule is None and not self._votes[0].remembers:
             return None
-        return ReloadWatch(self._module, self.replicas, None, None, can_compare=False)
+        return ReloadWatch(self._module, self.replicas)
 
     def restart(self, reloaded: list[Tensor]) -> None:
         """Drop the error feedback and the widths, whose noise would drown the gradients after a spike."""
-        for vote, widths in zip(self._votes, self._widths, strict=True):
-            widths.forget()
-            vote.forget()
+        for replica in self.replicas:
+            self._widths[replica.index].forget(reloaded, replica.tensors)
+            self._votes[replica.index].forget(spans(reloaded, replica.tensors))
 
     def _carry_over(self, replica: Replica, before: list[Tensor]) -> None:
         vote, widths = self._votes[replica.index], self._widths[replica.index]

@@ -197,6 +197,12 @@ def same_tensors(first: Sequence[Tensor], second: Sequence[Tensor]) -> bool:
     return len(first) == len(second) and all(map(is_, first, second))
 
 
+def spans(tensors: Sequence[Tensor], among: Sequence[Tensor]) -> list[slice]:
+    """Return where some tensors lie in a vector of the real elements of ``among``."""
+    chosen, ends = set(tensors), [0, *accumulate(real(x).numel() for x in among)]
+    return [slice(*ends[i : i + 2]) for i, x in enumerate(among) if x in chosen]
+
+
 def carry_over(values: Tensor, before: Sequence[Tensor], after: Sequence[Tensor]) -> Tensor:
     """Rearrange per-element state for another list of parameters; new parameters get zeros.
 

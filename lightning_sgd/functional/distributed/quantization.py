@@ -281,6 +281,17 @@ BLOCK_BYTES = {name: wire.block_bytes for name, wire in FORMATS.items()}
 """Size of a packed block."""
 
 
+def is_far(now: Tensor, origin: Tensor, *, is_finite: bool) -> Tensor:
+    """Tell whether the origin has four times the norm of the weights, which a rounded displacement would then drown.
+
+    Example:
+        >>> is_far(torch.tensor([1.0, -torch.inf]), torch.tensor([5.0, -torch.inf]), is_finite=False)
+        tensor(True)
+    """
+    now, origin = (x if is_finite else x.nan_to_num(0.0, 0.0, 0.0) for x in (now, origin))
+    return torch.gt(torch.linalg.vector_norm(origin), 4 * torch.linalg.vector_norm(now))
+
+
 class ErrorFeedback:
     """One rank's side of an all-reduce of quantized displacements, with error feedback in both directions.
 
@@ -298,15 +309,28 @@ class ErrorFeedback:
         self.on_pack: Callable[[Tensor, Tensor], None] | None = None
 
     def pack(
-        self, index: int, now: Tensor, origin: Tensor, length: int, n: int, *, is_finite: bool
+        self,
+        index: int,
+        now: Tensor,
+        origin: Tensor,
+        length: int,
+        n: int,
+        *,
+        is_finite: bool,
+        flags_far: bool = False,
     ) -> Tensor:
-        """Return the displacement of a vector, padded to at least ``length``, as bytes of shape (n, m, …)."""
+        """Return the displacement of a vector, padded to at least ``length``, as bytes of shape (n, m, …).
+
+        With ``flags_far``, they hold a NaN if the origin :func:`is_far`, which tells all ranks without a message.
+        """
         per_rank = -(-length // (n * BLOCK))
         residual = self._residual(f"sent {index}", n * per_rank, now, now.dtype)
         some = residual[:: sample_stride(len(residual), SAMPLE_SIZE // BLOCK)]
         before = some.clone() if self.on_pack else some
         self.wire.feed_(residual, now, origin, is_finite=is_finite)
         fed = some.clone() if self.on_pack else some
+        if flags_far:
+            residual[:1].masked_fill_(is_far(now, origin, is_finite=is_finite), torch.nan)
         packed = self.wire.pack_(residual)
         if self.on_pack:
             self.on_pack(fed - before, fed - some)
@@ -316,6 +340,16 @@ class ErrorFeedback:
         """Return the packed mean of the rows that this rank has received."""
         residual = self._residual(f"returned {index}", rows.shape[1], rows, dtype)
         return self.wire.pack_mean_(residual, rows)
+
+    def forget(self, index: int, mask: Tensor, rank: int) -> None:
+        """Drop the errors of some elements of a vector, on the rank that combines the row of that number."""
+        turn = rotate if self.wire.is_rotated else Tensor.detach
+        for key, row in (f"sent {index}", 0), (f"returned {index}", rank):
+            if key in self.residuals:
+                errors = turn(self.residuals[key].to(mask.device))
+                mine = mask[row * errors.numel() :][: errors.numel()]
+                errors.view(-1)[: len(mine)].masked_fill_(mine, 0)
+                self.residuals[key] = turn(errors)
 
     def _residual(self, key: str, num_blocks: int, like: Tensor, dtype: torch.dtype) -> Tensor:
         residual = self.residuals.get(key)

@@ -6,10 +6,13 @@ from collections.abc import Mapping
 from numbers import Number
 from typing import Any
 
+import torch
 from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor, nn
 
+from lightning_sgd._tensors.shards import local_part
 from lightning_sgd.strategies._base.checkpoints.contents import KEY, Checkpoint
+from lightning_sgd.strategies._base.views import is_plain
 from lightning_sgd.strategies._comm.fingerprints import checksum, short_hash
 
 EDITABLE = ("state_dict", "optimizer_states", "lr_schedulers")
@@ -19,7 +22,7 @@ def with_digests(checkpoint: Checkpoint) -> Checkpoint:
     """Add a hash of each leaf of the entries that users edit, if the checkpoint has parts for the ranks."""
     if KEY not in checkpoint:
         return checkpoint
-    return {**checkpoint, KEY: {**checkpoint[KEY], "digests": _digests(_editable(checkpoint))}}
+    return {**checkpoint, KEY: {**checkpoint[KEY], "digests": digests(_editable(checkpoint))}}
 
 
 def with_edits(saved: Checkpoint, mine: Checkpoint) -> tuple[Checkpoint, set[str]]:
@@ -27,11 +30,46 @@ def with_edits(saved: Checkpoint, mine: Checkpoint) -> tuple[Checkpoint, set[str
     if (before := saved.get(KEY, {}).get("digests")) is None:
         return mine, set()
     theirs = _editable(saved)
-    now = _digests(theirs)
+    now = digests(theirs)
     rest = {key: value for key, value in mine.items() if key not in EDITABLE}
+    merged, names = _merge(before, now, theirs, _editable(mine)), set()
     old, new = before.get("state_dict", {}), now.get("state_dict", {})
-    names = {name for name in new if new[name] != old.get(name)} if old != new else set()
-    return rest | _merge(before, now, theirs, _editable(mine)), names
+    for name, source in sources(old, theirs.get("state_dict", {}) if old != new else {}).items():
+        if source is None:
+            names.add(name)
+        elif source in mine["state_dict"]:
+            merged["state_dict"][name] = mine["state_dict"][source]
+    return rest | merged, names
+
+
+def sources(before: Mapping[str, Any], state: Mapping[str, Any]) -> dict[str, str | None]:
+    """Find for each tensor the earlier entry with its values, though renamed, copied or widened; ``None`` if edited.
+
+    Args:
+        before: The :func:`digests` of the earlier entries.
+    """
+    now = {name: _equivalents(x) for name, x in state.items() if isinstance(x, Tensor)}
+    # An entry that is still in its place has been assigned to another, not renamed.
+    moved = {name: x for name, x in before.items() if x not in now.get(name, ())}
+    found: dict[str, str | None] = {}
+    for name, equal in now.items():
+        source = next((key for key, x in moved.items() if x in equal), None)
+        found[name] = name if before.get(name) in equal else source
+        moved.pop(found[name] or "", None)
+    return found
+
+
+def _equivalents(tensor: Tensor) -> list[int]:
+    """Return the digests of a tensor in its dtype, and in the narrower ones that hold all of its values."""
+    x, dtypes = local_part(tensor), (torch.float32, torch.float16, torch.bfloat16)
+    is_wide = _is_readable(x) and is_plain(x) and x.is_floating_point()
+    narrowed = (x.to(dtype) for dtype in dtypes if is_wide and dtype.itemsize < x.itemsize)
+    return [digests(x), *(digests(each) for each in narrowed if each.to(x.dtype).equal(x))]
+
+
+def _is_readable(x: Any) -> bool:
+    is_tensor = type(x) in (Tensor, nn.Parameter)
+    return is_tensor and not (x.is_meta or x.is_quantized or x.is_nested or x.is_mkldnn)
 
 
 def warn_of_unknown_edits(saved: Checkpoint) -> None:
@@ -47,13 +85,14 @@ def _editable(checkpoint: Checkpoint) -> Checkpoint:
     return {key: checkpoint[key] for key in EDITABLE if key in checkpoint}
 
 
-def _digests(tree: Any) -> Any:
+def digests(tree: Any) -> Any:
+    """Replace each leaf by a hash."""
     if isinstance(tree, Mapping) and all(type(key) in (str, int) for key in tree):
-        return {key: _digests(value) for key, value in tree.items()}
+        return {key: digests(value) for key, value in tree.items()}
     if isinstance(tree, (list, tuple)):
-        return list(map(_digests, tree))
+        return list(map(digests, tree))
     text = type(tree).__name__  # an edit inside any other object is not seen
-    if type(tree) in (Tensor, nn.Parameter) and not (tree.is_meta or tree.is_quantized):
+    if _is_readable(tree := local_part(tree) if isinstance(tree, Tensor) else tree):
         text = f"{tuple(tree.shape)} {tree.dtype} {checksum(tree)}"
     elif isinstance(tree, (Number, str)):
         text = str(tree)

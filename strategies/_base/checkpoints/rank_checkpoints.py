@@ -23,7 +23,6 @@ from lightning_sgd._run.checkpoint_checks import is_download
 from lightning_sgd._run.checks import expect_distributed_target
 from lightning_sgd._run.manifest import Manifest, is_distributed
 from lightning_sgd._run.random_states import PendingRandomStates, random_states
-from lightning_sgd.optimizers._versions import Version
 from lightning_sgd.strategies._base.checkpoints import contents
 from lightning_sgd.strategies._base.checkpoints._single_file import (
     failing_together,
@@ -36,6 +35,8 @@ from lightning_sgd.strategies._base.checkpoints._spool import Spool
 from lightning_sgd.strategies._base.checkpoints.contents import KEY, Checkpoint, Layout
 from lightning_sgd.strategies._base.checkpoints.deferred import ALONE, Readers
 from lightning_sgd.strategies._base.checkpoints.edits import (
+    digests,
+    sources,
     warn_of_unknown_edits,
     with_digests,
     with_edits,
@@ -88,7 +89,7 @@ class RankCheckpoints:
         self._has_warned_of_missing = False
         self._random_states: PendingRandomStates | None = None
         self._started = 0.0
-        self._unedited: dict[str, Version] = {}  # the weights that were loaded as they were saved
+        self._unedited: dict[str, int] = {}  # digests of the weights that were loaded as saved
 
     def begin(self) -> None:
         """Note that a run has connected its ranks, and may load a checkpoint next."""
@@ -264,7 +265,7 @@ class RankCheckpoints:
             mine, sharded = load_verified(rank.io, path, weights_only, select)
         mine = placed(mine, rank.module, sharded=sharded, position=position, is_mapped=is_mapped)
         if is_fit:
-            self._unedited = {k: Version(x) for k, x in _weights(mine).items() if k not in edited}
+            self._unedited = {k: digests(x) for k, x in _weights(mine).items() if k not in edited}
         return mine
 
     def restore(self, trainer: Trainer, checkpoint: Mapping[str, Any]) -> None:
@@ -285,10 +286,9 @@ class RankCheckpoints:
         method.load_shared_state(state.get("shared", {}))
         # Without a sample of the trained weights, a hook that puts them in place would count as an edit.
         if method.reloads is not None and ("reloads" in state or "own" not in state):
-            known, weights = self._unedited, _weights(checkpoint).items()
-            names = [k for k, x in weights if not (k in known and known[k].matches(x))]
-            edited = [params[name] for name in names if name in params]
-            method.reloads.load_state_dict(state.get("reloads"), edited)
+            found = sources(self._unedited, _weights(checkpoint))
+            edited = [x for name, x in params.items() if found.get(name, name) is None]
+            method.reloads.load_state_dict(state.get("reloads", {}), edited)
         if "own" not in state:  # the checkpoint is of another layout
             method.start_from_common()
             return

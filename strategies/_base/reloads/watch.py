@@ -1,210 +1,316 @@
-"""Sample the weights around each step, and let the ranks agree on what they have reloaded."""
+"""Collect the evidence of a load, and let the ranks agree on it."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import compress
-from typing import TYPE_CHECKING, Any
+import math
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial, reduce
+from itertools import chain, compress, islice
+from operator import xor
+from typing import Any, Literal
 from weakref import WeakKeyDictionary
 
 import torch
+from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor, nn
 
+from lightning_sgd._inputs.validation import warn_no_effect
+from lightning_sgd._tensors.devices import to_host
 from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.functional.distributed.flat_buffers import unique
-from lightning_sgd.functional.distributed.weight_samples import is_same
-from lightning_sgd.strategies._base.reloads.history import Edit, History
-from lightning_sgd.strategies._base.reloads.sampler import Sampler
+from lightning_sgd.strategies._base.reloads.history import History
+from lightning_sgd.strategies._base.reloads.sampler import Sample, Sampler, line_checksum
+from lightning_sgd.strategies._base.replica import Replica
+from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.fingerprints import fingerprint
+from lightning_sgd.strategies._comm.roll_call import RollCall
 
-if TYPE_CHECKING:
-    from lightning_sgd.strategies._base.replica import Replica
-    from lightning_sgd.strategies._comm.collectives import Collectives
-    from lightning_sgd.strategies._comm.roll_call import RollCall
+MAX_UNREAD = 128
+"""Steps whose samples may wait on a device."""
 
-MAX_UNREAD = 256
-"""Samples that may wait on a device."""
+UNCERTAIN = (
+    "What `load_state_dict` has changed after step {step} counts as training progress, because no other replica shows "
+    "that it is a load. To continue from exactly those weights, call `trainer.strategy.mark_loaded()` after it."
+)
 
-_SEEN: WeakKeyDictionary[nn.Module, dict[int, None]] = WeakKeyDictionary()
-"""The hashes of each module's samples, since a further ``fit`` may return to those of an earlier one."""
+_EARLIER: WeakKeyDictionary[nn.Module, dict[str, Any]] = WeakKeyDictionary()
+"""The hashes of each module's last run, since a further ``fit`` may return to its weights."""
+
+
+class _Hook(partial[None]):
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Give a copy of the module a built-in that does nothing, so that it loads without this package."""
+        return getattr, ("", "format")
 
 
 class ReloadWatch:
-    """Samples the weights after each optimizer step and before the next one, and compares the two.
+    """Samples the weights from which each step starts, and listens to ``load_state_dict``.
 
-    On a device, the samples are read only if the version counters show a write, or when :meth:`take` must wait.
+    On a device, samples are read only if the version counters show a write, or before a round.
 
     Args:
         exchange: Connects the ranks that decide together; ``None`` if this one decides alone.
-        can_compare: Whether these are all that train. If not, unknown weights must be far from the present ones.
+        warns_after: Steps after which a load that cannot be told from an edit would do harm.
+
+    Attributes:
+        marked: The parameters that the user has declared as loaded, or edited in a checkpoint.
     """
+
+    marked: list[Tensor]
+    _witness: list[Tensor]  # the one parameter of which `_trace` has checksums
+    _trace: list[Tensor]
+    _samplers: list[Sampler]
+    _unread: list[tuple[list[Sample], list[Tensor], bool]]
+    _stamp: object
 
     def __init__(
         self,
         module: nn.Module,
         replicas: Sequence[Replica],
-        exchange: Collectives | None,
-        roll_call: RollCall | None,
+        exchange: Collectives | None = None,
+        roll_call: RollCall | None = None,
         *,
-        can_compare: bool,
+        warns_after: float = math.inf,
     ) -> None:
-        self._module, self._replicas, self._can_compare = module, replicas, can_compare
+        self._module, self._replicas, self._warns_after = module, replicas, warns_after
         self._exchange, self._roll_call = exchange, roll_call
-        self._history = History(seen=_SEEN.setdefault(module, {}))
-        self._made: Sampler | None = None
-        self._stamp: object = None
-        self._was_written = self._is_written = False  # before the last step, and since
-        self._unread: list[tuple[bool, list[Tensor]]] = []
-        # The sample of the common model while it is in place, and the one before it.
-        self._placed: Tensor | None = None
-        self._own: Tensor | None = None
+        self._removers: list[Callable[[], None]] = []
+        self._was_written = self._had_load = self.is_new_batch = False
+        self.load_state_dict(_EARLIER.get(module, {}))
         for replica in replicas:
             replica.on_change.append(self._follow)
-
-    @property
-    def _sampler(self) -> Sampler:
-        if self._made is None:  # not before lazy modules have run
-            # FSDP2 may be showing gathered copies in place of the shards that the optimizers hold.
-            held = [x for replica in self._replicas for x in replica.listed]
-            others = [] if any(map(is_sharded, held)) else self._module.parameters()
-            self._made = Sampler(unique([*others, *held]))
-        return self._made
 
     @property
     def _trained(self) -> list[Tensor]:
         return unique([x for replica in self._replicas for x in replica.tensors])
 
-    def _follow(self, replica: Replica, _: list[Tensor]) -> None:
-        if self._made is not None and not set(self._made.params).issuperset(replica.tensors):
-            self._made, self._unread, self._history = None, [], History(seen=self._history.seen)
+    @property
+    def _params(self) -> list[Tensor]:
+        # FSDP2 may be showing gathered copies in place of the shards that the optimizers hold.
+        held = [x for replica in self._replicas for x in replica.listed]
+        return unique([*([] if any(map(is_sharded, held)) else self._module.parameters()), *held])
 
-    # Training.
+    def _follow(self, *_: object) -> None:
+        """Sample the parameters that have become trainable too."""
+        known, trained = {x for each in self._samplers for x in each.params}, set(self._trained)
+        new = Sampler(
+            x for x in self._params if x not in known and (x.requires_grad or x in trained)
+        )
+        if new.params or not self._samplers:
+            before = self._now()[0] if self._samplers else None
+            self._samplers.append(new)
+            self._history.offset ^= 0 if before is None else before ^ self._now()[0]
+        self._listen(self._module.named_modules())
 
-    def sample(self, *, has_stepped: bool = False) -> None:
-        """Sample this rank's own weights: after a step and its round, or after user code has run."""
-        sample, stamp = self._sampler.take()
-        self._unread.append((has_stepped, sample))
-        is_written, self._stamp, self._placed = stamp != self._stamp, stamp, None
-        # A write in every step must not make the host wait in every step.
-        is_new = is_written and not (has_stepped or self._was_written)
-        if has_stepped:
-            self._was_written, self._is_written = self._is_written, False
-        else:
-            self._is_written |= is_written
-        if is_new or len(self._unread) >= MAX_UNREAD or all(part.is_cpu for part in sample):
-            self._read()
+    def _listen(self, modules: Iterable[tuple[str, nn.Module]]) -> None:
+        for remove in self._removers:
+            remove()
+        register = nn.Module.register_load_state_dict_pre_hook  # which a ScriptModule hides
+        self._removers = [register(x, _Hook(self._on_load, name)).remove for name, x in modules]
 
-    def take(self, *, waits: bool = False) -> list[Tensor]:
-        """Return the trainable parameters that all ranks have reloaded since the last call; a collective.
+    def _on_load(self, path: str, module: nn.Module, state: Any, prefix: str, *_: object) -> None:
+        for name, param in module.named_parameters(recurse=False):
+            if param.requires_grad and prefix + name in state:
+                self.note("own")
+                self._history.loaded.append(f"{path}.{name}".lstrip("."))
 
-        Args:
-            waits: Whether to read the samples that are still on a device. If not, a roll call must follow.
-        """
-        if waits:
-            self._read()
-        edit, self._history.edit = self._history.edit, None
-        return self._agree(edit, is_quiet=not waits)
+    def _versions(self) -> object:
+        """Return a stamp that changes with any write but one through ``.data``."""
+        versions = [x._version for replica in self._replicas for x in replica.tensors]
+        return versions, [each.addresses for each in self._samplers]
+
+    def _traced(self) -> list[Tensor]:
+        return [*self._trace, *map(line_checksum, self._witness)]
+
+    def _decode(self, samples: list[Sample], parts: Iterable[Tensor]) -> tuple[int, Tensor]:
+        rows = [each.matrix(list(islice(parts, len(each.parts)))) for each in samples]
+        return reduce(xor, (fingerprint([x]) for x in rows), self._history.offset), torch.cat(rows)
+
+    def _now(self) -> tuple[int, Tensor]:
+        """Return the hash and the rows of a sample of the present weights."""
+        self._read()
+        samples = [each.take() for each in self._samplers]
+        return self._decode(samples, iter(to_host([x for each in samples for x in each.parts])))
 
     def _read(self) -> None:
-        unread, self._unread = self._unread, []
-        samples = self._sampler.read([sample for _, sample in unread]) if unread else []
-        for (has_stepped, _), new in zip(unread, samples, strict=True):
-            if has_stepped:
-                self._history.add_step(new)
-            else:
-                self._history.add_edit(new, self._sampler, self._trained)
+        history, unread, self._unread = self._history, self._unread, []
+        flat = (chain(*(x.parts for x in samples), trace) for samples, trace, _ in unread)
+        parts = iter(to_host(list(chain(*flat))))
+        for samples, trace, is_new_batch in unread:
+            key, history.recent["step"] = self._decode(samples, parts)
+            history.add_step(key, list(islice(parts, len(trace))), is_new_batch=is_new_batch)
 
-    def _agree(self, edit: Edit | None, *, is_quiet: bool = False) -> list[Tensor]:
+    # Training. What returns parameters is a collective, and returns those that all ranks have loaded.
+
+    def after_backward(self) -> None:
+        """Note at which weights the gradient was taken."""
+        self._trace[2:] = map(line_checksum, self._witness)
+
+    def before_update(self, replica: Replica, *, is_quiet: bool) -> list[Tensor]:
+        """Judge the weights from which the optimizer steps; a roll call must follow if it ``is_quiet``."""
+        history, earlier = self._history, list(self._history.recent.values())
+        self._unread.append(([x.take() for x in self._samplers], self._traced(), self.is_new_batch))
+        stepped = (x for x in reversed(replica.tensors) if x.grad is not None)
+        # A weight rather than its bias, whose few elements may return by chance.
+        self._witness = sorted(islice(stepped, 2), key=torch.numel)[-1:] or replica.tensors[-1:]
+        self._trace, self.is_new_batch = list(map(line_checksum, self._witness)), False
+        is_written, self._had_load = self._stamp != self._versions(), bool(history.loaded)
+        # A write in every step must not make the host wait in every step.
+        is_due = self._had_load or (is_written and not self._was_written)
+        if is_due or len(self._unread) >= MAX_UNREAD or all(x.is_cpu for x in self._trace):
+            self._read()
+        self._was_written = is_written and self._stamp is not None
+        new = self._new(history.loaded, history.recent.get("step"), earlier)
+        found = self._agree(history.has_returned, self.marked, new, is_quiet=is_quiet)
+        history.has_returned, history.loaded, self.marked = False, [], []
+        return found
+
+    def before_round(self, *, samples: bool) -> list[Tensor]:
+        """Read the samples that are still on a device, and take one more if user code has run since the step."""
+        self._read()
+        found = self.peek() if samples else self._agree(self._history.has_returned)
+        self._history.has_returned = False
+        return found
+
+    def after_step(self) -> None:
+        """Note where the step and its round have left the weights."""
+        self._trace[1:], self._stamp = map(line_checksum, self._witness), self._versions()
+        self._history.recent = {k: x for k, x in self._history.recent.items() if k == "step"}
+        if self._had_load:  # it may recur, to restore these weights after a perturbation
+            self.note("own")
+
+    def peek(self, *, is_in_step: bool = False) -> list[Tensor]:
+        """Judge the present weights, which hooks may still change; in a step, only if they have been written."""
+        history, trace = self._history, self._traced()
+        is_kept = all(not x.is_cpu or x.equal(trace[-1]) for x in trace[1:2])
+        if is_in_step and is_kept and self._stamp == self._versions():
+            return self._agree(history.has_returned, self.marked, is_quiet=True)
+        (key, rows), is_new_batch = self._now(), self.is_new_batch or not is_in_step
+        is_back = history.is_return(key, to_host(trace), is_new_batch=is_new_batch)
+        new = self._new(history.loaded, rows, list(history.recent.values()))
+        return self._agree(is_back or history.has_returned, self.marked, new)
+
+    def _new(
+        self, names: list[str], rows: Tensor | None, earlier: list[Tensor]
+    ) -> dict[Tensor, bool]:
+        """Tell for each of the named parameters whether it differs from all earlier samples."""
+        if not names or rows is None:
+            return {}
+        named = dict(self._module.named_parameters(remove_duplicate=False))
+        loaded = set(self._trained).intersection(map(named.get, names))
+        return {
+            x: not any(each[i : i + 1].equal(rows[i : i + 1]) for each in earlier)
+            for i, x in enumerate(x for each in self._samplers for x in (*each.params, None))
+            if x in loaded
+        }
+
+    def _agree(
+        self,
+        is_back: bool,
+        marked: Sequence[Tensor] = (),
+        new: dict[Tensor, bool] | None = None,
+        *,
+        is_over_common: bool = False,
+        is_quiet: bool = False,
+    ) -> list[Tensor]:
         exchange, roll_call, step = self._exchange, self._roll_call, self._replicas[0].num_steps
-        if edit is None or not (edit.is_certain or edit.is_far or self._can_compare):
+        new = new if new and any(new.values()) else {}
+        # Equal replicas stay equal under any edit, such as that of Lookahead.
+        is_alone = exchange is None or exchange.peers.num_ranks == 1
+        if new and not is_over_common and (is_alone or all(x.is_shared for x in self._replicas)):
+            if step > self._warns_after and not (is_back or marked):
+                rank_zero_warn(UNCERTAIN.format(step=step))
+                self._warns_after = math.inf
+            new = {}
+        if not (is_back or marked or new):
             if roll_call is not None:
                 roll_call.pass_step(is_quiet=is_quiet)
             return []
-        if roll_call is not None and roll_call.find_absent():
+        if roll_call is not None and (absent := roll_call.find_absent()):
+            if marked:
+                warn_no_effect(f"`mark_loaded` has no effect: ranks {absent} did not call it.")
             return []  # what only some ranks do stays with them, as under DDP
-        count = len(edit.changed)
-        flags = [*edit.changed, *edit.rewritten, *[False] * count, not edit.is_certain]
-        if exchange is not None:
-            flags[2 * count : -1] = [not x for x in exchange.peers.equal(edit.hashes, step)]
-            flags = exchange.anywhere(flags, step)
-        changed, rewritten, differs = torch.tensor(flags[:-1], dtype=torch.bool, device="cpu").view(
-            3, count
-        )
-        if flags[-1]:
-            changed = changed & ~differs & (rewritten & ~differs).any()
         trained = self._trained
-        found = set(compress(self._sampler.params, changed.tolist()))
-        # The sample of an embedding may miss all rows that have changed.
-        return trained if 2 * len(found) > len(trained) else [x for x in trained if x in found]
+        found = self._everywhere(trained if is_back else marked)
+        same = self._everywhere(new) - found
+        if same and exchange is not None:
+            before = fingerprint([self._history.recent.get("own", torch.zeros(1))])
+            were_equal = not is_over_common and exchange.peers.all_equal(before, step)
+            same -= set(exchange.differing([x for x in trained if x in same], step))
+            if not exchange.anywhere([any(map(new.get, same)) and not were_equal], step)[0]:
+                same = set()
+        return [x for x in trained if x in found or x in same]
 
-    # Validation and checkpoints. These leave the decision to `take`, since hooks may undo their edit.
+    def _everywhere(self, params: Iterable[Tensor]) -> set[Tensor]:
+        """Return the trainable parameters that all ranks pass."""
+        mine, trained = set(params), self._trained
+        lacks = [x not in mine for x in trained]
+        if self._exchange is not None:
+            lacks = self._exchange.anywhere(lacks, self._replicas[0].num_steps)
+        return set(trained).difference(compress(trained, lacks))
 
-    def peek(self) -> list[Tensor]:
-        """Return what :meth:`take` would for the present weights; a collective."""
-        now = self._now()
-        return self._agree(self._history.edit or self._classify(self._history.last, now))
+    # Validation and checkpoints.
 
-    def note_common(self) -> None:
-        """Sample the common model, which has been put in place."""
-        self._placed, self._own = self._now(), self._history.last
-        self._history.remember(fingerprint([self._placed]))
+    def note(self, kind: Literal["own", "common"]) -> None:
+        """Sample this rank's own weights before they are replaced, or the common model in their place."""
+        history = self._history
+        if kind == "own" and (kind in history.recent or history.loaded):
+            return
+        key, rows = self._now()
+        history.remember(key)
+        if not history.loaded:
+            history.recent[kind] = rows
+        if kind == "common":
+            self._placed = rows, len(history.loaded), len(self.marked)
 
-    def over_common(self, *, keeps_edits: bool) -> list[Tensor]:
-        """Return the parameters that hooks on all ranks have loaded over the common model; a collective.
-
-        Args:
-            keeps_edits: Whether the other edits will be added to this rank's own weights, where they are no news.
-        """
-        now = self._now()
-        found = self._agree(self._classify(self._placed, now))
-        if self._own is not None and self._placed is not None:
-            is_found = self._sampler.mask(found)
-            is_added = ~torch.cat([is_found, is_found.any()[None]])[:, None] & keeps_edits
-            self._history.last = self._own + (now - self._placed).nan_to_num() * is_added
-        return found
-
-    def keep_common(self) -> None:
-        """Note that the common model stays in place for good, which is no edit."""
-        if self._placed is not None:
-            self._history.last = self._placed
+    def over_common(self) -> list[Tensor]:
+        """Judge what hooks have written over the common model."""
+        history, (key, rows), (placed, num_loaded, num_marked) = (
+            self._history,
+            self._now(),
+            self._placed,
+        )
+        is_back = history.seen.get(key, math.inf) <= history.seen.get(history.previous or 0, -1)
+        history.is_back = is_back and not rows.equal(placed)
+        new = self._new(history.loaded[num_loaded:], rows, [placed])
+        return self._agree(history.is_back, self.marked[num_marked:], new, is_over_common=True)
 
     def release(self) -> None:
-        """Let go of the ranks, and of the views, which would keep the memory of the weights on a device."""
+        """Let go of the ranks, the hooks, and the views, which would keep the memory of the weights on a device."""
+        if self._removers:
+            state = self._history.state_dict() | self._positions()
+            _EARLIER[self._module] = {key: state[key] for key in ("seen", "offset", "groups")}
         self._exchange = self._roll_call = None
-        if self._made is not None:
-            self._made.release()
+        self._samplers = [Sampler(each.params) for each in self._samplers]
+        self._listen([])
 
-    def _now(self) -> Tensor:
-        self._read()
-        return self._sampler.read([self._sampler.take()[0]])[0]
-
-    def _classify(self, old: Tensor | None, new: Tensor) -> Edit | None:
-        if old is None:
-            return None
-        return self._history.classify(old, new, self._sampler, self._trained)[0]
+    def _positions(self) -> dict[str, Any]:
+        index = {x: i for i, x in enumerate(self._params)}
+        lists = self.marked, self._witness, *(each.params for each in self._samplers)
+        marked, witness, *groups = ([index[x] for x in each if x in index] for each in lists)
+        return {"marked": marked, "witness": witness, "groups": groups}
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the history."""
-        self._read()
-        return self._history.state_dict()
+        """Return the history, with parameters as their positions."""
+        self.note("own")
+        return self._history.state_dict() | self._positions() | {"trace": to_host(self._trace)}
 
-    def load_state_dict(self, state: dict[str, Any] | None, edited: Sequence[Tensor]) -> None:
-        """Restore :meth:`state_dict`, if the checkpoint has one for this rank.
-
-        Args:
-            edited: Parameters whose entries in the checkpoint have been edited.
-        """
-        history = History.from_state_dict(state) if state else History()
-        if history.last is not None and len(history.last) != len(self._sampler.params) + 1:
-            history = History()
-        self._history, _SEEN[self._module] = history, history.seen
-        self._unread, self._stamp, self._was_written = [], None, False
-        if not edited:
-            return
-        now, changed = self._now(), self._sampler.mask(edited)
-        if history.last is not None:  # a hook may only have put the trained weights back in place
-            differs = ~is_same(history.last, now).all(1)
-            changed &= differs[:-1] if differs[:-1].any() else differs[-1]
-        if changed.any():
-            history.last, flags = now, changed.tolist()
-            history.edit = Edit(flags, flags, [0] * len(flags), is_certain=True)
+    def load_state_dict(
+        self, state: dict[str, Any], edited: Sequence[Tensor] | None = None
+    ) -> None:
+        """Restore :meth:`state_dict`; a collective if the parameters that were ``edited`` in a checkpoint are given."""
+        params, self._history = self._params, History.from_state_dict(state)
+        # 0.5.0 sampled all parameters.
+        groups = state.get("groups", [range(len(params))] if state else [])
+        lists = state.get("marked", ()), state.get("witness", ()), *groups
+        self.marked, self._witness, *groups = (
+            [params[i] for i in x if i < len(params)] for x in lists
+        )
+        self._samplers, self._trace = list(map(Sampler, groups)), list(state.get("trace", ()))
+        self._unread, self._stamp = [], None
+        self._follow()
+        if edited is not None:
+            if edited and any(map(self._now()[1].equal, self._history.recent.values())):
+                edited = []  # a hook has only put the trained weights back in place
+            trained = set(self._trained)
+            self.marked += trained - self._everywhere(trained.difference(edited))
