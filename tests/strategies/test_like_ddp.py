@@ -163,7 +163,7 @@ def test_an_optimizer_that_shares_its_updates_is_rejected_once_it_moves(tmp_path
             fit(tmp_path, rank, strategy, module)
         return module.global_step
 
-    assert on_ranks(tmp_path, 2, work) == [1, 1]
+    assert on_ranks(tmp_path, 2, work) == [2, 2]  # the second step that moves
 
 
 class Exchanges(torch.optim.SGD):

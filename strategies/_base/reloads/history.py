@@ -21,7 +21,7 @@ class History:
         seen: The hashes of all samples, numbered in the order in which they first occurred.
         offset: Keeps them valid when further parameters are sampled.
         previous: The hash of the weights from which the last batch took its first step.
-        recent: Samples at the last ``step``, and of this rank's ``own`` and the ``common`` weights after it.
+        recent: Samples of that ``batch``, of the last ``step``, and of the ``own`` and ``common`` weights after it.
         has_returned: Whether the model has returned, and no step has acted on that yet.
         is_back: Whether it had returned when the last validation ended; hooks may still undo that.
         loaded: Names of the parameters that ``load_state_dict`` has written since the last step.

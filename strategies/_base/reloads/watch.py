@@ -28,11 +28,6 @@ from lightning_sgd.strategies._comm.roll_call import RollCall
 MAX_UNREAD = 128
 """Steps whose samples may wait on a device."""
 
-UNCERTAIN = (
-    "What `load_state_dict` has changed after step {step} counts as training progress, because no other replica shows "
-    "that it is a load. To continue from exactly those weights, call `trainer.strategy.mark_loaded()` after it."
-)
-
 _EARLIER: WeakKeyDictionary[nn.Module, dict[str, Any]] = WeakKeyDictionary()
 """The hashes of each module's last run, since a further ``fit`` may return to its weights."""
 
@@ -105,7 +100,7 @@ class ReloadWatch:
     def _listen(self, modules: Iterable[tuple[str, nn.Module]]) -> None:
         for remove in self._removers:
             remove()
-        register = nn.Module.register_load_state_dict_pre_hook  # which a ScriptModule hides
+        register: Any = nn.Module.register_load_state_dict_pre_hook  # which a ScriptModule hides
         self._removers = [register(x, _Hook(self._on_load, name)).remove for name, x in modules]
 
     def _on_load(self, path: str, module: nn.Module, state: Any, prefix: str, *_: object) -> None:
@@ -137,7 +132,8 @@ class ReloadWatch:
         flat = (chain(*(x.parts for x in samples), trace) for samples, trace, _ in unread)
         parts = iter(to_host(list(chain(*flat))))
         for samples, trace, is_new_batch in unread:
-            key, history.recent["step"] = self._decode(samples, parts)
+            key, rows = self._decode(samples, parts)
+            history.recent |= {"step": rows, "batch" if is_new_batch else "step": rows}
             history.add_step(key, list(islice(parts, len(trace))), is_new_batch=is_new_batch)
 
     # Training. What returns parameters is a collective, and returns those that all ranks have loaded.
@@ -175,8 +171,10 @@ class ReloadWatch:
     def after_step(self) -> None:
         """Note where the step and its round have left the weights."""
         self._trace[1:], self._stamp = map(line_checksum, self._witness), self._versions()
-        self._history.recent = {k: x for k, x in self._history.recent.items() if k == "step"}
-        if self._had_load:  # it may recur, to restore these weights after a perturbation
+        for kind in "own", "common":
+            self._history.recent.pop(kind, None)
+        # A load may recur, to restore these weights after a perturbation.
+        if self._had_load or self._history.loaded:
             self.note("own")
 
     def peek(self, *, is_in_step: bool = False) -> list[Tensor]:
@@ -198,11 +196,12 @@ class ReloadWatch:
             return {}
         named = dict(self._module.named_parameters(remove_duplicate=False))
         loaded = set(self._trained).intersection(map(named.get, names))
-        return {
-            x: not any(each[i : i + 1].equal(rows[i : i + 1]) for each in earlier)
-            for i, x in enumerate(x for each in self._samplers for x in (*each.params, None))
-            if x in loaded
-        }
+        found = ((x, row) for x, row in self._rows().items() if x in loaded)
+        return {x: not any(each[row].equal(rows[row]) for each in earlier) for x, row in found}
+
+    def _rows(self) -> dict[Any, slice]:
+        owners = (x for each in self._samplers for x in (*each.params, None))
+        return {x: slice(i, i + 1) for i, x in enumerate(owners)}
 
     def _agree(
         self,
@@ -213,14 +212,12 @@ class ReloadWatch:
         is_over_common: bool = False,
         is_quiet: bool = False,
     ) -> list[Tensor]:
-        exchange, roll_call, step = self._exchange, self._roll_call, self._replicas[0].num_steps
+        exchange, roll_call = self._exchange, self._roll_call
         new = new if new and any(new.values()) else {}
         # Equal replicas stay equal under any edit, such as that of Lookahead.
         is_alone = exchange is None or exchange.peers.num_ranks == 1
         if new and not is_over_common and (is_alone or all(x.is_shared for x in self._replicas)):
-            if step > self._warns_after and not (is_back or marked):
-                rank_zero_warn(UNCERTAIN.format(step=step))
-                self._warns_after = math.inf
+            self._warn(not (is_back or marked))
             new = {}
         if not (is_back or marked or new):
             if roll_call is not None:
@@ -232,14 +229,25 @@ class ReloadWatch:
             return []  # what only some ranks do stays with them, as under DDP
         trained = self._trained
         found = self._everywhere(trained if is_back else marked)
-        same = self._everywhere(new) - found
+        loaded = self._everywhere(new) - found
+        same = [x for x in trained if x in loaded]
         if same and exchange is not None:
-            before = fingerprint([self._history.recent.get("own", torch.zeros(1))])
-            were_equal = not is_over_common and exchange.peers.all_equal(before, step)
-            same -= set(exchange.differing([x for x in trained if x in same], step))
-            if not exchange.anywhere([any(map(new.get, same)) and not were_equal], step)[0]:
-                same = set()
-        return [x for x in trained if x in found or x in same]
+            step, own, rows = self._replicas[0].num_steps, self._history.recent["own"], self._rows()
+            were_equal = exchange.peers.equal([fingerprint([own[rows[x]]]) for x in same], step)
+            loaded -= set(exchange.differing(same, step))
+            telling = loaded if is_over_common else loaded - set(compress(same, were_equal))
+            if not exchange.anywhere([any(map(new.get, telling))], step)[0]:
+                self._warn(any(map(new.get, loaded)))
+                loaded = set()
+        return [x for x in trained if x in found or x in loaded]
+
+    def _warn(self, is_uncertain: bool) -> None:
+        if is_uncertain and (step := self._replicas[0].num_steps) > self._warns_after:
+            self._warns_after = math.inf
+            rank_zero_warn(
+                f"What `load_state_dict` has changed after step {step} counts as training progress, because only "
+                "replicas that differ show whether it is a load. If it is, call `trainer.strategy.mark_loaded()` too."
+            )
 
     def _everywhere(self, params: Iterable[Tensor]) -> set[Tensor]:
         """Return the trainable parameters that all ranks pass."""
@@ -254,11 +262,11 @@ class ReloadWatch:
     def note(self, kind: Literal["own", "common"]) -> None:
         """Sample this rank's own weights before they are replaced, or the common model in their place."""
         history = self._history
-        if kind == "own" and (kind in history.recent or history.loaded):
+        if kind == "own" and kind in history.recent:
             return
         key, rows = self._now()
         history.remember(key)
-        if not history.loaded:
+        if kind == "own" or not history.loaded:
             history.recent[kind] = rows
         if kind == "common":
             self._placed = rows, len(history.loaded), len(self.marked)
@@ -310,7 +318,7 @@ class ReloadWatch:
         self._unread, self._stamp = [], None
         self._follow()
         if edited is not None:
-            if edited and any(map(self._now()[1].equal, self._history.recent.values())):
+            if edited and self._now()[1].equal(self._history.recent.get("own", torch.empty(0))):
                 edited = []  # a hook has only put the trained weights back in place
             trained = set(self._trained)
             self.marked += trained - self._everywhere(trained.difference(edited))

@@ -18,6 +18,10 @@ NUM_RANKS, NUM_EPOCHS, STEPS_PER_EPOCH = 2, 4, 5
 TRAINING_HOOKS = "on_train_batch_start", "on_train_batch_end", "on_train_epoch_end"
 VALIDATION_HOOKS = "on_validation_start", "on_validation_epoch_end", "on_validation_end"
 
+TRANSIENT = "noise", "binarize"
+HABITS = *TRANSIENT, "extragradient", "sync_target", "lookahead", "max_norm", "reset_code"
+"""What moves weights throughout a run, and is no load."""
+
 LIKE_DDP = {
     "Local SGD, period 1": ("LocalSGDStrategy", {"period": 1}),
     "Gossip-PGA": ("GossipPGAStrategy", {"period": 3}),  # two ranks mix to their mean
@@ -53,6 +57,9 @@ class Program:
         clamp: A hook that clamps all weights in every step.
         second: After half of the epochs: a further ``fit``, or a resume with an edit in the ``file`` or a ``hook``.
         edited: The entry of the checkpoint that is edited.
+        has_extras: Whether the network has an embedding, batch norm and a target layer.
+        habit: One of ``HABITS``, and how it writes the weights.
+        marks: Whether the module tells the strategy of its loads.
     """
 
     seed: int
@@ -71,6 +78,9 @@ class Program:
     edited: str
     shares_updates: bool
     events: list[Event] = field(default_factory=list)
+    has_extras: bool = False
+    habit: tuple[str, str] = "", ""
+    marks: bool = False
 
 
 def generate(seed):
@@ -108,7 +118,33 @@ def generate(seed):
     if "Elastic" in name and program.clamp:  # it validates the last round, without later edits
         program.clamp = "on_train_batch_start"
     program.events = sorted(_events(rng, program))
+    _add_habit(random.Random(f"habit {seed}"), program)
     return program
+
+
+def _add_habit(rng, program):
+    program.marks = rng.random() < 0.25 or _hides_its_rollback(program)
+    program.has_extras = rng.random() < 0.5
+    if not program.has_extras or rng.random() < 0.25:
+        return
+    habit = rng.choice(HABITS)
+    if habit == "binarize" and program.settings.get("compression"):
+        habit = "noise"  # a rounding error may flip a sign
+    program.habit = habit, rng.choice(["load_state_dict", "copy_", "data.copy_"])
+    # Restoring weights by a load would give away those that were written by hand.
+    program.marks |= program.habit[1] == "load_state_dict"
+    if habit not in TRANSIENT:
+        loads = "save", "spike", "roll_back", "load_other", "reset_head"
+        program.events = [event for event in program.events if event.action not in loads]
+
+
+def _hides_its_rollback(program):
+    """Tell whether a clamp lets the step after a rollback start from weights that no step or validation has seen."""
+    saved, loaded = (
+        {e.hook for e in program.events if e.action == x} for x in ("save", "roll_back")
+    )
+    is_unclamped = program.clamp in loaded - saved
+    return program.clamp == TRAINING_HOOKS[0] and (is_unclamped or bool(saved - {*TRAINING_HOOKS}))
 
 
 def _events(rng, program):
@@ -152,15 +188,18 @@ def _events(rng, program):
             yield at(rng.randrange(1, last), action, *how)
 
 
-def network(seed, is_tied):
+def network(seed, program):
     with torch.random.fork_rng():
         torch.manual_seed(seed)
         widths = {"first": (4, 6), "middle": (6, 6), "again": (6, 6), "late": (6, 6)}
         widths |= {"expert0": (6, 6), "expert1": (6, 6), "head": (6, 2)}
-        net = nn.ModuleDict({name: nn.Linear(*each) for name, each in widths.items()}).double()
-    if is_tied:
+        net = nn.ModuleDict({name: nn.Linear(*each) for name, each in widths.items()})
+        if program.has_extras:
+            net.update({"codes": nn.Embedding(99, 6), "norm": nn.BatchNorm1d(6, eps=0.1)})
+            net.update({"target": nn.Linear(6, 6)})
+    if program.is_tied:
         net.again.weight = net.middle.weight
-    return net
+    return net.double()
 
 
 def batches(program, rank):
@@ -186,11 +225,14 @@ class Module(LightningModule):
 
     def __init__(self, program, rank):
         super().__init__()
-        self.program, self.rank, self.net = program, rank, network(program.seed, program.is_tied)
+        self.program, self.rank, self.net = program, rank, network(program.seed, program)
         self.automatic_optimization = program.optimizers == "automatic"
         self.layout, self.lr, self.has_late = program.optimizers, 0.1, False
         self.num_steps, self.weight, self.saved, self.trace = 0, 1.0, None, []
+        self.slow, self.clean = None, None
         self.pending, self.accumulate = list(program.events), program.accumulate
+        if program.habit[0]:  # the mere presence of this hook matters
+            self.on_before_optimizer_step = self.restore
 
     def loaders(self):
         return [DataLoader(x, batch_size=None) for x in (batches(self.program, self.rank), [0])]
@@ -204,13 +246,19 @@ class Module(LightningModule):
 
     def loss(self, batch):
         net, (x, y) = self.net, batch
+        if self.program.habit[0] in TRANSIENT and self.clean is None:
+            self.perturb()
         hidden = net.again(net.middle(net.first(x).tanh()).tanh()) + net.late(x.repeat(1, 2)[:, :6])
+        if self.program.has_extras:
+            codes = net.codes((4 * x[:, 0]).abs().long())
+            hidden = net.norm(hidden + codes) + net.target(hidden).detach()
         used = {"none": [0, 1], "by step": [self.num_steps % 2], "by rank": [self.rank]}
         hidden = sum(net[f"expert{index}"](hidden.tanh()) for index in used[self.program.unused])
         return (net.head(hidden.tanh()) - y).square().mean() * self.weight * self.spike
 
     def make_optimizers(self):
         lower, upper = ["first", "middle", "again"], ["expert0", "expert1", "head"]
+        upper += ["codes", "norm", "target"] * self.program.has_extras
         layers = {"two": [lower, upper], "shared": [lower, ["middle", *upper]]}
         kind = TakingTurns if self.program.shares_updates else torch.optim.SGD
         optimizers = [
@@ -259,6 +307,14 @@ class Module(LightningModule):
     def on_train_batch_start(self, batch, batch_idx):
         if batch_idx % self.program.accumulate == 0:
             self.run_events("on_train_batch_start")
+            if self.program.habit[0] not in ("", *TRANSIENT):
+                getattr(self, self.program.habit[0])()
+
+    def restore(self, *_):
+        """Put back the weights that the optimizer is to step from."""
+        if self.clean is not None:
+            self.write(self.clean)
+        self.clean = None
 
     def on_train_batch_end(self, outputs, batch, batch_idx):
         if (batch_idx + 1) % self.program.accumulate == 0:
@@ -292,6 +348,50 @@ class Module(LightningModule):
             for state in checkpoint["lr_schedulers"]:
                 state["gamma"] = 0.5
 
+    # Habits.
+
+    def snapshot(self):
+        return {name: x.detach().clone() for name, x in self.net.named_parameters()}
+
+    @torch.no_grad()
+    def write(self, values):
+        params, how = dict(self.net.named_parameters()), self.program.habit[1]
+        values = {name: x for name, x in values.items() if params[name].requires_grad}
+        if how == "load_state_dict":
+            self.net.load_state_dict(values, strict=False)
+        for name, value in values.items() if how != "load_state_dict" else ():
+            (params[name].data if how == "data.copy_" else params[name]).copy_(value)
+
+    def perturb(self):
+        self.clean = self.snapshot()
+        generator = torch.Generator().manual_seed(NUM_RANKS * self.num_steps + self.rank)
+        for x in (x.data for x in self.parameters() if x.requires_grad):
+            noisy = x + 0.05 * torch.randn(x.shape, generator=generator)
+            x.copy_(noisy if self.program.habit[0] == "noise" else 0.3 * (x + 1e-3).sign())
+
+    def extragradient(self):
+        self.slow, self.clean = self.snapshot(), self.slow if self.num_steps % 2 else None
+
+    def sync_target(self):
+        if self.num_steps % 3 == 0:
+            self.write(dict(self.net.middle.named_parameters("target")))
+
+    def lookahead(self):
+        if self.num_steps % 6 == 0:
+            now = self.snapshot()
+            self.slow = {k: x.lerp(now[k], 0.5) for k, x in (self.slow or now).items()}
+            self.write(self.slow)
+
+    def max_norm(self):
+        if self.num_steps % 7 == 6:
+            self.write({k: x.renorm(2, 0, 0.5) for k, x in self.snapshot().items() if x.dim() > 1})
+
+    def reset_code(self):
+        if self.num_steps % 7 == 6:
+            codes = self.snapshot()["codes.weight"]
+            codes[45:55] = network(self.num_steps, self.program).codes.weight.data[45:55]
+            self.write({"codes.weight": codes})
+
     # Actions.
 
     def save(self):
@@ -303,10 +403,10 @@ class Module(LightningModule):
             optimizer.state.clear()
 
     def load_other(self, how):
-        self.load(self.net, network(self.program.seed + 1, self.program.is_tied), how)
+        self.load(self.net, network(self.program.seed + 1, self.program), how)
 
     def reset_head(self, how):
-        self.load(self.net.head, network(self.program.seed + 2, False).head, how)
+        self.load(self.net.head, network(self.program.seed + 2, self.program).head, how)
 
     @torch.no_grad()
     def load(self, target, source, how):
@@ -318,6 +418,8 @@ class Module(LightningModule):
         else:
             for param, value in zip(target.parameters(), source.parameters(), strict=True):
                 (param.data if how == "data.copy_" else param).copy_(value)
+        if self.program.marks and hasattr(self.trainer.strategy, "mark_loaded"):
+            self.trainer.strategy.mark_loaded(target.parameters())
 
     def clamp(self, bound=0.15):
         for param in self.parameters():

@@ -88,16 +88,21 @@ class Loop:
             for scheduler in module.trainer.schedulers if module.automatic_optimization else ():
                 scheduler.step()
 
-    def hook(self, name, *args):
-        """Call a hook on all ranks, and return the parameters that it has loaded."""
+    def hook(self, name, *args, own=None):
+        """Call a hook on all ranks, and return the parameters that it has loaded over the ranks' ``own``."""
         first, loaded = self.modules[0], set()
         pending, before = list(first.pending), first.flat()
+        differed = not torch.equal(*(each["net.head.weight"] for each in own or self.params))
         for module in self.modules:
             getattr(module, name)(*args)
         for event in (each for each in pending if each not in first.pending):
             if event.action == "save":
                 self.saved_error = self.error
-            if event.action in RELOADS and not first.flat().equal(before):
+            is_evident = event.action == "roll_back" or (
+                event.how == "load_state_dict" and differed
+            )
+            is_evident &= not first.flat().equal(before)
+            if event.action in RELOADS and (is_evident or self.program.marks):
                 is_head = event.action == "reset_head"
                 loaded = {name for name in self.params[0] if "head" in name or not is_head}
                 self.error = self.saved_error if event.action == "roll_back" else self.error
@@ -109,7 +114,7 @@ class Loop:
         self.average(self.params[0])
         mean, loaded = copy.deepcopy(self.params[0]), set()
         for hook in "on_validation_start", "on_validation_epoch_end", "on_validation_end":
-            loaded |= self.hook(hook)
+            loaded |= self.hook(hook, own=own)
         for params, before in zip(self.params, own, strict=True):
             for name in params.keys() - loaded:
                 params[name].copy_(before[name] + (params[name] - mean[name]))
@@ -146,6 +151,7 @@ class Loop:
             module.zero_grad()
             with torch.enable_grad():
                 (sum(map(module.loss, window)) / len(window)).backward()
+            module.restore()
         self.error *= self.modules[0].spike  # which a rollback follows
         self.follow()
         for module in self.modules:
