@@ -213,6 +213,13 @@ def test_a_checkpoint_loads_whole(name, stored, tmp_path):
     train(case, tmp_path, stored / "middle.ckpt", SaveLoaded)
     for rank in expected.get(KEY, {}).get("ranks", []):
         del rank[KEY]["random"]  # applied only at the first batch
+        if old := rank[KEY].get("reloads"):  # the rest served thresholds that no longer exist
+            recent = {"own": old["last"].view(torch.int64)}
+            rank[KEY]["reloads"] = {
+                "seen": old["seen"],
+                "previous": old["previous"],
+                "recent": recent,
+            }
     assert_equal(as_earlier(content(tmp_path / "loaded.ckpt"), expected), expected, "the state")
 
 
@@ -241,8 +248,7 @@ def test_a_checkpoint_resumes_to_what_the_release_reached(name, stored, tmp_path
         assert now == ["constant", "constant", "/samples"]
     expected.get(KEY, {}).pop("digests", None)  # hashes of weights depend on rounding
     for rank in expected.get(KEY, {}).get("ranks", []):
-        for key in ("seen", "fresh", "previous"):
-            rank[KEY].get("reloads", {}).pop(key, None)
+        rank[KEY].pop("reloads", None)
     assert_nearly_equal(as_earlier(ours, expected), expected)
     with pytest.raises(AssertionError):  # the comparison can fail
         assert_nearly_equal(middle["state_dict"], expected["state_dict"])

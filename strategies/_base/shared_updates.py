@@ -24,9 +24,9 @@ MAX_STEPS = 16
 class _Messages(Watcher):
     """Counts the elements in collectives: the ``weights`` that they copy, and the ``others``."""
 
-    def __init__(self, params: Sequence[Tensor]) -> None:
+    def __init__(self, params: Sequence[Tensor], counts: Counter[str]) -> None:
         super().__init__()
-        self.counts, self._storages = Counter[str](), {x.untyped_storage() for x in params}
+        self.counts, self._storages = counts, {x.untyped_storage() for x in params}
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         for x in filter(is_plain, tree_leaves(args) if "c10d" in func.namespace else ()):
@@ -51,7 +51,7 @@ class SharedUpdateCheck:
         self.name, self.exchange, self.first_step = name, exchange, first_step
         self._num_left = 0 if is_elementwise(replica.optimizer) else MAX_STEPS
         self._has_communicated = False
-        self._messages: _Messages | None = None
+        self._counts: Counter[str] | None = None  # after a first such step
         self._before: tuple[int, list[int]] | None = None
         replica.on_update.append(self._before_update)
         replica.on_step.append(self._after_update)
@@ -59,9 +59,9 @@ class SharedUpdateCheck:
     def _before_update(self, replica: Replica) -> None:
         if self._num_left and replica.num_steps >= self.first_step:
             self._before = num_collectives(), checksums(replica.tensors)
-            if self._messages is not None:
-                self._messages.counts.clear()
-                replica.during_update.enter_context(self._messages)
+            if self._counts is not None:
+                self._counts.clear()
+                replica.during_update.enter_context(_Messages(replica.tensors, self._counts))
 
     def _after_update(self, _: Replica) -> None:
         self._has_communicated = self._before is not None and self._before[0] != num_collectives()
@@ -77,7 +77,7 @@ class SharedUpdateCheck:
         self._num_left -= 1
         if not (params := list(compress(params, moved))):
             return
-        self._num_left, messages, self._messages = 0, self._messages, None
+        self._num_left, counts = 0, self._counts
         if not has_communicated:
             return
         gradients = [x.new_zeros(1) if x.grad is None else x.grad for x in params]
@@ -86,10 +86,10 @@ class SharedUpdateCheck:
         half = sum(x.numel() for x in params) / 2
         if sum(x.numel() for x in shared) <= half:
             return
-        if messages is None:  # a first step may only decay the weights
-            self._num_left, self._messages = MAX_STEPS, _Messages(replica.tensors)
+        if counts is None:  # a first step may only decay the weights
+            self._num_left, self._counts = MAX_STEPS, Counter()
             return
-        counts, name = messages.counts, type(replica.optimizer).__name__
+        name = type(replica.optimizer).__name__
         mine = [counts["weights"] > half, counts["others"] > half or not counts]
         copies_weights, is_uncertain = exchange.anywhere(mine, step)
         got = f"{name}, whose step gave all ranks the same weights from different gradients"

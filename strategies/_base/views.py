@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._tensors.shards import local_part
+from lightning_sgd.strategies._comm.fingerprints import wrapped
 
 
 def with_copies(state: dict[str, Any], tensors: Collection[Tensor]) -> dict[str, Any]:
@@ -42,5 +43,7 @@ def view_of(tensor: Tensor) -> tuple[object, ...]:
 
 
 def _storage_of(tensor: Tensor) -> int:
-    storage = local_part(tensor).untyped_storage()
+    if inner := wrapped(tensor):
+        return _storage_of(inner[0])
+    storage = tensor.untyped_storage()
     return storage.data_ptr() or id(storage)  # an empty shard has no address

@@ -27,7 +27,7 @@ def fingerprint(tensors: Iterable[Tensor]) -> int:
     digest = hashlib.sha256()
     for tensor in tensors:
         # NumPy has no bfloat16, so bytes are compared; −0 and 0, or two kinds of NaN, are then different.
-        is_dense = tensor.layout == torch.strided and not _inner(tensor)
+        is_dense = tensor.layout == torch.strided and not wrapped(tensor)
         dense = tensor.detach().cpu() if is_dense else torch.tensor(checksum(tensor))
         digest.update(_as_bytes(dense).numpy().data)
     return _to_int(digest.digest())
@@ -57,7 +57,7 @@ def checksums(tensors: Sequence[Tensor]) -> list[int]:
     return [fingerprint([each]) for each in to_host(sums)]
 
 
-def _inner(tensor: Any) -> list[Tensor]:
+def wrapped(tensor: Any) -> list[Tensor]:
     """Return the tensors that a subclass wraps, as ``DTensor`` and those of torchao do."""
     names = tensor.__tensor_flatten__()[0] if hasattr(tensor, "__tensor_flatten__") else ()
     return [x for name in names if isinstance(x := getattr(tensor, name), Tensor)]
@@ -70,7 +70,7 @@ def _as_bytes(tensor: Tensor) -> Tensor:
 
 
 def _word_sums(tensor: Tensor) -> list[Tensor]:
-    if inner := _inner(tensor):
+    if inner := wrapped(tensor):
         return [part.to(tensor.device) for x in inner for part in _word_sums(x)]
     if tensor.layout != torch.strided:
         coo = tensor.detach().to_sparse_coo().coalesce()

@@ -25,10 +25,12 @@ from support.waiting import HANG_SECONDS, HANG_TIMEOUT
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from lightning_sgd import LocalSGDStrategy, OverlapLocalSGDStrategy
+from lightning_sgd.functional.distributed.quantization import FORMATS, ErrorFeedback, rotate
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.rounds import Round, RoundSettings
 from lightning_sgd.strategies._comm import replica_groups
+from lightning_sgd.strategies.overlap_local_sgd.delayed_rounds import DelayedRound
 
 
 def rounded(vector, kind):
@@ -186,6 +188,41 @@ def test_bfloat16_weights_lose_no_displacement_in_thousands_of_rounds(kind, oute
         expected += weight.detach().add_(move)
         ours.synchronize(0)
     assert (ours.origin.whole([weight])[0] - expected).square().mean().sqrt() < 1e-4
+
+
+@pytest.mark.parametrize("kind", ["int4", "int2"])
+def test_error_feedback_forgets_only_the_masked_elements(kind):
+    feedback, mask = ErrorFeedback(FORMATS[kind]), torch.arange(500) % 300 < 100
+    turn = rotate if kind == "int2" else torch.clone
+    errors = torch.arange(512.0).view(2, 256)
+    feedback.residuals = {"sent 0": turn(errors), "returned 0": turn(errors[1:])}
+    feedback.forget(0, mask, rank=1)
+    errors[0, :100] = errors[1, 44:144] = 0
+    torch.testing.assert_close(list(map(turn, feedback.residuals.values())), [errors, errors[1:]])
+
+
+@pytest.mark.parametrize("make", [Round, DelayedRound])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("origin", [1e6, 1e30, torch.inf, torch.nan])
+@pytest.mark.parametrize("kind", FORMATS)
+def test_a_round_from_a_diverged_origin_is_exact(kind, origin, dtype, make):
+    weight = torch.nn.Parameter(torch.full((700,), origin, dtype=dtype))
+    exact, loaded = [], torch.linspace(-1, 1, 700, dtype=dtype)
+    alone = SimpleNamespace(
+        num_ranks=1,
+        slices=replica_groups.Slices(None),
+        means_are_finite=True,
+        start_packed=lambda packed, combine, *_: combine(packed)[None],
+        wait_packed=lambda result: result,
+        all_reduce_mean=lambda *args: exact.append(args),
+    )
+    ours = make(Replica(0, torch.optim.SGD([weight])), RoundSettings(peers=alone, compression=kind))
+    ours.begin_step()
+    weight.data.copy_(loaded)
+    for _ in range(3):
+        ours.synchronize(0)
+        assert torch.equal(weight, loaded)
+    assert len(exact) == 1
 
 
 COMPRESSED = {

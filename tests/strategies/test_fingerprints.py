@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import torch
 
+from lightning_sgd.strategies._base.checkpoints.edits import digests, sources
 from lightning_sgd.strategies._comm.fingerprints import checksum, fingerprint, layout, short_hash
 
 
@@ -37,3 +38,32 @@ def test_the_checksum_detects_changed_and_reordered_elements():
         others[-1][pair] = weights[pair[::-1]]
     assert checksum(weights) == checksum(weights.clone())
     assert checksum(weights) not in map(checksum, others)
+
+
+def test_a_wrapper_subclass_is_hashed_by_its_inner_tensors():
+    class Quantized(torch.Tensor):
+        """Supports no operator, like those of torchao for a view as bytes."""
+
+        def __new__(cls, scale):
+            self = cls._make_wrapper_subclass(cls, (4,))
+            self.codes, self.scale = torch.ones(2, dtype=torch.uint8), torch.tensor(scale)
+            return self
+
+        def __tensor_flatten__(self):
+            return ["codes", "scale"], None
+
+        @classmethod
+        def __torch_dispatch__(cls, *_):
+            return NotImplemented
+
+    for digest in checksum, lambda x: fingerprint([x]):
+        assert digest(Quantized(1.0)) == digest(Quantized(1.0)) != digest(Quantized(2.0))
+
+
+def test_an_entry_is_edited_only_if_its_values_are():
+    a, b = torch.tensor([0.1, 0.2]), torch.tensor([0.3, 0.4]).bfloat16()
+    before = digests({"a": a, "b": b})
+    assert sources(before, {"a": a.double(), "c": b.float()}) == {"a": "a", "c": "b"}
+    assert sources(before, {"b": a, "c": b}) == {"b": "a", "c": "b"}
+    assert sources(before, {"a": a.clone(), "b": a}) == {"a": "a", "b": None}
+    assert sources(before, {"a": a.half(), "b": b.float() + 1e-6}) == {"a": None, "b": None}

@@ -180,6 +180,39 @@ class Exchanges(torch.optim.SGD):
         return loss
 
 
+class AveragesACopy(torch.optim.SGD):
+    def step(self, closure):
+        loss = closure()
+        for param in self.param_groups[0]["params"]:
+            dist.all_reduce(total := param.grad.clone())
+            param.data -= 0.1 * total / 2
+        return loss
+
+
+class OnlyDecays(torch.optim.SGD):
+    """Ignores its gradients, as the first step of ADOPT does, and reduces a statistic."""
+
+    def step(self, closure):
+        dist.all_reduce((loss := closure()).detach().clone())
+        for param in self.param_groups[0]["params"]:
+            param.data *= 0.5
+        return loss
+
+
+class Perturbs(Plain):
+    """Trains a tensor outside of the module, which each rank initializes by itself."""
+
+    def __init__(self, delta):
+        super().__init__()
+        self.outside = [delta]
+
+    def training_step(self, batch, batch_idx):
+        return loss_of(self.net, (batch[0] + self.outside[0], batch[1]))
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.outside, lr=0.1)
+
+
 def test_optimizers_that_communicate_without_harm_equal_ddp(tmp_path):
     every_step = partial(LocalSGDStrategy, period=1)
     cases = [(every_step, partial(Exchanges, gradients=x)) for x in (True, False)]
@@ -192,6 +225,17 @@ def test_optimizers_that_communicate_without_harm_equal_ddp(tmp_path):
         for strategy, make in cases:
             found = flat(fit(tmp_path, rank, strategy, With(make)).model)
             torch.testing.assert_close(found, expected, **EXACT)
+        with nullcontext() if rank else pytest.warns(UserWarning, match="Unless it averages them"):
+            found = flat(fit(tmp_path, rank, LOCAL, With(AveragesACopy)).model)
+        torch.testing.assert_close(found, expected, **EXACT)
+        found = flat(fit(tmp_path, rank, LOCAL, With(OnlyDecays)).model)
+        assert torch.equal(found, flat(network()) / 16)
+        for make in torch.Tensor.requires_grad_, torch.nn.Parameter:
+            delta = make(torch.full((4,), float(rank), dtype=torch.float64))
+            fit(tmp_path, rank, partial(every_step, outer_optimizer="nesterov"), Perturbs(delta))
+            dist.all_gather(both := [delta.detach().clone() for _ in range(2)], delta.detach())
+            assert torch.equal(*both)
+            assert (delta != 0.5).all()
 
     on_ranks(tmp_path, 2, work)
 

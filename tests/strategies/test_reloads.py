@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import copy
+import pickle
+import warnings
+from contextlib import nullcontext
 from functools import partial
 from unittest import mock
 
@@ -10,7 +13,7 @@ import pytest
 import torch
 from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from support.habits import Plain, fit
-from support.replica_training import Sharded, flat, network, on_ranks
+from support.replica_training import EXACT, Sharded, flat, network, on_ranks
 from torch.nn.functional import normalize
 
 from lightning_sgd import (
@@ -23,7 +26,9 @@ from lightning_sgd import (
     ShardedStepStrategy,
     StochasticSignStrategy,
 )
-from lightning_sgd.strategies._base.reloads import history
+from lightning_sgd.strategies._base import unwrapped
+from lightning_sgd.strategies._base.reloads.sampler import Sampler
+from lightning_sgd.strategies._comm.roll_call import RollCall
 
 pytestmark = pytest.mark.ranks
 
@@ -42,6 +47,10 @@ OTHERS = [
     partial(HogwildStrategy, lockstep=True),
     ShardedStepStrategy,
 ]
+
+
+def spy(owner, name):
+    return mock.patch.object(owner, name, autospec=True, side_effect=getattr(owner, name))
 
 
 class RollsBack(Plain):
@@ -98,6 +107,54 @@ class TableRollsBack(RollsBack):
 HOOKS = "on_validation_epoch_end", "on_train_epoch_end"
 
 
+def at_step(step, action):
+    def hook(trainer, module, *_):
+        if trainer.global_step == step:
+            with torch.no_grad():
+                action(module)
+
+    return LambdaCallback(on_train_batch_start=hook)
+
+
+def check_a_missed_load_is_sent_exactly(train, module, **settings):
+    """Only one shard has the spike. Without steps after the load, its values must stay."""
+
+    def load(model):
+        model.trainer.optimizers[0].param_groups[0]["lr"] = 0.0
+        for param in model.parameters():
+            param.fill_(0.25)
+
+    edits = [at_step(1, lambda model: model.net[-1].weight.mul_(1e6)), at_step(2, load)]
+    for compression in "int4", "int1":
+        strategy = partial(LocalSGDStrategy, period=2, compression=compression, **settings)
+        with spy(LocalSGDStrategy, "restart") as restart:
+            found = flat(train(strategy, module(), callbacks=edits, max_epochs=4).model)
+        assert not restart.called
+        torch.testing.assert_close(found, torch.full_like(found, 0.25), **EXACT)
+
+
+def check_new_weights_need_evidence(train, module, **settings):
+    def load(model, *, marks):
+        model.trainer.optimizers[0].param_groups[0]["lr"] = 0.0
+        model.load_state_dict({k: torch.full_like(x, 0.25) for k, x in model.state_dict().items()})
+        if marks:
+            model.trainer.strategy.mark_loaded()
+
+    # The replicas differ after step 3, and are equal after the round of step 2.
+    for step, marks, restarts in (3, False, True), (2, True, True), (2, False, False):
+        edits = [at_step(step, partial(load, marks=marks))]
+        with (
+            warnings.catch_warnings(record=True) as caught,
+            spy(unwrapped, "rank_zero_info") as info,
+        ):
+            warnings.simplefilter("always")
+            run = train(partial(DILOCO, **settings), module(), callbacks=edits, max_epochs=3)
+        assert (flat(run.model) == 0.25).all() == restarts
+        assert [f"at step {step}" in x.args[0] for x in info.call_args_list] == [True] * restarts
+        num_warnings = sum("mark_loaded" in str(each.message) for each in caught)
+        assert num_warnings == (run.is_global_zero and not restarts)
+
+
 @pytest.mark.parametrize(
     ("num_ranks", "module", "strategies"),
     [
@@ -121,6 +178,11 @@ def test_a_rollback_leaves_nothing_of_the_diverged_run(
                     continue  # the other ranks of Hogwild may still be stepping
                 found = flat(train(module(hook), max_epochs=5).model)
                 assert torch.equal(found, expected), (strategy, hook)
+        if module in (RollsBack, ShardedRollsBack):
+            size = {"ranks_per_replica": 2} if num_ranks == 4 else {}
+            train = partial(fit, tmp_path, rank, num_ranks=num_ranks)
+            check_a_missed_load_is_sent_exactly(train, module, **size)
+            check_new_weights_need_evidence(train, module, **size)
 
     on_ranks(tmp_path, num_ranks, work)
 
@@ -218,6 +280,15 @@ def test_a_rollback_before_the_update_drops_the_outer_momentum(tmp_path):
     def work(rank):
         found = fit(tmp_path, rank, DILOCO, InStep("spike"), max_epochs=5)
         assert torch.equal(flat(found.model), flat(fit(tmp_path, rank, DILOCO, Plain()).model))
+        # State that enters the gradient is dropped before the hooks, even if there are some.
+        idle = [LambdaCallback(on_before_optimizer_step=lambda *_: None)]
+        for strategy in SHARDABLE[1], OTHERS[1]:
+            train = partial(fit, tmp_path, rank, strategy, callbacks=idle)
+            found = train(RollsBack("on_train_epoch_end"), max_epochs=4)
+            with spy(Sampler, "take") as take:
+                expected = train(Plain(), limit_val_batches=0)
+            assert torch.equal(flat(found.model), flat(expected.model)), strategy
+            assert take.call_count <= expected.global_step + 4  # those of the start and the end
 
     on_ranks(tmp_path, 2, work)
 
@@ -241,14 +312,72 @@ HABITS = {
 }
 
 
+class Extragradient(Plain):
+    """Takes a trial step with each of two optimizers, and then the real ones from the weights before."""
+
+    automatic_optimization = False
+
+    def configure_optimizers(self):
+        return [torch.optim.SGD(x.parameters(), lr=0.1) for x in (self.net[0], self.net[1:])]
+
+    def training_step(self, batch, batch_idx):
+        before = copy.deepcopy(self.state_dict())
+        for _ in range(2):
+            self.zero_grad()
+            self.manual_backward(super().training_step(batch, batch_idx))
+            self.load_state_dict(before)
+            for optimizer in self.optimizers():
+                optimizer.step()
+
+
+class WithSpare(Plain):
+    """Has a layer that the loss does not use, a scripted one, and frozen weights that cannot be sampled."""
+
+    def __init__(self):
+        super().__init__()
+        self.spare, self.freed = network()[2], network()[0].requires_grad_(False)
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            self.scripted = torch.jit.script(torch.nn.Tanh())
+        with torch.inference_mode():
+            self.teacher = network().requires_grad_(False)
+
+    def on_train_epoch_end(self):
+        self.freed.weight.data = torch.empty(0)
+        content = pickle.dumps(self.net)
+        assert b"lightning_sgd" not in content
+        pickle.loads(content).load_state_dict(self.net.state_dict())
+
+
+def check_a_restart_leaves_other_parameters_alone(train):
+    marks = at_step(3, lambda x: x.trainer.strategy.mark_loaded(x.spare.parameters()))
+    signs = partial(StochasticSignStrategy, error_feedback=True)
+    for strategy in *SHARDABLE, OTHERS[1], signs:
+        with spy(strategy.func, "restart") as restart:
+            runs = [train(strategy, WithSpare(), callbacks=x, max_epochs=4) for x in ([marks], [])]
+        assert [len(call.args[1]) for call in restart.call_args_list] == [2]
+        torch.testing.assert_close(*(flat(each.model.net) for each in runs), **EXACT)
+        assert not runs[0].model.net._load_state_dict_pre_hooks
+
+
+def check_extragradient_restarts_nothing(train):
+    for strategy in partial(DILOCO, period=4), OVERLAP, OTHERS[1]:
+        with spy(strategy.func, "restart") as restart:
+            train(strategy, Extragradient(), max_epochs=3)
+        assert not restart.called, strategy
+
+
+@pytest.mark.filterwarnings("ignore::lightning_sgd.OutsideIntendedUseWarning")
 def test_edits_in_every_step_train_as_if_nothing_watched_them(tmp_path):
     def work(rank):
+        check_extragradient_restarts_nothing(partial(fit, tmp_path, rank))
+        check_a_restart_leaves_other_parameters_alone(partial(fit, tmp_path, rank))
         for name, edit in HABITS.items():
             habit = LambdaCallback(
                 on_train_batch_start=lambda _, module, *a, edit=edit: edit(module)
             )
             train = partial(fit, tmp_path, rank, DILOCO, callbacks=[habit], max_epochs=6)
-            with mock.patch.object(history, "Edit", wraps=history.Edit) as suspected:
+            with spy(RollCall, "find_absent") as waits:
                 found = train(Plain())
             with mock.patch.object(LocalSGDStrategy, "make_reload_watch", return_value=None):
                 expected = train(Plain())
@@ -256,7 +385,7 @@ def test_edits_in_every_step_train_as_if_nothing_watched_them(tmp_path):
             # The same steps again, whose weights are all known.
             (module := found.model).load_state_dict(Plain().state_dict())
             assert torch.equal(flat(train(module).model), flat(expected.model)), name
-            assert suspected.call_count <= 2, name  # each makes the ranks wait for each other
+            assert not waits.called, name
 
     on_ranks(tmp_path, 2, work)
 
@@ -268,18 +397,57 @@ def test_a_load_on_one_rank_only_makes_no_rank_wait(tmp_path):
                 super().roll_back(hook, epoch)
 
     def work(rank):
+        marks = at_step(1, lambda x: rank or x.trainer.strategy.mark_loaded())
+        with nullcontext() if rank else pytest.warns(UserWarning, match=r"ranks \[1\] did not"):
+            run = fit(tmp_path, rank, DILOCO, Plain(), callbacks=[marks])
+        with pytest.raises(ValueError, match="`params` to be parameters of the module"):
+            run.strategy.mark_loaded(run.model.state_dict())
         return [flat(fit(tmp_path, rank, DILOCO, Alone(x), max_epochs=3).model) for x in HOOKS]
 
     torch.testing.assert_close(*on_ranks(tmp_path, 2, work), rtol=0, atol=0)
 
 
-def test_the_final_average_is_no_load(tmp_path):
-    strategy, file = partial(DILOCO, period=3), tmp_path / "a.ckpt"
+class Converts(Plain):
+    """Trains in float32, saves unusual tensors, and loads weights under any prefix."""
+
+    def __init__(self):
+        super().__init__()
+        self.float()
+
+    def training_step(self, batch, batch_idx):
+        return super().training_step([x.float() for x in batch], batch_idx)
+
+    def get_extra_state(self):
+        pairs = torch.ones(3, dtype=torch.cfloat).conj()
+        return [torch.ones(1, 3)[:, 1], torch.ones(0, 3)[:, 1], pairs, pairs.clone().conj().imag]
+
+    def set_extra_state(self, state):
+        torch.testing.assert_close(state, self.get_extra_state())
+
+    def on_load_checkpoint(self, checkpoint):
+        state = checkpoint["state_dict"]
+        for key in [key for key in state if "net" in key]:
+            state[key.removeprefix("old.")] = state.pop(key).double()
+
+
+def test_neither_the_final_average_nor_a_converted_checkpoint_is_a_load(tmp_path):
+    strategy, file, other = partial(DILOCO, period=3), tmp_path / "a.ckpt", tmp_path / "b.ckpt"
+    saver = LambdaCallback(on_train_epoch_end=lambda trainer, _: trainer.save_checkpoint(other))
 
     def work(rank):
-        fit(tmp_path, rank, strategy, Plain()).save_checkpoint(file)
+        train = partial(fit, tmp_path, rank, strategy)
+        train(Converts(), callbacks=[saver]).save_checkpoint(file)
+        state = (checkpoint := torch.load(other))["state_dict"]
+        for key in [key for key in state if "net" in key]:
+            state[f"old.{key}"] = state.pop(key).double()
+        if rank == 0:
+            torch.save(checkpoint, tmp_path / "c.ckpt")
+        torch.distributed.barrier()
         with mock.patch.object(LocalSGDStrategy, "restart") as restart:
-            fit(tmp_path, rank, strategy, Plain(), resume=file, max_epochs=3)
+            runs = [
+                train(Converts(), resume=x, max_epochs=3) for x in (file, tmp_path / "c.ckpt", None)
+            ]
+        assert torch.equal(*(flat(each.model) for each in runs[1:]))
         return restart.call_count
 
     assert on_ranks(tmp_path, 2, work) == [0, 0]

@@ -97,14 +97,17 @@ class ReloadWatch:
             self._history.offset ^= 0 if before is None else before ^ self._now()[0]
         self._listen(self._module.named_modules())
 
-    def _listen(self, modules: Iterable[tuple[str, nn.Module]]) -> None:
+    def _listen(self, modules: Iterable[tuple[str, Any]]) -> None:
         for remove in self._removers:
             remove()
-        register: Any = nn.Module.register_load_state_dict_pre_hook  # which a ScriptModule hides
-        self._removers = [register(x, _Hook(self._on_load, name)).remove for name, x in modules]
+        self._removers = [
+            x.register_load_state_dict_pre_hook(_Hook(self._on_load, name)).remove
+            for name, x in modules
+            if not isinstance(x, torch.jit.ScriptModule)  # which takes no hooks
+        ]
 
     def _on_load(self, path: str, module: nn.Module, state: Any, prefix: str, *_: object) -> None:
-        for name, param in module.named_parameters(recurse=False):
+        for name, param in module.named_parameters(remove_duplicate=False):
             if param.requires_grad and prefix + name in state:
                 self.note("own")
                 self._history.loaded.append(f"{path}.{name}".lstrip("."))
