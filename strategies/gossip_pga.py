@@ -63,6 +63,8 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
     or more, or 16), and every H steps an all-reduce instead; one copy of the parameters in memory, as DDP has, one for
     each neighbor, and one more with ``order="overlap"`` or ``bfloat16``. Saving between averages adds two.
 
+    Call :meth:`mark_loaded` if you write new weights during training.
+
     Logged every ``log_every_n_steps`` steps, where a step is a batch that ends with an optimizer update:
 
     =================================  ======================================================================

@@ -48,6 +48,8 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
     and its state, and compression 1 + 1/n copies of error feedback. Without an outer optimizer, compression and
     ``lr_compensation`` share one more copy. Saving between rounds adds two or three.
 
+    Call :meth:`mark_loaded` if you write new weights during training.
+
     Logged every ``log_every_n_steps`` steps, where a step is a batch that ends with an optimizer update:
 
     =================================  ===============================================================

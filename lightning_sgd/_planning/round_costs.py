@@ -42,10 +42,10 @@ STEPS_EXPONENT = 9.4
 """That model's steps grow with this power of the inverse loss: twice as many lower DDP's from 1.382 to 1.284."""
 
 KERNELS: Mapping[str | None, tuple[float, float]] = {
-    None: (56, 7.2),
-    "int4": (1848, 32.4),
-    "int2": (1744, 33.2),
-    "int1": (1648, 29.6),
+    None: (64, 7.2),
+    "int4": (1864, 34.4),
+    "int2": (1760, 35.2),
+    "int1": (1664, 31.6),
 }
 """Launches and model sizes moved per round of a billion parameters. Other formats are charged like ``int4``."""
 PLAIN_OVERHEAD, COMPRESSED_OVERHEAD = 3e-3, 5e-3

@@ -308,11 +308,10 @@ class Rounds:
         return (own if own.tensors else self._joint or own).meter
 
     def without_origin(self, replica: Replica) -> list[Tensor]:
-        """Return the parameters to which :meth:`begin_step` will give one."""
-        own = self._own[replica.index] if self._own else None
-        if own is None or own.origin is None or same_tensors(own.tensors, list(own.origin.weights)):
-            return []
-        return [x for x in own.tensors if x not in own.origin.weights]
+        """Return the parameters that lack the origin that their round needs."""
+        mine = (x for x in self if x.replica is replica or x is self._joint)
+        pairs = [(each.tensors, each.origin.weights) for each in mine if each.origin is not None]
+        return [x for a, b in pairs if not same_tensors(a, list(b)) for x in a if x not in b]
 
     def begin_step(self, replica: Replica, *, may_differ: bool = False) -> None:
         """Let the origins follow the parameters, before each step after the warm-up."""

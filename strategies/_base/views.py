@@ -33,7 +33,7 @@ def copier(tensors: Collection[Tensor]) -> Callable[[Any], Any]:
 
 def is_plain(entry: Any) -> bool:
     is_dense = isinstance(entry, Tensor) and entry.layout == torch.strided
-    return is_dense and not torch.nn.parameter.is_lazy(entry)
+    return is_dense and not (torch.nn.parameter.is_lazy(entry) or entry.is_nested)
 
 
 def view_of(tensor: Tensor) -> tuple[object, ...]:

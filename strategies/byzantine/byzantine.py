@@ -75,6 +75,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
     n × n inner products; 2 + 1/n copies of the gradient in memory, where DDP has one, and one momentum per worker.
     With ``gathered`` (n − 1)·4d bytes for d parameters, n/2 times as many, n passes, and n copies.
 
+    Call :meth:`mark_loaded` if you write new weights during training.
+
     Logged every ``log_every_n_steps`` steps, where a step is a batch that ends with an optimizer update:
 
     =================================  ===============================================================

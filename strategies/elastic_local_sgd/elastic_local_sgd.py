@@ -72,6 +72,8 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
     one more during validation, and the state of the outer optimizer. A recovery sends the trainable parameters and the
     states of both optimizers, and its source keeps a copy of the inner optimizer's state in host memory meanwhile.
 
+    Call :meth:`mark_loaded` if you write new weights during training.
+
     Logged every ``log_every_n_steps`` steps:
 
     =================================  ==================================================================

@@ -217,6 +217,11 @@ class HogwildStrategy(EqualReplicasStrategy):
             self._update_checks[replica.index] = SharedUpdateCheck(name, self.exchange, replica)
             if self.is_global_zero:
                 replica.on_step.append(MasterWeightCheck(name, combines_state=is_shared))
+                if not {*self._module.parameters()}.issuperset(replica.tensors):
+                    warn_outside_intended_use(
+                        f"{name} shares only the module's parameters, so each rank trains the optimizer's other "
+                        "tensors by itself. Register them as `nn.Parameter`."
+                    )
 
     def _begin_anew(self) -> None:
         super()._begin_anew()

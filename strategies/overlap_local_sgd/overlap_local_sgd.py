@@ -72,6 +72,8 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
     three copies of the parameters in memory, two more than DDP; with ``fragments``, a fourth during validation. An
     outer optimizer needs one copy, its state, and two copies of the weights in flight. Saving adds two.
 
+    Call :meth:`mark_loaded` if you write new weights during training.
+
     Logged every ``log_every_n_steps`` steps, where a step is a batch that ends with an optimizer update:
 
     =================================  ==================================================================

@@ -89,6 +89,8 @@ class StochasticSignStrategy(GradientAggregationStrategy):
     Error feedback stores 4d/n bytes per rank. Weights per coordinate store 4d bytes per rank, also in checkpoints, and
     send nothing; weights per worker send 8(n + 1) more bytes to each rank.
 
+    Call :meth:`mark_loaded` if you write new weights during training.
+
     Logged every ``log_every_n_steps`` steps, where a step is a batch that ends with an optimizer update:
 
     =================================  ===============================================================
