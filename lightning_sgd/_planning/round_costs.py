@@ -92,8 +92,8 @@ def encoding_seconds(num_parameters: float, compression: str | None, device: str
     """Return the time for which one exchange occupies the device: packing, quantizing, averaging and unpacking.
 
     Example:
-        >>> round(encoding_seconds(1e9, "int2", "gpu"), 4)  # 5 ms, 14 ms of launches, and 133 GB
-        0.1075
+        >>> round(encoding_seconds(1e9, "int2", "gpu"), 4)  # 5 ms, 14 ms of launches, and 141 GB
+        0.1129
     """
     launches, sizes = KERNELS.get(compression, KERNELS["int4"])
     per_launch, rate = DEVICES[device]

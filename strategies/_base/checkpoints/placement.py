@@ -61,7 +61,7 @@ def placed(
                     return _distribute(leaf, weight)
             elif place in were_sharded:
                 return _distribute(leaf, like)
-        if isinstance(leaf, Tensor) and leaf.layout != torch.strided:
+        if isinstance(leaf, Tensor) and (leaf.layout != torch.strided or leaf.is_nested):
             return leaf.clone()  # `deepcopy` does not support all sparse layouts
         # Also objects other than tensors, which may hold some.
         return copy.deepcopy(leaf, copies) if is_mapped and not isinstance(leaf, Deferred) else leaf
