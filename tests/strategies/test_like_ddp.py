@@ -236,6 +236,8 @@ def test_optimizers_that_communicate_without_harm_equal_ddp(tmp_path):
             dist.all_gather(both := [delta.detach().clone() for _ in range(2)], delta.detach())
             assert torch.equal(*both)
             assert (delta != 0.5).all()
+        with nullcontext() if rank else pytest.warns(UserWarning, match="shares only the module's"):
+            fit(tmp_path, rank, HOGWILD, Perturbs(delta))
 
     on_ranks(tmp_path, 2, work)
 

@@ -288,7 +288,9 @@ def is_far(now: Tensor, origin: Tensor, *, is_finite: bool) -> Tensor:
         >>> is_far(torch.tensor([1.0, -torch.inf]), torch.tensor([5.0, -torch.inf]), is_finite=False)
         tensor(True)
     """
-    now, origin = (x if is_finite else x.nan_to_num(0.0, 0.0, 0.0) for x in (now, origin))
+    if not is_finite and len(now):
+        norms = [x.nan_to_num(0.0, 0.0, 0.0).norm() for pair in chunks(now, origin) for x in pair]
+        now, origin = torch.stack(norms).view(-1, 2).unbind(1)
     return torch.gt(torch.linalg.vector_norm(origin), 4 * torch.linalg.vector_norm(now))
 
 

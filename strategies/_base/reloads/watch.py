@@ -183,8 +183,10 @@ class ReloadWatch:
     def peek(self, *, is_in_step: bool = False) -> list[Tensor]:
         """Judge the present weights, which hooks may still change; in a step, only if they have been written."""
         history, trace = self._history, self._traced()
-        is_kept = all(not x.is_cpu or x.equal(trace[-1]) for x in trace[1:2])
-        if is_in_step and is_kept and self._stamp == self._versions():
+        is_kept = not history.loaded and all(
+            not trace[-1].is_cpu or x == trace[-1] for x in trace[1:2]
+        )
+        if is_in_step and is_kept and (self._was_written or self._stamp == self._versions()):
             return self._agree(history.has_returned, self.marked, is_quiet=True)
         (key, rows), is_new_batch = self._now(), self.is_new_batch or not is_in_step
         is_back = history.is_return(key, to_host(trace), is_new_batch=is_new_batch)
@@ -276,11 +278,8 @@ class ReloadWatch:
 
     def over_common(self) -> list[Tensor]:
         """Judge what hooks have written over the common model."""
-        history, (key, rows), (placed, num_loaded, num_marked) = (
-            self._history,
-            self._now(),
-            self._placed,
-        )
+        history, (key, rows) = self._history, self._now()
+        placed, num_loaded, num_marked = self._placed
         is_back = history.seen.get(key, math.inf) <= history.seen.get(history.previous or 0, -1)
         history.is_back = is_back and not rows.equal(placed)
         new = self._new(history.loaded[num_loaded:], rows, [placed])
