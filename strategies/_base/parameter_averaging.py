@@ -77,6 +77,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     make_outer: MakeOptimizer | None = None
     drift_correction = False
     _compensates = False  # for the shortening that the rounds measure
+    _has_changed = False  # whether this step has frozen or unfrozen a layer
     warmup_steps = 0
     fragments = 1
     _takes_shards = True
@@ -373,6 +374,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         """Follow frozen and unfrozen layers, and check that all ranks do: rounds need equally long buffers."""
         before = replica.tensors
         replica.update()
+        self._has_changed = replica.tensors is not before
         if self._layout.is_sharded and replica.tensors is not before:
             refuse_other_shards(self._module, self._layout.mesh, type(self).__name__)
         if self.common_model is None or (roll_call := self.common_model.roll_call) is None:
@@ -391,8 +393,9 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
 
     def _begin_origins(self, replica: Replica, new: list[Tensor]) -> None:
         """Give all ranks the same origin, also of parameters that each has initialized or perturbed by itself."""
-        is_equal = True
-        if new and self.exchange is not None and self._peers is not None:
+        is_equal = not (self._has_changed or self._has_step_hooks)
+        is_equal = not new or (is_equal and {*self._module.parameters()}.issuperset(new))
+        if not is_equal and self.exchange is not None and self._peers is not None:
             mine = short_hash(str(self.exchange.checksums(new)).encode())
             is_equal, _ = self.exchange.meet(Purpose.STATE, replica.num_steps, mine)
         self._rounds.begin_step(replica, may_differ=not is_equal)

@@ -158,7 +158,7 @@ class ReloadWatch:
         is_due = self._had_load or (is_written and not self._was_written)
         if is_due or len(self._unread) >= MAX_UNREAD or all(x.is_cpu for x in self._trace):
             self._read()
-        self._was_written = is_written and self._stamp is not None
+        self._was_written = is_written
         new = self._new(history.loaded, history.recent.get("step"), earlier)
         found = self._agree(history.has_returned, self.marked, new, is_quiet=is_quiet)
         history.has_returned, history.loaded, self.marked = False, [], []

@@ -131,8 +131,10 @@ def _add_habit(rng, program):
     if habit == "binarize" and program.settings.get("compression"):
         habit = "noise"  # a rounding error may flip a sign
     program.habit = habit, rng.choice(["load_state_dict", "copy_", "data.copy_"])
-    # Restoring weights by a load would give away those that were written by hand.
-    program.marks |= program.habit[1] == "load_state_dict"
+    if program.habit[1] == "load_state_dict":
+        # It would load what other edits have made equal, such as a bias at the bound of a clamp.
+        program.marks, program.clamp = True, ""
+        program.events = [event for event in program.events if event.action != "clamp"]
     if habit not in TRANSIENT:
         loads = "save", "spike", "roll_back", "load_other", "reset_head"
         program.events = [event for event in program.events if event.action not in loads]
