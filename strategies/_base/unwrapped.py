@@ -275,7 +275,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         self._follow_optimizers()
         self.mark_diverged()
         if self.reloads is not None:
-            self.reloads.is_new_batch = True
+            self.reloads.begin_batch()
 
     def _follow_optimizers(self) -> None:
         """Let optimizers that user code has put in the place of others take over."""

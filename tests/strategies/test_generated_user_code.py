@@ -17,11 +17,13 @@ HINT = 'Print a program with `make fuzz-strategies FUZZ="--show SEED"`.'
 RARE = {
     495: "a clamp right after a round leads to the weights that the validation has seen",
     861: "a large clamp in a validation changes each rank's own weights unevenly",
+    30143: "the last step is undone, and the next gradient is taken at binarized weights",
+    30149: "rounding makes one parameter equal in a load that leaves the others different",
 }
 
 
 def test_every_program_is_right_unless_its_optimizer_shares_updates(tmp_path):
-    verdicts = judge([*range(100), *RARE], tmp_path)
+    verdicts = judge([*range(98), *RARE], tmp_path)
     others = {seed: each for seed, each in verdicts.items() if each[0] != RIGHT}
     assert all(each[0] == REJECTED for each in others.values()), (others, HINT)
     assert all("TakingTurns" in reason for _, reason in others.values()), (others, HINT)

@@ -53,15 +53,17 @@ class History:
 
         Args:
             key: The hash of the present weights.
-            trace: Checksums of one parameter: before the last step, after it, at a backward pass if any, and now.
+            trace: Checksums of one parameter: before and after the last step, at the start of a batch and at its
+                backward pass if these have followed, and now.
             is_new_batch: Whether this batch has not stepped yet.
         """
-        before, after, *since = map(int, trace) if len(trace) > 2 else (0, 0, 0)
-        if self.previous not in self.seen or before != after == since[-1]:
+        before, after, *between, now = map(int, trace) if len(trace) > 2 else (0, 0, 0)
+        if self.previous not in self.seen or before != after == now:
             return False  # steps of fixed size may lead to known weights by themselves
         if key == self.previous:
             # The step was undone. Extragradient does so after it has taken a gradient there, and a mask in every step.
-            return is_new_batch and after != since[0] == since[-1] and len(self.seen) > 1
+            is_trial = len(between) > 1 and now not in between
+            return is_new_batch and now != after and not is_trial and len(self.seen) > 1
         # A run that repeats its steps after a rollback meets known weights too, but later ones.
         return self.seen[key] < self.seen[self.previous] if key in self.seen else self.is_back
 

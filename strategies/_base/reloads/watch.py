@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from lightning_sgd._inputs.validation import warn_no_effect
 from lightning_sgd._tensors.devices import to_host
 from lightning_sgd._tensors.shards import is_sharded
-from lightning_sgd.functional.distributed.flat_buffers import unique
+from lightning_sgd.functional.distributed.flat_buffers import same_tensors, unique
 from lightning_sgd.strategies._base.reloads.history import History
 from lightning_sgd.strategies._base.reloads.sampler import Sample, Sampler, line_checksum
 from lightning_sgd.strategies._base.replica import Replica
@@ -70,7 +70,7 @@ class ReloadWatch:
         self._module, self._replicas, self._warns_after = module, replicas, warns_after
         self._exchange, self._roll_call = exchange, roll_call
         self._removers: list[Callable[[], None]] = []
-        self._was_written = self._had_load = self.is_new_batch = False
+        self._was_written = self._had_load = self._is_new_batch = False
         self.load_state_dict(_EARLIER.get(module, {}))
         for replica in replicas:
             replica.on_change.append(self._follow)
@@ -141,18 +141,28 @@ class ReloadWatch:
 
     # Training. What returns parameters is a collective, and returns those that all ranks have loaded.
 
+    def begin_batch(self) -> None:
+        """Note at which weights a batch starts."""
+        self._trace[2:], self._is_new_batch = map(line_checksum, self._witness), True
+
     def after_backward(self) -> None:
         """Note at which weights the gradient was taken."""
-        self._trace[2:] = map(line_checksum, self._witness)
+        self._trace[3:] = map(line_checksum, self._witness)
 
     def before_update(self, replica: Replica, *, is_quiet: bool) -> list[Tensor]:
         """Judge the weights from which the optimizer steps; a roll call must follow if it ``is_quiet``."""
         history, earlier = self._history, list(self._history.recent.values())
-        self._unread.append(([x.take() for x in self._samplers], self._traced(), self.is_new_batch))
+        trace, witness = self._traced(), self._witness
+        self._unread.append(([x.take() for x in self._samplers], trace, self._is_new_batch))
         stepped = (x for x in reversed(replica.tensors) if x.grad is not None)
         # A weight rather than its bias, whose few elements may return by chance.
         self._witness = sorted(islice(stepped, 2), key=torch.numel)[-1:] or replica.tensors[-1:]
-        self._trace, self.is_new_batch = list(map(line_checksum, self._witness)), False
+        first = (
+            trace[-1:]
+            if same_tensors(witness, self._witness)
+            else map(line_checksum, self._witness)
+        )
+        self._trace, self._is_new_batch = list(first), False
         is_written, self._had_load = self._stamp != self._versions(), bool(history.loaded)
         # A write in every step must not make the host wait in every step.
         is_due = self._had_load or (is_written and not self._was_written)
@@ -188,7 +198,7 @@ class ReloadWatch:
         )
         if is_in_step and is_kept and (self._was_written or self._stamp == self._versions()):
             return self._agree(history.has_returned, self.marked, is_quiet=True)
-        (key, rows), is_new_batch = self._now(), self.is_new_batch or not is_in_step
+        (key, rows), is_new_batch = self._now(), self._is_new_batch or not is_in_step
         is_back = history.is_return(key, to_host(trace), is_new_batch=is_new_batch)
         new = self._new(history.loaded, rows, list(history.recent.values()))
         return self._agree(is_back or history.has_returned, self.marked, new)
@@ -239,9 +249,11 @@ class ReloadWatch:
         if same and exchange is not None:
             step, own, rows = self._replicas[0].num_steps, self._history.recent["own"], self._rows()
             were_equal = exchange.peers.equal([fingerprint([own[rows[x]]]) for x in same], step)
-            loaded -= set(exchange.differing(same, step))
+            loaded -= set(differing := exchange.differing(same, step))
             telling = loaded if is_over_common else loaded - set(compress(same, were_equal))
-            if not exchange.anywhere([any(map(new.get, telling))], step)[0]:
+            flags = [any(map(new.get, each)) for each in (telling, differing)]
+            is_shown, is_refuted = exchange.anywhere(flags, step)
+            if is_refuted or not is_shown:
                 self._warn(any(map(new.get, loaded)))
                 loaded = set()
         return [x for x in trained if x in found or x in loaded]

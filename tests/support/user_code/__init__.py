@@ -131,21 +131,20 @@ def _add_habit(rng, program):
     if habit == "binarize" and program.settings.get("compression"):
         habit = "noise"  # a rounding error may flip a sign
     program.habit = habit, rng.choice(["load_state_dict", "copy_", "data.copy_"])
-    if program.habit[1] == "load_state_dict":
-        # It would load what other edits have made equal, such as a bias at the bound of a clamp.
-        program.marks, program.clamp = True, ""
-        program.events = [event for event in program.events if event.action != "clamp"]
+    # Restoring weights by a load would give away those that were written by hand.
+    program.marks |= program.habit[1] == "load_state_dict"
     if habit not in TRANSIENT:
         loads = "save", "spike", "roll_back", "load_other", "reset_head"
+        loads += ("regroup",) * (habit == "extragradient")  # it would roll back the average
         program.events = [event for event in program.events if event.action not in loads]
 
 
 def _hides_its_rollback(program):
-    """Tell whether a clamp lets the step after a rollback start from weights that no step or validation has seen."""
+    """Tell whether a clamp may lead a rollback to weights that no step or validation has seen."""
     saved, loaded = (
         {e.hook for e in program.events if e.action == x} for x in ("save", "roll_back")
     )
-    is_unclamped = program.clamp in loaded - saved
+    is_unclamped = program.clamp not in saved and bool(loaded & {program.clamp, *VALIDATION_HOOKS})
     return program.clamp == TRAINING_HOOKS[0] and (is_unclamped or bool(saved - {*TRAINING_HOOKS}))
 
 
