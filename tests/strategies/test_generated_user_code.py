@@ -17,7 +17,7 @@ HINT = 'Print a program with `make fuzz-strategies FUZZ="--show SEED"`.'
 RARE = {
     495: "a clamp right after a round leads to the weights that the validation has seen",
     861: "a large clamp in a validation changes each rank's own weights unevenly",
-    30143: "the last step is undone, and the next gradient is taken at binarized weights",
+    30166: "the last step is undone, and the next gradients are accumulated at noisy weights",
     30149: "rounding makes one parameter equal in a load that leaves the others different",
 }
 

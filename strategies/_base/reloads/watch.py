@@ -142,8 +142,9 @@ class ReloadWatch:
     # Training. What returns parameters is a collective, and returns those that all ranks have loaded.
 
     def begin_batch(self) -> None:
-        """Note at which weights a batch starts."""
-        self._trace[2:], self._is_new_batch = map(line_checksum, self._witness), True
+        """Note at which weights the first batch after a step starts."""
+        self._trace[2:] = self._trace[2:3] or map(line_checksum, self._witness)
+        self._is_new_batch = True
 
     def after_backward(self) -> None:
         """Note at which weights the gradient was taken."""
