@@ -281,6 +281,10 @@ def _autodoc(name: str) -> str:
         public = _released()["public_members"](value, f"{module}:{name}")
         if hidden := sorted(x for x in vars(value) if x[0] != "_" and x not in public):
             options += f"   :exclude-members: +{', '.join(hidden)}\n"
+        inherited = sorted(public - vars(value).keys())
+        options += "".join(
+            f"\n   .. automethod:: {x}\n" for x in inherited if f":meth:`{x}`" in value.__doc__
+        )
     return f"```{{eval-rst}}\n.. {directive}:: lightning_sgd.{name}\n{options}```\n"
 
 
