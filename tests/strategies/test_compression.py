@@ -161,6 +161,17 @@ def test_bytes_are_packed_in_both_directions(tmp_path, monkeypatch):
         assert ranks[0]["num_bytes"] == pytest.approx(per_weight * size, rel=0.01)
 
 
+def single_peer(**methods):
+    return SimpleNamespace(
+        num_ranks=1,
+        slices=replica_groups.Slices(None),
+        means_are_finite=True,
+        start_packed=lambda packed, combine, *_: combine(packed)[None],
+        wait_packed=lambda result: result,
+        **methods,
+    )
+
+
 @pytest.mark.parametrize(
     ("kind", "outer"), [("int2", None), ("int1", None), ("int2", partial(torch.optim.SGD, lr=1.0))]
 )
@@ -170,13 +181,7 @@ def test_bfloat16_weights_lose_no_displacement_in_thousands_of_rounds(kind, oute
     weight = torch.nn.Parameter(
         (torch.randn(700) * torch.logspace(-3, 1, 7).repeat(100)).bfloat16()
     )
-    alone = SimpleNamespace(
-        num_ranks=1,
-        slices=replica_groups.Slices(None),
-        means_are_finite=True,
-        start_packed=lambda packed, combine, *_: combine(packed)[None],
-        wait_packed=lambda result: result,
-    )
+    alone = single_peer()
     ours = Round(
         Replica(0, torch.optim.SGD([weight])),
         RoundSettings(peers=alone, make_outer=outer, compression=kind),
@@ -208,14 +213,7 @@ def test_error_feedback_forgets_only_the_masked_elements(kind):
 def test_a_round_from_a_diverged_origin_is_exact(kind, origin, dtype, make):
     weight = torch.nn.Parameter(torch.full((700,), origin, dtype=dtype))
     exact, loaded = [], torch.linspace(-1, 1, 700, dtype=dtype)
-    alone = SimpleNamespace(
-        num_ranks=1,
-        slices=replica_groups.Slices(None),
-        means_are_finite=True,
-        start_packed=lambda packed, combine, *_: combine(packed)[None],
-        wait_packed=lambda result: result,
-        all_reduce_mean=lambda *args: exact.append(args),
-    )
+    alone = single_peer(all_reduce_mean=lambda *args: exact.append(args))
     ours = make(Replica(0, torch.optim.SGD([weight])), RoundSettings(peers=alone, compression=kind))
     ours.begin_step()
     weight.data.copy_(loaded)

@@ -48,7 +48,7 @@ def sources(before: Mapping[str, Any], state: Mapping[str, Any]) -> dict[str, st
     Args:
         before: The :func:`digests` of the earlier entries.
     """
-    now = {name: _equivalents(x) for name, x in state.items() if isinstance(x, Tensor)}
+    now = {k: _equivalents(x, before.get(k)) for k, x in state.items() if isinstance(x, Tensor)}
     # An entry that is still in its place has been assigned to another, not renamed.
     moved = {name: x for name, x in before.items() if x not in now.get(name, ())}
     found: dict[str, str | None] = {}
@@ -59,12 +59,13 @@ def sources(before: Mapping[str, Any], state: Mapping[str, Any]) -> dict[str, st
     return found
 
 
-def _equivalents(tensor: Tensor) -> list[int]:
-    """Return the digests of a tensor in its dtype, and in the narrower ones that hold all of its values."""
+def _equivalents(tensor: Tensor, expected: object) -> list[int]:
+    """Return the digests of a tensor and, unless it is as expected, of its lossless casts to narrower dtypes."""
     x, dtypes = local_part(tensor), (torch.float32, torch.float16, torch.bfloat16)
-    is_wide = _is_readable(x) and is_plain(x) and x.is_floating_point()
+    own = digests(x)
+    is_wide = own != expected and _is_readable(x) and is_plain(x) and x.is_floating_point()
     narrowed = (x.to(dtype) for dtype in dtypes if is_wide and dtype.itemsize < x.itemsize)
-    return [digests(x), *(digests(each) for each in narrowed if each.to(x.dtype).equal(x))]
+    return [own, *(digests(each) for each in narrowed if each.to(x.dtype).equal(x))]
 
 
 def _is_readable(x: Any) -> bool:
