@@ -97,15 +97,17 @@ def refuse_unsupported(strategy: DDPStrategy, why_unsynced: str, takes_shards: b
     expect(not repeated, "configure_optimizers", expected, got, ONE_GRADIENT)
 
 
-def refuse_unattached(strategy: DDPStrategy) -> None:
-    """Raise after a backward pass if the module has gradients, but the optimizers hold only unused parameters."""
+def refuse_unattached(strategy: DDPStrategy, *, has_gradients: bool = True) -> None:
+    """Raise if the module is being trained, but the optimizers hold only foreign parameters without gradients."""
     assert strategy.lightning_module is not None
     params = set(strategy.lightning_module.parameters())
     held = (x for each in strategy.optimizers for g in each.param_groups for x in g["params"])
     is_used = any(x in params or x.grad is not None or not isinstance(x, Parameter) for x in held)
     expected = f"an optimizer of the module's parameters with {type(strategy).__name__}"
     remedy = "Create it in `configure_optimizers`: `configure_model` may replace the parameters, as `fully_shard` does."
-    is_attached = is_used or all(x.grad is None for x in params)
+    is_attached = is_used or all(
+        x.grad is None if has_gradients else not x.requires_grad for x in params
+    )
     expect(is_attached, "configure_optimizers", expected, Words("none that holds one"), remedy)
 
 

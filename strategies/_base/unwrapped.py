@@ -191,12 +191,16 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         for replica in self.replicas:
             self.take_over(replica)
         trainable = [tensor for replica in self.replicas for tensor in replica.tensors]
-        agreement.verify_trainable(self.exchange, self._module, trainable)
         assert self.common_model is not None
+        # Collectives depend on the hooks, and callbacks may differ by rank. The verification is the barrier.
+        roll_call, count = self.common_model.roll_call, len(user_hooks(self._trainer, STEP_HOOKS))
+        if roll_call is not None:
+            roll_call.store.add("hooks", count)
+        agreement.verify_trainable(self.exchange, self._module, trainable)
+        self._has_step_hooks = bool(roll_call.store.add("hooks", 0) if roll_call else count)
         if self.reloads is not None:
             self.reloads.release()
         self.reloads = self.common_model.reloads = self.make_reload_watch()
-        self._has_step_hooks = bool(user_hooks(self._trainer, STEP_HOOKS))
 
     def _setup_evaluation(self, trainer: Trainer) -> None:
         if not has_shards(self._module):

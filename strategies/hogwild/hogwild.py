@@ -35,6 +35,7 @@ from lightning_sgd.strategies._base.checkpoints import contents
 from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
 from lightning_sgd.strategies._base.master_weights import MasterWeightCheck
 from lightning_sgd.strategies._base.replica import Replica
+from lightning_sgd.strategies._base.requirements import refuse_unattached
 from lightning_sgd.strategies._base.shared_updates import SharedUpdateCheck
 from lightning_sgd.strategies._base.unwrapped import StartMethod
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
@@ -214,6 +215,8 @@ class HogwildStrategy(EqualReplicasStrategy):
         expected = "False when an optimizer is replaced during training"
         expect(not (is_shared and self.shared), "share_optimizer_state", expected, True, remedy)
         if self.exchange is not None:
+            if replica.listed:  # foreign parameters cannot be shared, whether or not they are used
+                refuse_unattached(self, has_gradients=False)
             self._update_checks[replica.index] = SharedUpdateCheck(name, self.exchange, replica)
             if self.is_global_zero:
                 replica.on_step.append(MasterWeightCheck(name, combines_state=is_shared))

@@ -230,7 +230,7 @@ def test_optimizers_that_communicate_without_harm_equal_ddp(tmp_path):
         torch.testing.assert_close(found, expected, **EXACT)
         found = flat(fit(tmp_path, rank, LOCAL, With(OnlyDecays)).model)
         assert torch.equal(found, flat(network()) / 16)
-        for make in torch.Tensor.requires_grad_, torch.nn.Parameter:
+        for make in torch.nn.Parameter, torch.Tensor.requires_grad_:
             delta = make(torch.full((4,), float(rank), dtype=torch.float64))
             fit(tmp_path, rank, partial(every_step, outer_optimizer="nesterov"), Perturbs(delta))
             dist.all_gather(both := [delta.detach().clone() for _ in range(2)], delta.detach())

@@ -280,8 +280,8 @@ def test_a_rollback_before_the_update_drops_the_outer_momentum(tmp_path):
     def work(rank):
         found = fit(tmp_path, rank, DILOCO, InStep("spike"), max_epochs=5)
         assert torch.equal(flat(found.model), flat(fit(tmp_path, rank, DILOCO, Plain()).model))
-        # State that enters the gradient is dropped before the hooks, even if there are some.
-        idle = [LambdaCallback(on_before_optimizer_step=lambda *_: None)]
+        # State that enters the gradient is dropped before the hooks, even if there are some, here on one rank only.
+        idle = [LambdaCallback(on_before_optimizer_step=lambda *_: None)] * (rank == 0)
         for strategy in SHARDABLE[1], OTHERS[1]:
             train = partial(fit, tmp_path, rank, strategy, callbacks=idle)
             found = train(RollsBack("on_train_epoch_end"), max_epochs=4)
