@@ -41,6 +41,7 @@ import lightning_sgd as sgd
 from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd._tensors import devices
 from lightning_sgd.functional.distributed import lr_compensation, quantization
+from lightning_sgd.strategies._base import few_bits_check
 from lightning_sgd.strategies._base.reloads import watch
 from lightning_sgd.strategies._base.reloads.sampler import Sampler
 from lightning_sgd.strategies._base.replica import Replica
@@ -152,6 +153,8 @@ class Counting(TorchDispatchMode):
         written = [given[x.name] for x in arguments if x.is_write and x.name in given]
         is_blind = name in ONLY_WRITE or name.endswith("_like") or name.startswith("new_")
         unread = ("out", "self") if is_blind else ("out",)
+        if name == "index":  # reads only what it returns
+            given["self"] = result
         read = {id(x): x for x in tensors_in([x for key, x in given.items() if key not in unread])}
         moved = [*read.values(), *tensors_in(written or result)]
         self.totals["launches"] += not all(x.is_cpu for x in moved)
@@ -246,7 +249,7 @@ def counting(totals: Counter[str]) -> Iterator[None]:
         # Samples of the weights do not shrink with the width, and only here would be a visible fraction of the model.
         mock.patch.object(watch, "Sampler", lambda params: Sampler(list(params)[:1])),
         mock.patch.object(lr_compensation, "SAMPLE_SIZE", 256),
-        mock.patch.object(quantization, "SAMPLE_SIZE", 256),
+        mock.patch.object(few_bits_check, "WIDTH", 1),
         Counting(totals),
     ):
         yield

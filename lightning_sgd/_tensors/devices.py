@@ -44,6 +44,15 @@ def chunks(*tensors: Tensor) -> Iterator[tuple[Tensor, ...]]:
     return zip(*(tensor.split(num_rows) for tensor in tensors), strict=True)
 
 
+def foreach_copy_(into: Sequence[Tensor], source: Sequence[Tensor]) -> None:
+    """Copy lists of any dtypes. CUDA's kernel may write all in the dtype of the first (pytorch#173531)."""
+    groups = defaultdict(list)
+    for out, values in zip(into, source, strict=True):
+        groups[out.dtype, values.dtype].append((out, values))
+    for pairs in groups.values():
+        torch._foreach_copy_(*zip(*pairs, strict=True))
+
+
 def upload(tensor: Tensor, device: torch.device) -> Tensor:
     """Copy a tensor to a device, without waiting for the device where that is safe.
 

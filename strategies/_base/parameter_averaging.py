@@ -212,6 +212,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             start_sums=self.exchange.start_sums
             if self.exchange and self._is_compensating
             else None,
+            module=self._module if self.is_global_zero else None,
         )
 
     def _make_rounds(self) -> Rounds:

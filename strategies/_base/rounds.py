@@ -7,12 +7,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain
+from itertools import chain, pairwise
 from typing import Any, cast
 
 import torch
 from lightning.pytorch.utilities import rank_zero_warn
-from torch import Tensor
+from torch import Tensor, nn
 
 from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd._tensors.devices import to_host
@@ -30,11 +30,12 @@ from lightning_sgd.functional.distributed.quantization import (
 )
 from lightning_sgd.strategies._base.compensation.meter import ShorteningMeter, StartSums
 from lightning_sgd.strategies._base.drift_correction import DriftCorrection
+from lightning_sgd.strategies._base.few_bits_check import FewBitsCheck
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.requirements import is_elementwise
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.replica_groups import Counterparts
-from lightning_sgd.strategies._comm.round_means import Mean, PackedMean, PackedPeers, Peers
+from lightning_sgd.strategies._comm.round_means import Mean, PackedMean, PackedPeers, Peers, lay_out
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,6 +49,7 @@ class RoundSettings:
         is_elastic: Whether peers are connected only in a round, and need the origin to recover.
         in_background: Whether training continues during an exchange.
         start_sums: Shares the measurements for the compensation of the learning rate; ``None`` without it.
+        module: Names the parameters in warnings; ``None`` on ranks that give none.
     """
 
     peers: Peers | None = None
@@ -59,6 +61,7 @@ class RoundSettings:
     is_elastic: bool = False
     in_background: bool = False
     start_sums: StartSums | None = None
+    module: nn.Module | None = None
 
 
 class Round:
@@ -87,6 +90,10 @@ class Round:
         self.tensors, self.meter = replica.tensors, ShorteningMeter(settings.start_sums)
         self._moved: dict[int, Tensor | None] = {}
         self._began_finite: bool | None = None
+        self._check: FewBitsCheck | None = None
+        if settings.module is not None and any(x.wire.is_rotated for x in self.feedback):
+            self._check = FewBitsCheck(settings.module, str(compression))
+            self._check.follow(self.tensors)
 
     @property
     def _is_finite(self) -> bool:
@@ -120,6 +127,8 @@ class Round:
         self.wait()
         self.reset_feedback()
         self.tensors, self.meter.last_mean = tensors, None
+        if self._check is not None:
+            self._check.follow(tensors)
 
     @contextmanager
     def restarting(self, reloaded: Set[Tensor], may_differ: bool) -> Iterator[None]:
@@ -135,14 +144,12 @@ class Round:
         yield
         peers = cast("PackedPeers", self.settings.peers)
         for fragment, feedback in enumerate(self.feedback if any(residuals) else ()):
-            feedback.residuals, mask = (
-                residuals[fragment],
-                FlatBuffers(self._parts(tensors, fragment)),
-            )
-            for view, tensor in zip(mask.views, tensors, strict=True):
-                view.fill_(tensor in reloaded)
-            for index, buffer in enumerate(mask.buffers):
-                feedback.forget(index, peers.slices.take(buffer).bool(), peers.rank)
+            assert self.origin is not None
+            feedback.residuals, flat = residuals[fragment], self.origin.flats[fragment]
+            for index, layout in enumerate(lay_out(peers, feedback, flat, self.replica.num_steps)):
+                for i, span in zip(flat.members[index], pairwise(layout.starts), strict=True):
+                    if tensors[i] in reloaded:
+                        feedback.forget(index, *span, peers.rank)
 
     def reset_feedback(self) -> None:
         """Drop the rounding errors of the compression."""
@@ -203,9 +210,19 @@ class Round:
             peers, feedback = cast("PackedPeers", peers), self.feedback[fragment]
             origin = self.origin.flats[fragment]
             flags = {"is_delayed": self.is_delayed, "is_finite": self._is_finite, "keeps": keeps}
-            feedback.on_pack = self.meter.note_quantized if self.meter.is_measuring else None
+            on_host = None
+            if self._check is not None and fragment == 0:  # which has a part of every parameter
+                lr = self.replica.optimizer.param_groups[0].get("lr")
+                on_host = self._check.sample(flat, origin, lr), self._check.judge
             return PackedMean(
-                peers, feedback, flat, origin, step, shards=self.settings.shards, **flags
+                peers,
+                feedback,
+                flat,
+                origin,
+                step,
+                shards=self.settings.shards,
+                on_host=on_host,
+                **flags,
             )
         flat = flat.clone() if keeps else flat
         if self.is_delayed and isinstance(peers, Collectives):
@@ -411,6 +428,7 @@ class Rounds:
             state[key] = [entry for each in self for entry in each.own_states()]
         if self.settings.compression is not None:
             state["residuals"] = [dict(x.residuals) for each in self for x in each.feedback]
+            state["alignments"] = [x.alignment for each in self for x in each.feedback]
             if FORMATS[self.settings.compression].is_rotated:
                 state["is_rotated"] = True
         if self.settings.start_sums:
@@ -426,13 +444,17 @@ class Rounds:
             each.load_own_states(entries)
         feedback, saved = [x for each in self for x in each.feedback], state.get("residuals", [])
         if len(saved) == len(feedback):  # else of other fragments
+            alignments = iter(state.get("alignments", ()))
             for errors, residuals in zip(feedback, saved, strict=True):
+                errors.alignment = next(alignments, 1)
                 is_same = errors.wire.is_rotated == state.get("is_rotated", False)
                 errors.residuals = {
                     k: x.clone() if is_same else rotate(x) for k, x in residuals.items()
                 }
-        for each, sums in zip(self, state.get("lr_sums", ()), strict=False):
-            each.meter.sums = list(sums)
+        for each, (own, with_mean, *old) in zip(self, state.get("lr_sums", ()), strict=False):
+            # The quantizers of 0.5.0 were biased, and it measured their gain.
+            gain = min(max(old[1] / old[0], 0.5), 1.0) if old and old[0] else 1.0
+            each.meter.sums = [gain**2 * own, with_mean]
         saved = state.get("drift_correction", [{}] * len(self.corrections))
         for correction, variates in zip(self.corrections, saved, strict=False):
             correction.load_state_dict(variates)

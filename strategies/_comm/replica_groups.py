@@ -12,8 +12,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_sgd._tensors.devices import block_size
+from lightning_sgd.functional.distributed.block_layout import BLOCK
 from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers
-from lightning_sgd.functional.distributed.quantization import BLOCK
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic, send_traffic
 from lightning_sgd.strategies._comm.all_to_all import all_gather_single, payload_tag
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose, place
@@ -99,7 +99,7 @@ class Slices:
     """
 
     def __init__(self, ranks: ReplicaGroup | None) -> None:
-        self.ranks = ranks
+        self.ranks, self.part = ranks, (0, 1) if ranks is None else (ranks.rank, ranks.num_ranks)
 
     def take(self, buffer: Tensor) -> Tensor:
         """Return this rank's slice of a flat buffer, without the header and without padding."""
@@ -109,9 +109,8 @@ class Slices:
         return buffer[HEADER + self.ranks.rank * length :][:length]
 
     def length(self, buffer: Tensor) -> int:
-        """Return the length of a padded slice: whole blocks, so that quantization does not depend on the slices."""
-        num_slices = 1 if self.ranks is None else self.ranks.num_ranks
-        return -(-(len(buffer) - HEADER) // (num_slices * BLOCK)) * BLOCK
+        """Return the length of a padded slice."""
+        return -(-(len(buffer) - HEADER) // (self.part[1] * BLOCK)) * BLOCK
 
     def wire(self, buffer: Tensor) -> Tensor:
         """Return a header and this rank's padded slice; the buffer itself if it is not divided."""

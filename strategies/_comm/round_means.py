@@ -6,11 +6,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
+import torch
 from torch import Tensor
 
 from lightning_sgd._tensors.devices import chunks, to_host, upload
+from lightning_sgd.functional.distributed.block_layout import BLOCK, BlockLayout
 from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers, runs, subtract
-from lightning_sgd.functional.distributed.quantization import BLOCK, ErrorFeedback
+from lightning_sgd.functional.distributed.quantization import ErrorFeedback, is_far, rotate
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.finite_means import FiniteMeans
 from lightning_sgd.strategies._comm.replica_groups import PendingPacked, Slices
@@ -84,6 +86,7 @@ class PackedMean(Mean):
         is_delayed: Whether to let go of ``flat``, and read the mean into new buffers.
         keeps: Whether the contents of ``flat`` must stay; if not, a delayed mean cannot fall back to them.
         shards: The ranks of this replica if it is sharded, which must fall back together.
+        on_host: Small tensors, and a function that gets them on the CPU without a further synchronization.
     """
 
     def __init__(
@@ -98,20 +101,25 @@ class PackedMean(Mean):
         is_finite: bool,
         keeps: bool,
         shards: Collectives | None,
+        on_host: tuple[list[Tensor], Callable[..., None]] | None,
     ) -> None:
         self._wire, self._origin, self._tensors = feedback.wire, origin, flat.tensors
         self._scratch, self._is_finite = None if is_delayed else flat, is_finite
         self.is_offset = self._wire.is_rotated and any(x.itemsize < 4 for x in flat.tensors)
         self._own = flat if keeps or not is_delayed else None
-        self._feedback, self._shards = feedback, shards
+        self._feedback, self._shards, self._on_host = (
+            feedback,
+            shards,
+            on_host or ([], lambda: None),
+        )
         if self.is_offset:
             self._offset(flat := flat.clone() if keeps else flat, 1)
-        pending, slices = [], peers.slices
+        pending, self._layouts = [], lay_out(peers, feedback, origin, step)
         for i, (now, begin) in enumerate(zip(flat.buffers, origin.buffers, strict=True)):
-            mine = slices.take(now), slices.take(begin), slices.length(now)
-            packed = feedback.pack(
-                i, *mine, peers.num_ranks, is_finite=is_finite, flags_far=bool(self._own)
-            )
+            mine = map(peers.slices.take, (now, begin))
+            flag = is_far(*mine, is_finite=is_finite) if self._own else None
+            moved = now[HEADER:], begin[HEADER:], self._layouts[i]
+            packed = feedback.pack(i, *moved, peers.num_ranks, is_finite=is_finite, flag=flag)
             combine = partial(feedback.combine, i, now.dtype)
             pending.append(peers.start_packed(packed, combine, Purpose.ROUND, step))
         super().__init__(origin, partial(self._collect, peers, pending, step))
@@ -126,12 +134,14 @@ class PackedMean(Mean):
                 )
 
     def _collect(self, peers: PackedPeers, pending: list[PendingPacked], step: int) -> None:
-        for buffer, each in zip(self._origin.buffers, pending, strict=True):
-            mine = peers.wait_packed(each).flatten(0, 1)[: peers.slices.length(buffer) // BLOCK]
+        for buffer, layout, each in zip(self._origin.buffers, self._layouts, pending, strict=True):
+            mine = peers.wait_packed(each).flatten(0, 1)[: layout.num_blocks]
             whole = peers.slices.join(upload(mine.flatten(), buffer.device), Purpose.ROUND, step)
             self._packed.append(whole.view(-1, self._wire.block_bytes))
-        probes = to_host([self._wire.probe(packed) for packed in self._packed])
-        has_failed = not all(x.isfinite() for x in probes)
+        (samples, judge), count = self._on_host, len(self._packed)
+        found = to_host([*map(self._wire.probe, self._packed), *samples])
+        judge(*found[count:])
+        has_failed = not all(x.isfinite() for x in found[:count])
         if self._own is None:
             if has_failed and isinstance(peers, FiniteMeans):
                 peers.check(self.read(), Purpose.ROUND, step)
@@ -157,4 +167,32 @@ class PackedMean(Mean):
         if not self._packed:
             super().write(out)
         for i, packed in enumerate(self._packed):
-            self._wire.add(self._origin.buffers[i][HEADER:], packed, out=out.buffers[i][HEADER:])
+            layout = BlockLayout(out.sizes[i], self._wire.alignment)
+            self._wire.add(
+                self._origin.buffers[i][HEADER:], packed, out.buffers[i][HEADER:], layout
+            )
+
+
+def lay_out(
+    peers: PackedPeers, feedback: ErrorFeedback, flat: FlatBuffers, step: int
+) -> list[BlockLayout]:
+    """Return this rank's blocks of each buffer, and move loaded errors there; a collective inside the replica."""
+    stored, feedback.alignment = feedback.alignment, feedback.wire.alignment
+    n, part, errors = peers.num_ranks, peers.slices.part, feedback.residuals
+    layouts = [BlockLayout(sizes, feedback.alignment, part) for sizes in flat.sizes]
+    turn = rotate if feedback.wire.is_rotated else Tensor.detach
+    for i, sizes in enumerate(flat.sizes if stored != feedback.alignment else ()):
+        old, new = BlockLayout(sizes, stored, part), layouts[i]
+        if not any(size % BLOCK for size in sizes[:-1]):  # the layouts are the same
+            continue
+        sent, returned = errors.pop(f"sent {i}", None), errors.pop(f"returned {i}", 0)
+        if sent is None or len(sent) != old.num_blocks + -old.num_blocks % n:
+            continue
+        # Rows get other owners. The error of a mean counts as much as n times that in one displacement.
+        sent.view(n, -1, BLOCK)[peers.rank] += n * returned
+        whole = turn(sent[: old.num_blocks]).flatten().to(flat.buffers[i])
+        whole = peers.slices.join(whole, Purpose.STATE, step)
+        whole = torch.cat([whole[x] for x, _ in BlockLayout(sizes, stored).pieces(0, len(whole))])
+        zero, count = whole.new_zeros(1).expand_as(whole), new.num_blocks + -new.num_blocks % n
+        errors[f"sent {i}"] = turn(new.displacement(whole, zero, 0, count, is_finite=True))
+    return layouts

@@ -21,8 +21,9 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._tensors.shards import full_tensor
+from lightning_sgd.functional.distributed.block_layout import BLOCK
 from lightning_sgd.functional.distributed.flat_buffers import elements
-from lightning_sgd.functional.distributed.quantization import BLOCK, FORMATS
+from lightning_sgd.functional.distributed.quantization import FORMATS
 
 
 @torch.no_grad()

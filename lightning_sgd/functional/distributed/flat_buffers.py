@@ -11,7 +11,7 @@ from operator import is_
 import torch
 from torch import Tensor
 
-from lightning_sgd._tensors.devices import chunks
+from lightning_sgd._tensors.devices import chunks, foreach_copy_
 from lightning_sgd._tensors.shards import is_sharded, local_part
 from lightning_sgd.functional.precision import accumulation_dtype
 
@@ -71,6 +71,16 @@ class FlatBuffers:
     def num_bytes(self) -> int:
         """Size of all buffers, in bytes."""
         return sum(buffer.nbytes for buffer in self.buffers)
+
+    @property
+    def sizes(self) -> list[list[int]]:
+        """For each buffer, the lengths of the places after its header."""
+        return [sizes[1:] for sizes in self._sizes.values()]
+
+    @property
+    def members(self) -> list[list[int]]:
+        """For each buffer, the indices of its tensors."""
+        return [[i for i, x in enumerate(self._keys) if x == key] for key in self._sizes]
 
     def holds(self, tensors: Sequence[Tensor]) -> bool:
         """Tell whether these are the same tensor objects, in the same order."""
@@ -241,8 +251,7 @@ def elements(tensor: Tensor) -> Tensor:
 
 @torch.no_grad()
 def _copy(into: Sequence[Tensor], source: Sequence[Tensor]) -> None:
-    if into:
-        torch._foreach_copy_([elements(x) for x in into], [elements(x) for x in source])
+    foreach_copy_([elements(x) for x in into], [elements(x) for x in source])
 
 
 def consensus_distance(squared: Sequence[float]) -> float:

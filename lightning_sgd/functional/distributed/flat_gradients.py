@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd._tensors.devices import foreach_copy_
 from lightning_sgd.functional.distributed.flat_buffers import real, unique
 from lightning_sgd.functional.precision import accumulation_dtype
 
@@ -113,7 +114,7 @@ class FlatGradients:
             self.used[index] = True
             into.append(view)
             source.append(real(gradient) if gradient.is_complex() else gradient)
-        _copy(into, source)
+        foreach_copy_(into, source)
         if factor != 1.0:
             row.mul_(factor)
 
@@ -138,7 +139,7 @@ class FlatGradients:
                 gradient = tensor.grad = torch.empty_like(tensor)
             into.append(real(gradient) if gradient.is_complex() else gradient)
             source.append(view)
-        _copy(into, source)
+        foreach_copy_(into, source)
 
     def views(self, row: Tensor) -> list[Tensor]:
         """Return the parts of a row, of shape (ns,), in the shapes of the tensors."""
@@ -177,11 +178,6 @@ class FlatGradients:
         remedy = "Gradients are aggregated as one vector; keep the module on one device."
         expect(len(devices) < 2, "parameters", "on one device", list(map(str, devices)), remedy)
         return devices[0] if devices else torch.device("cpu")
-
-
-def _copy(into: list[Tensor], source: list[Tensor]) -> None:
-    if into:
-        torch._foreach_copy_(into, source)
 
 
 def expect_dense(gradient: Tensor) -> None:

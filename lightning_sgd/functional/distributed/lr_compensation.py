@@ -7,8 +7,7 @@ by that length. The mean :math:`\bar d` of the replicas' displacements :math:`d_
     r = \sqrt{\sum_i \|d_i\|^2 \Big/ \sum_i \langle d_i, \bar d \rangle},
 
 which is 1 if they agree, and :math:`\sqrt n` if they are independent. The denominator equals :math:`n \|\bar d\|^2`,
-but the noise of a quantized mean cancels in it. A quantizer also passes only a fraction g of a displacement in the same
-round, and the rest later. A round has two of them, so the measured r is multiplied by g.
+but the noise of a quantized mean cancels in it.
 """
 
 from __future__ import annotations
@@ -62,17 +61,15 @@ def shortening(sums: Sequence[float], num_replicas: int) -> float | None:
     """Return r, limited to the range from 1 to √n; ``None`` if nothing has moved.
 
     Args:
-        sums: The :func:`products` of displacements with their mean, then those with what the quantizer made of them.
+        sums: The :func:`products` of displacements with their mean.
         num_replicas: Number of displacements in the mean [n].
 
     Example:
-        >>> shortening([9.0, 4.0, 0.0, 0.0], 4), shortening([9.0, -1.0, 0.0, 0.0], 4)
+        >>> shortening([9.0, 4.0], 4), shortening([9.0, -1.0], 4)
         (1.5, 2.0)
     """
-    own, with_mean, given, passed = sums
+    own, with_mean = sums
     if not (own > 0 and math.isfinite(sum(sums))):
         return None
-    # Beyond these limits the feedback outweighs the displacement, as after a drop of the learning rate.
-    gain = min(max(passed / given, 0.5), 1.0) if given > 0 else 1.0
-    ratio = gain * math.sqrt(own / with_mean) if with_mean > 0 else math.inf
+    ratio = math.sqrt(own / with_mean) if with_mean > 0 else math.inf
     return min(max(ratio, 1.0), math.sqrt(num_replicas))

@@ -9,27 +9,29 @@ numbers.
 These levels suit Gaussian numbers: a steady outlier would fall 10 to 15 rounds behind. Rounds therefore rotate each 64
 numbers by a Hadamard matrix first, which spreads an outlier over all of them, and rotate the mean back.
 
-Error feedback adds what rounding lost to the next input, so that the sum of all outputs stays within one rounding error
-of the sum of all inputs.
+Error feedback keeps what rounding lost, :math:`E \leftarrow E + d - Q(u)`, so that the sum of all outputs follows the
+sum of all displacements d. It encodes :math:`u = d + E`. Local steps correct the same error, and with few bits the two
+corrections together are unstable. Their rounds therefore encode :math:`u = d + E/8`, and store the unbiased scale
+:math:`\|u\|^2 / \langle u, q \rangle` for the levels q, so that only noise waits, and no progress.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from functools import cache, reduce
-from typing import Literal, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 import torch
 from torch import Tensor
 
-from lightning_sgd._tensors.devices import chunks, upload
-from lightning_sgd.functional.distributed.flat_buffers import subtract
-from lightning_sgd.functional.distributed.lr_compensation import SAMPLE_SIZE, sample_stride
+from lightning_sgd._tensors import devices
+from lightning_sgd._tensors.devices import block_size, chunks, upload
+from lightning_sgd.functional.distributed.block_layout import BLOCK, BlockLayout, Pieces
 from lightning_sgd.functional.precision import accumulation_dtype
 
-BLOCK = 256
-"""Numbers that share a scale."""
+_DELAY = 8
+"""A round of few bits sends one part in so many of the stored error."""
 
 _SMALLEST_SCALE = 1e-30
 """Keeps the feedback of unused weights from shrinking to subnormal numbers, which are slow."""
@@ -47,11 +49,12 @@ class WireFormat(ABC):
     A subclass implements the abstract methods on one chunk, and has an entry in ``FORMATS``.
 
     Attributes:
-        is_rotated: Whether :meth:`feed_` rotates a vector into the blocks, and :meth:`add` rotates it back.
+        is_rotated: Whether :meth:`send_` rotates a displacement, and :meth:`add` rotates it back.
+        alignment: Each tensor begins at a multiple of this, so that it shares no scale with another.
     """
 
     block_bytes: int
-    is_rotated = False
+    is_rotated, alignment = False, BLOCK
 
     @abstractmethod
     def encode_(self, blocks: Tensor, out: Tensor) -> None:
@@ -77,40 +80,45 @@ class WireFormat(ABC):
         return packed
 
     def pack_mean_(self, residual: Tensor, rows: Tensor) -> Tensor:
-        """Add the mean of packed rows, of shape (n, m, ``block_bytes``), to blocks, and :meth:`pack_` those."""
+        """Return the packed mean of packed rows, of shape (n, m, ``block_bytes``), with error feedback."""
         packed = torch.empty_like(rows[0])
-        for blocks, out, *parts in chunks(residual, packed, *rows):
-            for part in parts:
-                self.accumulate_(blocks, part, 1 / len(parts))
-            self.encode_(blocks, out)
+        for _, errors, out, *parts in _numbered_chunks(residual, packed, *rows):
+            self._send_mean_(errors, parts, out)
         return packed
 
-    def feed_(self, residual: Tensor, now: Tensor, origin: Tensor, *, is_finite: bool) -> None:
-        """Add the displacement of a vector to the first of some blocks."""
-        for end, begin, error in chunks(now, origin, residual.view(-1)[: len(now)]):
-            error.add_(subtract(end, begin, is_finite=is_finite))
+    def _send_mean_(self, errors: Tensor, parts: list[Tensor], out: Tensor) -> None:
+        for part in parts:
+            self.accumulate_(errors, part, 1 / len(parts))
+        self.encode_(errors, out)
 
-    def add(self, values: Tensor, packed: Tensor, out: Tensor) -> None:
-        """Write the sum of a vector and the stored numbers to ``out``; those beyond its end are padding."""
-        for blocks, into, part in _by_blocks(values, out, packed):
-            self._add(blocks, part, into)
+    def send_(self, errors: Tensor, moved: Tensor, out: Tensor) -> None:
+        """Write the bytes of a chunk of a displacement, with error feedback."""
+        self.encode_(errors.add_(moved), out)
 
-    def _add(self, blocks: Tensor, packed: Tensor, out: Tensor) -> None:
+    def add(
+        self, values: Tensor, packed: Tensor, out: Tensor, layout: BlockLayout | None = None
+    ) -> None:
+        """Write the sum of a vector, by default of one tensor, and the stored displacement to ``out``."""
+        layout = layout or BlockLayout([len(values)], 1)
+        for first, part in _numbered_chunks(packed):
+            self._add(values, part, out, layout.pieces(first, len(part)))
+
+    def _add(self, values: Tensor, packed: Tensor, out: Tensor, pieces: Pieces) -> None:
         # Not by `accumulate_`, whose fused multiply-add may round differently on other hardware.
-        torch.add(blocks, self.decode(packed)[:, : blocks.shape[1]], out=out)
+        moved = self.decode(packed).flatten()
+        for here, there in pieces:
+            torch.add(values[there], moved[here], out=out[there])
 
 
-def _by_blocks(first: Tensor, second: Tensor, rows: Tensor) -> Iterator[tuple[Tensor, ...]]:
-    """Yield chunks of two vectors as blocks, with one row for each; an incomplete last block comes by itself."""
-    num_whole, rest = divmod(len(first), BLOCK)
-    whole = (x[: num_whole * BLOCK].view(num_whole, BLOCK) for x in (first, second))
-    yield from chunks(*whole, rows[:num_whole])
-    if rest:
-        yield first[None, -rest:], second[None, -rest:], rows[num_whole, None]
+def _numbered_chunks(*tensors: Tensor) -> Iterator[tuple[Any, ...]]:
+    """Yield the first index and the rows of some blocks at a time; twice a usual chunk, as it takes many kernels."""
+    size = block_size(tensors[0], BLOCK // 2, max(1, devices.CPU_CHUNK // BLOCK))
+    for first in range(0, len(tensors[0]), size):
+        yield first, *(x[first : first + size] for x in tensors)
 
 
 class _BFloat16(WireFormat):
-    block_bytes = 2 * BLOCK
+    block_bytes, alignment = 2 * BLOCK, 1
 
     def encode_(self, blocks: Tensor, out: Tensor) -> None:
         blocks.sub_(self.decode(out).copy_(blocks))
@@ -183,6 +191,29 @@ class _FewBits(WireFormat):
         self.bits, self.most, self.block_bytes = bits, 2**bits - 1, BLOCK * bits // 8 + 2
 
     def encode_(self, blocks: Tensor, out: Tensor) -> None:
+        levels, _ = self._round(blocks, out)
+        blocks.addcmul_(levels, self._scales(out), value=-1)
+
+    def send_(self, errors: Tensor, moved: Tensor, out: Tensor) -> None:
+        old, new, fed = (x.view(-1, _GROUP) for x in (errors, moved, torch.empty_like(errors)))
+        torch.addmm(old, new, _rotation(new.dtype, new.device), alpha=_DELAY, out=fed)
+        self._send_fed_(errors, fed.view_as(errors), out)
+
+    def _send_mean_(self, errors: Tensor, parts: list[Tensor], out: Tensor) -> None:
+        fed, factor = errors, _DELAY / len(parts)
+        for part in parts:
+            fed = fed.addcmul(self._levels(part), self._scales(part), value=factor)
+        self._send_fed_(errors, fed, out)
+
+    def _send_fed_(self, errors: Tensor, fed: Tensor, out: Tensor) -> None:
+        """Encode u, given 8u = E + 8d, which takes one pass less."""
+        levels, norms = self._round(fed, out)
+        errors.lerp_(fed, 1 / _DELAY)
+        along = fed.mul_(levels).sum(dim=1, keepdim=True).mul_(_DELAY).clamp_(min=_SMALLEST_SCALE)
+        errors.addcmul_(levels, torch.div(norms.square_(), along, out=self._scales(out)), value=-1)
+
+    def _round(self, blocks: Tensor, out: Tensor) -> tuple[Tensor, Tensor]:
+        """Write the bytes, scaled by the root mean square, and return the levels and the norms of the blocks."""
         norms, scales = torch.linalg.vector_norm(blocks, dim=1, keepdim=True), self._scales(out)
         torch.threshold_(norms, _SMALLEST_RMS * BLOCK**0.5, 0)
         torch.div(norms, self.bits * BLOCK**0.5, out=scales)
@@ -192,12 +223,13 @@ class _FewBits(WireFormat):
             middle = _constant((2,), blocks.dtype, blocks.device)
             codes = middle.addcdiv(blocks, scales, value=0.5).to(torch.int8).clamp_(0, 3)
             codes = codes.view(torch.uint8)
-        blocks.addcmul_(self._to_levels(codes), scales, value=-1)
+        levels = self._to_levels(codes)
         for shift in (4, 2, 1)[: 4 - self.bits]:
             low, high = codes.chunk(2, dim=1)
             codes = torch.add(
                 low, high, alpha=2**shift, out=out[:, :-2] if shift == self.bits else low
             )
+        return levels, norms
 
     def decode(self, packed: Tensor) -> Tensor:
         return self._levels(packed) * self._scales(packed).float()
@@ -208,17 +240,18 @@ class _FewBits(WireFormat):
     def accumulate_(self, total: Tensor, packed: Tensor, factor: float) -> None:
         total.addcmul_(self._levels(packed), self._scales(packed), value=factor)
 
-    def feed_(self, residual: Tensor, now: Tensor, origin: Tensor, *, is_finite: bool) -> None:
-        for end, begin, errors in _by_blocks(now, origin, residual):
-            moved = subtract(end, begin, is_finite=is_finite)
-            if missing := BLOCK - moved.shape[1]:
-                moved = torch.constant_pad_nd(moved, [0, missing])
-            errors.view(-1, _GROUP).addmm_(moved.view(-1, _GROUP), _rotation(now.dtype, now.device))
-            del moved  # before the next is allocated
-
-    def _add(self, blocks: Tensor, packed: Tensor, out: Tensor) -> None:
-        levels = rotate(self._levels(packed, torch.float32))[:, : blocks.shape[1]]
-        torch.addcmul(blocks, levels, self._scales(packed), out=out)
+    def _add(self, values: Tensor, packed: Tensor, out: Tensor, pieces: Pieces) -> None:
+        dtype = torch.float32 if packed.is_cpu else torch.float16  # exact too, but slow on a CPU
+        levels, scales = rotate(self._levels(packed, dtype)), self._scales(packed)
+        for here, there in pieces:
+            first, (last, rest) = here.start // BLOCK, divmod(here.stop, BLOCK)
+            tail = there.stop - rest
+            if first < last:
+                old, new = (x[there.start : tail].view(-1, BLOCK) for x in (values, out))
+                torch.addcmul(old, levels[first:last], scales[first:last], out=new)
+            if rest:
+                old, new = (x[tail : there.stop] for x in (values, out))
+                torch.addcmul(old, levels[last, :rest], scales[last], out=new)
 
     def _levels(self, packed: Tensor, dtype: torch.dtype = torch.int8) -> Tensor:
         shifts = _constant(tuple(range(0, 8, self.bits)), torch.uint8, packed.device)
@@ -302,40 +335,36 @@ class ErrorFeedback:
 
     Attributes:
         residuals: Rounding errors by direction and index of the vector, such as ``sent 0``.
-        on_pack: If set, it is called with some blocks of each displacement, and with what was sent for them.
+        alignment: That of the residuals, which differs from the format's if they come from another or from 0.5.0.
     """
 
     def __init__(self, wire: WireFormat) -> None:
-        self.wire = wire
+        self.wire, self.alignment = wire, wire.alignment
         self.residuals: dict[str, Tensor] = {}
-        self.on_pack: Callable[[Tensor, Tensor], None] | None = None
 
     def pack(
         self,
         index: int,
         now: Tensor,
         origin: Tensor,
-        length: int,
+        layout: BlockLayout,
         n: int,
         *,
         is_finite: bool,
-        flags_far: bool = False,
+        flag: Tensor | None = None,
     ) -> Tensor:
-        """Return the displacement of a vector, padded to at least ``length``, as bytes of shape (n, m, …).
+        """Return the displacement of a vector as bytes of shape (n, m, …).
 
-        With ``flags_far``, they hold a NaN if the origin :func:`is_far`, which tells all ranks without a message.
+        They hold a NaN if ``flag`` is true, which tells all ranks without a message.
         """
-        per_rank = -(-length // (n * BLOCK))
+        per_rank = -(-layout.num_blocks // n)
         residual = self._residual(f"sent {index}", n * per_rank, now, now.dtype)
-        some = residual[:: sample_stride(len(residual), SAMPLE_SIZE // BLOCK)]
-        before = some.clone() if self.on_pack else some
-        self.wire.feed_(residual, now, origin, is_finite=is_finite)
-        fed = some.clone() if self.on_pack else some
-        if flags_far:
-            residual[:1].masked_fill_(is_far(now, origin, is_finite=is_finite), torch.nan)
-        packed = self.wire.pack_(residual)
-        if self.on_pack:
-            self.on_pack(fed - before, fed - some)
+        if flag is not None:
+            residual[:1].masked_fill_(flag, torch.nan)
+        packed = residual.new_empty(len(residual), self.wire.block_bytes, dtype=torch.uint8)
+        for first, errors, out in _numbered_chunks(residual, packed):
+            moved = layout.displacement(now, origin, first, len(errors), is_finite=is_finite)
+            self.wire.send_(errors, moved, out)
         return packed.view(n, per_rank, self.wire.block_bytes)
 
     def combine(self, index: int, dtype: torch.dtype, rows: Tensor) -> Tensor:
@@ -343,15 +372,12 @@ class ErrorFeedback:
         residual = self._residual(f"returned {index}", rows.shape[1], rows, dtype)
         return self.wire.pack_mean_(residual, rows)
 
-    def forget(self, index: int, mask: Tensor, rank: int) -> None:
-        """Drop the errors of some elements of a vector, on the rank that combines the row of that number."""
-        turn = rotate if self.wire.is_rotated else Tensor.detach
+    def forget(self, index: int, begin: int, end: int, rank: int) -> None:
+        """Drop the errors between two ``starts`` of a layout, on the rank that combines the row of that number."""
         for key, row in (f"sent {index}", 0), (f"returned {index}", rank):
             if key in self.residuals:
-                errors = turn(self.residuals[key].to(mask.device))
-                mine = mask[row * errors.numel() :][: errors.numel()]
-                errors.view(-1)[: len(mine)].masked_fill_(mine, 0)
-                self.residuals[key] = turn(errors)
+                errors = self.residuals[key].view(-1)
+                errors[slice(*(max(0, x - row * len(errors)) for x in (begin, end)))] = 0
 
     def _residual(self, key: str, num_blocks: int, like: Tensor, dtype: torch.dtype) -> Tensor:
         residual = self.residuals.get(key)

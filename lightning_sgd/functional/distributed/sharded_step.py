@@ -23,6 +23,8 @@ from functools import reduce
 import torch
 from torch import Tensor
 
+from lightning_sgd._tensors.devices import foreach_copy_
+
 Pair = tuple[Tensor, Tensor]  # unused, but a released name
 
 
@@ -110,7 +112,7 @@ class SliceTable:
         )
         make = torch.empty if is_full else torch.zeros
         matrix = make(self.num_ranks, self.row_size, dtype=dtype, device=device)
-        _copy(self._places(matrix, tensors), self.parts_of(tensors))
+        foreach_copy_(self._places(matrix, tensors), self.parts_of(tensors))
         return matrix
 
     @torch.no_grad()
@@ -125,11 +127,11 @@ class SliceTable:
             parts: What :meth:`parts_of` has returned for the tensors, if all are contiguous.
         """
         if parts is not None:
-            _copy(parts, self._places(matrix, tensors))
+            foreach_copy_(parts, self._places(matrix, tensors))
             return
         # Only of a contiguous tensor is there a flat view; the others get their content by a copy.
         dense = [x if x.is_contiguous() else x.new_empty(x.shape) for x in tensors]
-        _copy(self.parts_of(dense), self._places(matrix, tensors))
+        foreach_copy_(self.parts_of(dense), self._places(matrix, tensors))
         for tensor, content in zip(tensors, dense, strict=True):
             if content is not tensor:
                 tensor.copy_(content)
@@ -185,8 +187,3 @@ class SliceTable:
         dtype = reduce(torch.promote_types, {piece.dtype for piece in slices})
         # `out` is exempt from autocast.
         return torch.cat(parts, out=zeros.new_empty(self.row_size, dtype=dtype))
-
-
-def _copy(into: list[Tensor], source: list[Tensor]) -> None:
-    if into:
-        torch._foreach_copy_(into, source)

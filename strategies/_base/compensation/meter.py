@@ -46,7 +46,7 @@ class ShorteningMeter:
 
     def discard(self) -> None:
         """Drop what this rank has measured and not sent."""
-        self.sums: list[Tensor | float] = [0.0] * 4
+        self.sums: list[Tensor | float] = [0.0, 0.0]
         self.last_mean: list[tuple[torch.dtype, Tensor]] | None = None
 
     def read(self) -> list[float]:
@@ -73,10 +73,6 @@ class ShorteningMeter:
             sums, num_replicas = receive()
             change = (shortening(sums, num_replicas) or self.factor) - self.factor
             self.next_factor = min(self.factor + WEIGHT * change, math.sqrt(num_replicas))
-
-    def note_quantized(self, given: Tensor, passed: Tensor) -> None:
-        """Count a sample of a displacement, and what the quantizer made of it."""
-        self._add(2, given, passed)
 
     @contextmanager
     def committing(
@@ -110,9 +106,6 @@ class ShorteningMeter:
         yield
         means = sample(shared, params)
         for (dtype, begin), (_, end), (_, mean) in zip(begins, ends, means, strict=True):
-            self._add(0, end - begin.to(dtype), mean - begin)  # the parameters began rounded
-
-    def _add(self, first: int, own: Tensor, other: Tensor) -> None:
-        for index, product in enumerate(products(own, other), start=first):
-            old = self.sums[index]
-            self.sums[index] = product + (old.to(product) if isinstance(old, Tensor) else old)
+            moved = end - begin.to(dtype)  # the parameters began rounded
+            pairs = zip(products(moved, mean - begin), self.sums, strict=True)
+            self.sums = [x + (old.to(x) if isinstance(old, Tensor) else old) for x, old in pairs]

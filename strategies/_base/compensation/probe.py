@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable
+from contextlib import suppress
 from copy import deepcopy
 from enum import Enum, auto
 from functools import partial
 from inspect import signature
+from itertools import product
 from typing import Any
 
 import torch
@@ -18,7 +20,7 @@ from lightning_sgd._run.random_states import random_states_kept
 
 LR, GRADIENT, DECAY = 1e-3, 1e-3, 0.5
 NUM_STEPS = 8  # RAdam normalizes from the sixth on
-_ON_CPU = {"capturable": False, "fused": False}
+_PLAIN = {"capturable": False, "fused": False}
 _Settings = dict[str, Any]
 
 
@@ -28,6 +30,14 @@ class Step(Enum):
     PROPORTIONAL = auto()  # to the gradient
     NORMALIZED = auto()
     NORMALIZED_WITH_DECAY = auto()  # which shrinks the weights by `lr * weight_decay`
+    NORMALIZED_WITH_TENSOR_DECAY = auto()  # likewise, and both may be tensors
+
+
+class _NoCondition(Tensor):
+    """Fails where a compiled step would: in a branch on its value."""
+
+    def __bool__(self) -> bool:
+        raise TypeError
 
 
 class ProbeError(Exception):
@@ -42,41 +52,57 @@ def probe(optimizer: Optimizer) -> list[Step]:
             optimizer = inner
     variants: list[dict[str, float]] = [{}, {"scale": 10}, {"factor": 2}, {"decay": DECAY}]
     # A constructor may take anything, such as a model. It runs only if the step needs it, as Adagrad's does.
-    for build in _copy_attributes, _construct:
-        try:
-            with random_states_kept([]), warnings.catch_warnings(), torch.device("cpu"):
-                warnings.simplefilter("ignore")
-                runs = [_last_steps(optimizer, build, **each) for each in variants]
-            break
-        except Exception as error:  # of foreign code
-            if build is _construct:
-                raise ProbeError(f"a small copy of it raised {error!r}") from error
-    return [_classify(*steps) for steps in zip(*runs, strict=True)]
+    # Some fused optimizers run only on the device of the parameters.
+    groups, failure = optimizer.param_groups, None
+    devices = [torch.device("cpu"), *(x.device for group in groups for x in group["params"][:1])]
+    for device, build in product(dict.fromkeys(devices), [_copy_attributes, _construct]):
+        with random_states_kept([device]), warnings.catch_warnings(), torch.device("cpu"):
+            warnings.simplefilter("ignore")
+            run, decaying = (
+                partial(_last_steps, optimizer, build, device),
+                Step.NORMALIZED_WITH_DECAY,
+            )
+            try:
+                runs = [run(**each) for each in variants]
+            except Exception as error:  # of foreign code
+                failure = error
+                continue
+            if all(isinstance(group["lr"], Tensor) for group in groups):
+                with suppress(Exception), torch.compiler.set_stance("force_eager"):
+                    run(decay=torch.tensor(DECAY).as_subclass(_NoCondition))
+                    decaying = Step.NORMALIZED_WITH_TENSOR_DECAY
+            return [_classify(decaying, *steps) for steps in zip(*runs, strict=True)]
+    raise ProbeError(f"a small copy of it raised {failure!r}") from failure
 
 
-def _classify(plain: Tensor, steeper: Tensor, doubled: Tensor, decayed: Tensor) -> Step:
+def _classify(
+    decaying: Step, plain: Tensor, steeper: Tensor, doubled: Tensor, decayed: Tensor
+) -> Step:
     if steeper.norm() > 10**0.5 * plain.norm():
         return Step.PROPORTIONAL
     if not (doubled - 2 * plain).norm() < 0.1 * plain.norm():
         raise ProbeError("its step is not proportional to the `lr` of its parameter groups")
     decay = LR * DECAY * _pattern(plain.shape, 0)
     is_decoupled = (plain - decayed - decay).norm() < 0.1 * decay.norm()
-    return Step.NORMALIZED_WITH_DECAY if is_decoupled else Step.NORMALIZED
+    return decaying if is_decoupled else Step.NORMALIZED
 
 
 def _last_steps(
     optimizer: Optimizer,
     build: Callable[..., Optimizer],
+    device: torch.device,
     scale: float = 1,
     factor: float = 1,
-    decay: float = 0.0,
+    decay: float | Tensor = 0.0,
 ) -> list[Tensor]:
     """Return each group's last step, with ``scale`` on all gradients and ``factor`` on the last learning rate."""
     torch.default_generator.manual_seed(0)
-    changes, params, groups = {"lr": LR, "weight_decay": decay, **_ON_CPU}, [], []
+    changes, params, groups = {"lr": LR, "weight_decay": decay, **_PLAIN}, [], []
     for group in optimizer.param_groups:
         num_dims = max((param.dim() for param in group["params"]), default=2)
-        params.append(torch.nn.Parameter(_pattern(torch.Size([4] * max(1, num_dims)), 0)))
+        params.append(
+            torch.nn.Parameter(_pattern(torch.Size([4] * max(1, num_dims)), 0).to(device))
+        )
         groups.append(_settings(group, changes) | {"params": params[-1:]})
         groups[-1].pop("param_names", None)
     defaults, attributes = (_settings(x, changes) for x in (optimizer.defaults, vars(optimizer)))
@@ -84,9 +110,8 @@ def _last_steps(
 
     def closure(step: int) -> Any:
         for param in params:
-            param.grad = (
-                scale * GRADIENT * (_pattern(param.shape, 1) + _pattern(param.shape, step) / 2)
-            )
+            pattern = _pattern(param.shape, 1) + _pattern(param.shape, step) / 2
+            param.grad = scale * GRADIENT * pattern.to(device)
         for group in twin.param_groups if step == NUM_STEPS else ():
             group["lr"] = group["lr"] * factor  # in the closure, as in training
         return torch.ones(())
@@ -96,7 +121,7 @@ def _last_steps(
         twin.step(partial(closure, step))
     if any(group["lr"] != LR * factor for group in twin.param_groups):
         raise ValueError("The optimizer sets its own learning rate.")
-    return [param.detach() - old for param, old in zip(params, before, strict=True)]
+    return [(param.detach() - old).cpu() for param, old in zip(params, before, strict=True)]
 
 
 def _copy_attributes(
@@ -116,8 +141,8 @@ def _construct(
 
 
 def _settings(given: _Settings, changes: _Settings) -> _Settings:
-    given = given | {key: x for key, x in changes.items() if given.get(key) is not None}
-    return {key: deepcopy(x) for key, x in given.items() if _is_setting(x)}
+    kept = {key: deepcopy(x) for key, x in given.items() if _is_setting(x)}
+    return kept | {key: x for key, x in changes.items() if given.get(key) is not None}
 
 
 def _is_setting(value: object) -> bool:

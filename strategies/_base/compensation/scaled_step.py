@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+import torch
+from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_sgd._inputs.validation import warn_no_effect
@@ -18,6 +20,7 @@ class ScaledStep:
         self.optimizer = optimizer
         self._kinds: list[Step] = []
         self._replaced: list[tuple[dict[str, Any], str, Any, Any]] = []
+        self._lrs: dict[tuple[int, torch.device], Tensor] = {}
 
     def kinds(self, *, warns: bool = True) -> list[Step]:
         """Return the kind of step of each parameter group, probed whenever their number has changed."""
@@ -52,10 +55,16 @@ class ScaledStep:
         """Scale all groups until :meth:`restore`; given their kinds, only normalized steps, and not their decay."""
         self.restore()
         groups = self.optimizer.param_groups
-        for group, kind in zip(groups, kinds or [Step.NORMALIZED] * len(groups), strict=True):
+        for index, kind in enumerate(kinds or [Step.NORMALIZED] * len(groups)):
+            group = groups[index]
             values = {} if kind == Step.PROPORTIONAL else {"lr": group["lr"] * factor}
-            if kind == Step.NORMALIZED_WITH_DECAY:
+            if isinstance(lr := values.get("lr"), Tensor) and not lr.requires_grad:
+                # At one address, for CUDA graphs. Not in the user's tensor, which groups may share.
+                values["lr"] = self._lrs.setdefault((index, lr.device), lr).copy_(lr)
+            if kind in (Step.NORMALIZED_WITH_DECAY, Step.NORMALIZED_WITH_TENSOR_DECAY):
                 values["weight_decay"] = group["weight_decay"] / factor
+            if kind == Step.NORMALIZED_WITH_TENSOR_DECAY:  # each new float would be compiled anew
+                values["weight_decay"] = torch.as_tensor(values["weight_decay"])
             self._replaced += [(group, key, group[key], x) for key, x in values.items()]
             group.update(values)
 

@@ -136,6 +136,10 @@ def _check(about, name: str, given: dict) -> None:
         reject(f"CUDA has no {name} of integers")
     if name.startswith(("_fused_sgd", "_fused_adam")) and not _are_alike(given):
         reject(f"{name} needs tensors of one dtype and layout")
+    if name == "_foreach_copy_":  # pytorch#173531; mixed sources take the slow path
+        into, source = ({x.dtype for x in given[key]} for key in ("self", "src"))
+        if len(into) > len(source) == 1:
+            reject("CUDA's _foreach_copy_ writes all destinations in the dtype of the first")
     if given.get("generator") is not None and given["generator"]._cdata not in generators:
         reject(f"{name} got a CPU generator")
     if about.synchronizes and given.get("output_size") is None:
