@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Sequence
 
 import torch
@@ -35,9 +34,8 @@ class FewBitsCheck:
         self._began_at_zero |= {x: not is_set for x, is_set in zip(new, found, strict=True)}
         self._tensors, self._indices = tensors, list[Tensor]()
         self._last: tuple[Tensor, Tensor, Tensor] | None = None
-        self._lengths: deque[float] = deque(maxlen=4)
         self._records: list[float] = []
-        self._cosine, self._largest_lr, self._num_returns = 0.0, 1e-30, torch.zeros(())
+        self._largest_lr, self._cosines, self._num_returns = 1e-30, torch.zeros(4), torch.zeros(())
 
     def sample(
         self, own: FlatBuffers, origin: FlatBuffers, lr: float | Tensor | None
@@ -64,25 +62,28 @@ class FewBitsCheck:
         for dtype in {x.dtype for x in self._params if x.itemsize < 4}:  # as the parameters got it
             rows = torch.tensor([x.dtype == dtype for x in self._params])
             origin[rows] = origin[rows].to(dtype).to(origin.dtype)
-        last_own, last_origin, last_moved = self._last or (origin, origin, torch.zeros_like(origin))
-        moved = (origin - last_origin).nan_to_num_(0, 0, 0) * self._is_distinct
-        self._last = own, origin, moved
-        self._check_growth(moved.flatten(), last_moved.flatten())
-        self._check_constraints(last_origin, last_own, origin, own)
+        ended, began, moves = self._last or (origin, origin, origin.new_zeros(5, origin.numel()))
+        moved = (origin - began).nan_to_num_(0, 0, 0) * self._is_distinct
+        moves = torch.cat(
+            [moved.view(1, -1) / self._largest_lr, moves[:-1]]
+        )  # a warm-up is no growth
+        self._last = own, origin, moves
+        self._check_growth(moves)
+        self._check_constraints(began, ended, origin, own)
 
-    def _check_growth(self, moved: Tensor, before: Tensor) -> None:
-        self._cosine += 0.2 * (
-            float(torch.cosine_similarity(moved, before, 0, 1e-30)) - self._cosine
-        )
-        self._lengths.append(float(moved.norm()) / self._largest_lr)  # a warm-up is no growth
-        if self._cosine > -0.4:
+    def _check_growth(self, moves: Tensor) -> None:
+        """Count the doublings of rounds that reverse one of the last four; with momentum, it is not the latest."""
+        lengths = moves.norm(dim=1)
+        cosines = (moves[1:] * moves[0]).sum(dim=1) / (lengths[1:] * lengths[0])
+        self._cosines += 0.2 * (cosines.nan_to_num(0, 0, 0) - self._cosines)
+        if self._cosines.min() > -0.3:
             self._records = []
-        elif min(self._lengths) > 2 * max(self._records, default=0):  # nor is a spike
-            self._records.append(min(self._lengths))
+        elif lengths.min() > 2 * max(self._records, default=0):  # a spike is no growth either
+            self._records.append(float(lengths.min()))
         if len(self._records) > 3:
             self._warn(
                 "look unstable",
-                ": each reverses the one before, and they have grown more than 8 times. Use more bits, such as "
+                ": they reverse each other, and have grown more than 8 times. Use more bits, such as "
                 "compression='int4', or lower the learning rate or the period.",
             )
 

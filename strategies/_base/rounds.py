@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain, pairwise
+from itertools import chain
 from typing import Any, cast
 
 import torch
@@ -35,7 +35,13 @@ from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.requirements import is_elementwise
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.replica_groups import Counterparts
-from lightning_sgd.strategies._comm.round_means import Mean, PackedMean, PackedPeers, Peers, lay_out
+from lightning_sgd.strategies._comm.round_means import (
+    Mean,
+    PackedMean,
+    PackedPeers,
+    Peers,
+    carry_feedback,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -109,8 +115,11 @@ class Round:
         """Let the origin follow the parameters; new ones begin at their values, or their mean if these may differ."""
         if self.origin is None:
             return
+        before, flats = list(self.origin.weights), self.origin.flats[: len(self.feedback)]
         new = self.origin.include(self.tensors)
         self.origin.retain(self.tensors)
+        for fragment, flat in enumerate(() if same_tensors(before, self.tensors) else flats):
+            self._carry_feedback(fragment, before, flat)
         if new and may_differ and self.settings.peers is not None:
             flat = FlatBuffers(new)
             flat.pack()
@@ -123,33 +132,27 @@ class Round:
             self._began_finite = all(x.isfinite() for x in sums)
 
     def follow(self, tensors: list[Tensor]) -> None:
-        """Average other parameters from now on; the origin follows them in :meth:`begin_step`."""
+        """Average other parameters from now on; origin and error feedback follow them in :meth:`begin_step`."""
         self.wait()
-        self.reset_feedback()
         self.tensors, self.meter.last_mean = tensors, None
         if self._check is not None:
             self._check.follow(tensors)
 
-    @contextmanager
-    def restarting(self, reloaded: Set[Tensor], may_differ: bool) -> Iterator[None]:
-        """Begin anew at the present values of some parameters; the others keep their error feedback after the block."""
+    def restart(self, reloaded: Set[Tensor], may_differ: bool) -> None:
+        """Begin anew at the present values of some parameters."""
         self.wait()
         tensors, self.meter.last_mean = self.tensors, None
         kept = [tensor for tensor in tensors if tensor not in reloaded]
-        residuals = [each.residuals if kept else {} for each in self.feedback]
         if self.origin is not None and self.origin.weights and len(kept) < len(tensors):
             for chosen in kept, tensors:
                 self.follow(chosen)
                 self.begin_step(may_differ)
-        yield
-        peers = cast("PackedPeers", self.settings.peers)
-        for fragment, feedback in enumerate(self.feedback if any(residuals) else ()):
-            assert self.origin is not None
-            feedback.residuals, flat = residuals[fragment], self.origin.flats[fragment]
-            for index, layout in enumerate(lay_out(peers, feedback, flat, self.replica.num_steps)):
-                for i, span in zip(flat.members[index], pairwise(layout.starts), strict=True):
-                    if tensors[i] in reloaded:
-                        feedback.forget(index, *span, peers.rank)
+
+    def _carry_feedback(self, fragment: int, before: list[Tensor], flat: FlatBuffers) -> None:
+        assert self.origin is not None
+        peers, step = cast("PackedPeers", self.settings.peers), self.replica.num_steps
+        after = self.tensors, self.origin.flats[fragment]
+        carry_feedback(peers, self.feedback[fragment], (before, flat), after, step)
 
     def reset_feedback(self) -> None:
         """Drop the rounding errors of the compression."""
@@ -209,6 +212,8 @@ class Round:
         if self.feedback and self.origin is not None:
             peers, feedback = cast("PackedPeers", peers), self.feedback[fragment]
             origin = self.origin.flats[fragment]
+            if feedback.alignment != feedback.wire.alignment:
+                self._carry_feedback(fragment, self.tensors, origin)
             flags = {"is_delayed": self.is_delayed, "is_finite": self._is_finite, "keeps": keeps}
             on_host = None
             if self._check is not None and fragment == 0:  # which has a part of every parameter
@@ -345,11 +350,10 @@ class Rounds:
 
     def restart(self, reloaded: Set[Tensor], may_differ: bool) -> None:
         """Begin anew at the present values of some parameters; all ranks call this together."""
-        with ExitStack() as stack:
-            for each in self:
-                stack.enter_context(each.restarting(reloaded, may_differ))
-            for replica in self.replicas:
-                replica.restart(reloaded)
+        for each in self:
+            each.restart(reloaded, may_differ)
+        for replica in self.replicas:
+            replica.restart(reloaded)
         for correction in self.corrections:
             correction.restart(reloaded)
 

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol
 
-import torch
 from torch import Tensor
 
 from lightning_sgd._tensors.devices import chunks, to_host, upload
@@ -114,7 +113,10 @@ class PackedMean(Mean):
         )
         if self.is_offset:
             self._offset(flat := flat.clone() if keeps else flat, 1)
-        pending, self._layouts = [], lay_out(peers, feedback, origin, step)
+        self._layouts = [
+            BlockLayout(x, self._wire.alignment, peers.slices.part) for x in flat.sizes
+        ]
+        pending = []
         for i, (now, begin) in enumerate(zip(flat.buffers, origin.buffers, strict=True)):
             mine = map(peers.slices.take, (now, begin))
             flag = is_far(*mine, is_finite=is_finite) if self._own else None
@@ -173,26 +175,38 @@ class PackedMean(Mean):
             )
 
 
-def lay_out(
-    peers: PackedPeers, feedback: ErrorFeedback, flat: FlatBuffers, step: int
-) -> list[BlockLayout]:
-    """Return this rank's blocks of each buffer, and move loaded errors there; a collective inside the replica."""
-    stored, feedback.alignment = feedback.alignment, feedback.wire.alignment
-    n, part, errors = peers.num_ranks, peers.slices.part, feedback.residuals
-    layouts = [BlockLayout(sizes, feedback.alignment, part) for sizes in flat.sizes]
-    turn = rotate if feedback.wire.is_rotated else Tensor.detach
-    for i, sizes in enumerate(flat.sizes if stored != feedback.alignment else ()):
-        old, new = BlockLayout(sizes, stored, part), layouts[i]
-        if not any(size % BLOCK for size in sizes[:-1]):  # the layouts are the same
-            continue
-        sent, returned = errors.pop(f"sent {i}", None), errors.pop(f"returned {i}", 0)
-        if sent is None or len(sent) != old.num_blocks + -old.num_blocks % n:
-            continue
-        # Rows get other owners. The error of a mean counts as much as n times that in one displacement.
-        sent.view(n, -1, BLOCK)[peers.rank] += n * returned
-        whole = turn(sent[: old.num_blocks]).flatten().to(flat.buffers[i])
-        whole = peers.slices.join(whole, Purpose.STATE, step)
-        whole = torch.cat([whole[x] for x, _ in BlockLayout(sizes, stored).pieces(0, len(whole))])
-        zero, count = whole.new_zeros(1).expand_as(whole), new.num_blocks + -new.num_blocks % n
-        errors[f"sent {i}"] = turn(new.displacement(whole, zero, 0, count, is_finite=True))
-    return layouts
+def carry_feedback(
+    peers: PackedPeers,
+    feedback: ErrorFeedback,
+    before: tuple[Sequence[Tensor], FlatBuffers],
+    after: tuple[Sequence[Tensor], FlatBuffers],
+    step: int,
+) -> None:
+    """Move the errors into the format's blocks for other parameters and their buffers; a collective in the replica."""
+
+    def turn_(blocks: Tensor) -> Tensor:
+        for (some,) in chunks(blocks) if feedback.wire.is_rotated else ():
+            some.copy_(rotate(some))
+        return blocks
+
+    feedback.release_row(peers.rank)
+    (params, flat), part, errors = before, peers.slices.part, {}
+    for i, (members, sizes) in enumerate(zip(flat.members, flat.sizes, strict=True)):
+        if (sent := feedback.residuals.pop(f"sent {i}", None)) is not None:
+            mine = sent[: BlockLayout(sizes, feedback.alignment, part).num_blocks]
+            whole = peers.slices.join(
+                turn_(mine).flatten().to(flat.buffers[i]), Purpose.STATE, step
+            )
+            places = zip(
+                members, BlockLayout(sizes, feedback.alignment).starts, sizes, strict=False
+            )
+            errors |= {params[k]: whole[start : start + size] for k, start, size in places}
+    (params, flat), feedback.residuals, feedback.alignment = after, {}, feedback.wire.alignment
+    for i, members in enumerate(flat.members if errors else ()):
+        layout = BlockLayout(flat.sizes[i], feedback.alignment, part)
+        blocks = flat.buffers[i].new_zeros(layout.num_blocks, BLOCK)
+        for k, start in zip(members, layout.starts, strict=False):
+            if params[k] in errors:
+                into, values = blocks.view(-1)[max(start, 0) :], errors[params[k]][max(-start, 0) :]
+                into[: len(values)] = values[: len(into)]
+        feedback.residuals[f"sent {i}"] = turn_(blocks)

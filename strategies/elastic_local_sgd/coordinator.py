@@ -140,7 +140,9 @@ class Coordinator:
                 self.link.vote()
             except LinkError as error:
                 self.num_failures += 1
-                self.model.round.reset_feedback()
+                # The attempt has replaced the error feedback; with few bits, only an eighth of it.
+                if not any(each.wire.is_rotated for each in self.model.round.feedback):
+                    self.model.round.reset_feedback()
                 is_timeout = self.anywhere(time.monotonic() - began >= self._exchange_seconds)
                 self._timed_out_with = roster.key if is_timeout else 0
                 self._probes.check(m.store for m in roster.members if m.name != self._name)
@@ -307,7 +309,10 @@ class Coordinator:
         names, group = [member.name for member in roster.members], roster.group(token)
         self.link.contributors = roster.contributors
         if group != roster.leader.group:
-            if self.has_joined or len(names) < self.membership.num_replicas:
+            if self.has_joined:
+                for each in self.model.round.feedback:
+                    each.release_row(self.link.rank, len(names) / self.link.num_ranks)
+            elif len(names) < self.membership.num_replicas:
                 self.model.round.reset_feedback()
             rank, store, began = names.index(self._name), roster.leader.store, time.monotonic()
             self.link.connect(group, store, rank, len(names), self._address, self._exchange_seconds)

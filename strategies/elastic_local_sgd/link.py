@@ -131,7 +131,8 @@ class Link:
     ) -> PendingPacked:
         """All-reduce bytes: rank i combines the i-th rows of all ranks, and sends the result to all."""
         rows = self._all_to_all(packed.cpu())[self.contributors]
-        combined = combine(rows.to(packed.device)).cpu()
+        # What a failed exchange has left must not enter the error feedback.
+        combined = rows[0] if self.error else combine(rows.to(packed.device)).cpu()
         self._count(*all_reduce_traffic(packed.nbytes, self.num_ranks))
         result = self._all_to_all(combined.expand(packed.shape))
         return PendingPacked(step=step, purpose=purpose, result=result)

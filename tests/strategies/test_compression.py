@@ -25,7 +25,7 @@ from support.waiting import HANG_SECONDS, HANG_TIMEOUT
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from lightning_sgd import LocalSGDStrategy, OverlapLocalSGDStrategy
-from lightning_sgd.functional.distributed.quantization import FORMATS, ErrorFeedback, rotate
+from lightning_sgd.functional.distributed.quantization import FORMATS
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.strategies._base.replica import Replica
 from lightning_sgd.strategies._base.rounds import Round, RoundSettings
@@ -33,18 +33,18 @@ from lightning_sgd.strategies._comm import replica_groups
 from lightning_sgd.strategies.overlap_local_sgd.delayed_rounds import DelayedRound
 
 
-def rounded(vector, kind):
+def rounded(vector, kind, sizes):
     if kind == "bf16":
         return vector.bfloat16().double()
     result = []
-    for block in vector.split(256):
+    for block in (x for tensor in vector.split(sizes) for x in tensor.split(256)):
         scale = np.float32(np.abs(block.numpy()).max() / {"int8": 127, "int4": 7}[kind])
         result.append(np.rint(block.numpy() / float(scale)).astype(np.float32) * scale)
     return torch.from_numpy(np.concatenate(result)).double()
 
 
-def with_feedback(errors, kind, vector, sender):
-    sent = rounded(errors[sender] + vector, kind)
+def with_feedback(errors, kind, sizes, vector, sender):
+    sent = rounded(errors[sender] + vector, kind, sizes)
     errors[sender] += vector - sent
     return sent
 
@@ -55,11 +55,12 @@ def by_hand(kind, num_ranks, method):
     optimizers = [module.configure_optimizers() for module in modules]
     z = parameters_to_vector(modules[0].parameters()).detach()
     errors, momentum = torch.zeros(num_ranks + 1, len(z), dtype=z.dtype), torch.zeros_like(z)
-    send, exchange = partial(with_feedback, errors, kind), few_bits.Exchange(kind)
+    sizes = [x.numel() for x in modules[0].parameters()]
+    send, exchange = partial(with_feedback, errors, kind, sizes), few_bits.Exchange(kind, sizes)
 
     def mean_displacement(x):
         if kind in few_bits.LEVELS:
-            return torch.from_numpy(exchange((x - z).numpy())[0])
+            return torch.from_numpy(exchange((x - z).numpy()))
         return send(sum(send(each - z, rank) for rank, each in enumerate(x)) / num_ranks, -1)
 
     trace, pending = [], None
@@ -193,17 +194,6 @@ def test_bfloat16_weights_lose_no_displacement_in_thousands_of_rounds(kind, oute
         expected += weight.detach().add_(move)
         ours.synchronize(0)
     assert (ours.origin.whole([weight])[0] - expected).square().mean().sqrt() < 1e-4
-
-
-@pytest.mark.parametrize("kind", ["int4", "int2"])
-def test_error_feedback_forgets_only_the_masked_elements(kind):
-    feedback, mask = ErrorFeedback(FORMATS[kind]), torch.arange(500) % 300 < 100
-    turn = rotate if kind == "int2" else torch.clone
-    errors = torch.arange(512.0).view(2, 256)
-    feedback.residuals = {"sent 0": turn(errors), "returned 0": turn(errors[1:])}
-    feedback.forget(0, mask, rank=1)
-    errors[0, :100] = errors[1, 44:144] = 0
-    torch.testing.assert_close(list(map(turn, feedback.residuals.values())), [errors, errors[1:]])
 
 
 @pytest.mark.parametrize("make", [Round, DelayedRound])

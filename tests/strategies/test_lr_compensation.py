@@ -51,7 +51,8 @@ def by_hand(num_ranks, kind, *, is_delayed, weight=0.1):
     modules = [Whole() for _ in range(num_ranks)]
     optimizers = [torch.optim.Adam(each.parameters(), 1.0, eps=1e-5) for each in modules]
     z = parameters_to_vector(modules[0].parameters()).detach().numpy()
-    x, exchange = np.stack([z] * num_ranks), few_bits.Exchange(kind)
+    sizes = [each.numel() for each in modules[0].parameters()]
+    x, exchange = np.stack([z] * num_ranks), few_bits.Exchange(kind, sizes)
     factor, last_ratio, begun, trace = 1.0, 1.0, None, []
     for step in range(14):
         for rank, (module, optimizer) in enumerate(zip(modules, optimizers, strict=True)):
@@ -63,10 +64,10 @@ def by_hand(num_ranks, kind, *, is_delayed, weight=0.1):
             x[rank] += LR * 0.9**step * (factor * direction - DECAY * x[rank])
         if step % 2:
             if (ends := begun if is_delayed else x) is not None:
-                mean, gain = exchange(moves := ends - z)
+                mean = exchange(moves := ends - z)
                 z, x = z + mean, x - moves + mean
                 factor += weight * (last_ratio - factor)
-                ratio = min(gain, 1) * np.sqrt((moves**2).sum() / (moves @ mean).sum())
+                ratio = np.sqrt((moves**2).sum() / (moves @ mean).sum())
                 last_ratio = np.clip(ratio, 1, num_ranks**0.5)
             begun = x.copy()
         trace.append(x.copy())
@@ -180,10 +181,7 @@ def test_the_factor_is_that_of_the_closed_form(tmp_path, kind, is_full_matrix):
 
     on, (agreeing, independent) = on_ranks(tmp_path, 3, work)[0]
     for fraction, (factor, start, end) in zip(fractions, on, strict=True):
-        # Where replicas agree, the second quantizer of int1 passes more than the first, whose gain is measured.
-        assert factor == pytest.approx(
-            (fraction + (1 - fraction) / 3) ** -0.5, rel=0.08 if kind else 0.02
-        )
+        assert factor == pytest.approx((fraction + (1 - fraction) / 3) ** -0.5, rel=0.02)
         assert start.startswith("learning rate compensated for Adam; 3 ranks")
         assert "lr_compensation" not in end + agreeing
     assert re.search(r"about 1\.7×.*`lr_compensation=True`", independent), independent

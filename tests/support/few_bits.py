@@ -13,32 +13,45 @@ def rotated(vector):
     return (np.pad(vector, (0, -len(vector) % 256)).reshape(-1, 64) @ HADAMARD).ravel()
 
 
+def bfloat16(number):
+    fraction, exponent = np.frexp(np.float32(number))
+    return float(np.ldexp(np.rint(256 * fraction) / 256, exponent))
+
+
 def rounded(vector, kind):
     result = []
     for block in vector.reshape(-1, 256):
-        fraction, exponent = np.frexp(np.sqrt(np.mean(block**2)))
-        rms = np.ldexp(np.rint(256 * fraction) / 256, exponent)  # as bfloat16
+        rms = bfloat16(np.sqrt(np.mean(block**2)))
         result.append(rms * np.take(LEVELS[kind], np.digitize(block / rms, THRESHOLDS[kind])))
     return np.concatenate(result)
 
 
+def unbiased(vector, kind):
+    """Return the same levels, with the scale at which their projection on each block is that block."""
+    result = []
+    for block in vector.reshape(-1, 256):
+        levels = rounded(block, kind) / bfloat16(np.sqrt(np.mean(block**2)))
+        result.append(levels * bfloat16(block @ block / (block @ levels)))
+    return np.concatenate(result)
+
+
 class Exchange:
-    """Averages the rows of a matrix, with error feedback on the way there and back."""
+    """Averages the rows of a matrix, which hold tensors of these sizes, with error feedback there and back."""
 
-    def __init__(self, kind):
-        self.kind, self.errors = kind, {}
+    def __init__(self, kind, sizes):
+        self.kind, self.errors, self.ends = kind, {}, np.cumsum(sizes)[:-1]
 
-    def send(self, sender, vector):
-        vector = vector + self.errors.get(sender, 0)
-        sent = rounded(vector, self.kind)
-        self.errors[sender] = vector - sent
+    def send(self, key, vector):
+        error = self.errors.get(key, 0)
+        sent = unbiased(vector + error / 8, self.kind)
+        self.errors[key] = error + vector - sent
         return sent
 
     def __call__(self, moves):
-        """Return the mean, and the fraction of the rows that was sent at once."""
         if self.kind is None:
-            return moves.mean(axis=0), 1.0
-        given = np.stack([rotated(each) for each in moves])
-        sent = np.stack([self.send(rank, each) for rank, each in enumerate(given)])
-        mean = rotated(self.send("back", sent.mean(axis=0)))[: moves.shape[1]]
-        return mean, (given * sent).sum() / (given**2).sum()
+            return moves.mean(axis=0)
+        means = []
+        for index, rows in enumerate(np.split(moves, self.ends, axis=1)):
+            sent = [self.send((index, rank), rotated(each)) for rank, each in enumerate(rows)]
+            means.append(rotated(self.send(index, np.mean(sent, axis=0)))[: rows.shape[1]])
+        return np.concatenate(means)

@@ -372,16 +372,21 @@ class ErrorFeedback:
         residual = self._residual(f"returned {index}", rows.shape[1], rows, dtype)
         return self.wire.pack_mean_(residual, rows)
 
-    def forget(self, index: int, begin: int, end: int, rank: int) -> None:
-        """Drop the errors between two ``starts`` of a layout, on the rank that combines the row of that number."""
-        for key, row in (f"sent {index}", 0), (f"returned {index}", rank):
-            if key in self.residuals:
-                errors = self.residuals[key].view(-1)
-                errors[slice(*(max(0, x - row * len(errors)) for x in (begin, end)))] = 0
+    def release_row(self, rank: int, factor: float = 1.0) -> None:
+        """Move the errors of the row that this rank has combined into its own, and multiply those by a factor."""
+        for key in [key for key in self.residuals if key.startswith("sent")]:
+            sent, returned = self.residuals[key], self.residuals.pop("returned" + key[4:], None)
+            if returned is not None and rank * len(returned) < len(sent):
+                rows = sent.view(-1, *returned.shape)
+                rows[rank].add_(returned.to(sent), alpha=len(rows))  # which the mean divides again
+            sent.mul_(factor)
 
     def _residual(self, key: str, num_blocks: int, like: Tensor, dtype: torch.dtype) -> Tensor:
         residual = self.residuals.get(key)
-        if residual is None or len(residual) != num_blocks:
+        if residual is not None and key.replace("sent", "returned") not in self.residuals:
+            # After `release_row`, the number of rows may have changed, and with it the padding.
+            residual = torch.constant_pad_nd(residual, [0, 0, 0, num_blocks - len(residual)])
+        elif residual is None or len(residual) != num_blocks:
             residual = like.new_zeros(num_blocks, BLOCK, dtype=dtype)
         self.residuals[key] = residual.to(like.device, dtype)  # checkpoints are loaded onto the CPU
         return self.residuals[key]

@@ -6,6 +6,7 @@ import torch
 from support import few_bits
 
 from lightning_sgd._tensors import devices
+from lightning_sgd.functional.distributed.block_layout import BlockLayout
 from lightning_sgd.functional.distributed.quantization import (
     FORMATS,
     ErrorFeedback,
@@ -25,22 +26,27 @@ def test_the_bytes_of_a_block():
     assert decoded[0, ::64].tolist() == [-7.5, 2.5, 7.5, -2.5]
 
 
-def average(ranks, moves, origin):
-    pairs, size = zip(ranks, origin + moves, strict=True), (len(origin), len(ranks))
+def average(ranks, moves, origin, sizes=None):
+    layout = BlockLayout(sizes or [len(origin)], 256)
+    pairs, size = zip(ranks, origin + moves, strict=True), (layout, len(ranks))
     sent = torch.stack([x.pack(0, now, origin, *size, is_finite=True) for x, now in pairs])
     means = [x.combine(0, origin.dtype, sent[:, i]) for i, x in enumerate(ranks)]
-    ranks[0].wire.add(origin, torch.cat(means), out=origin)
+    ranks[0].wire.add(origin, torch.cat(means), origin, layout)
 
 
 @each_format
-@pytest.mark.parametrize("length", [5, 256, 1300])
-def test_rounds_of_any_length_are_those_of_numpy(kind, length, monkeypatch):
+@pytest.mark.parametrize("sizes", [[65], [256], [1300], [70, 512, 300, 256, 90]])
+def test_rounds_of_any_length_are_those_of_numpy(kind, sizes, monkeypatch):
+    length = sum(sizes)
     monkeypatch.setattr(devices, "CPU_CHUNK", 512)
-    ranks, exchange = [ErrorFeedback(FORMATS[kind]) for _ in range(4)], few_bits.Exchange(kind)
+    ranks, exchange = (
+        [ErrorFeedback(FORMATS[kind]) for _ in range(4)],
+        few_bits.Exchange(kind, sizes),
+    )
     origin, expected = torch.zeros(length, dtype=torch.float64), np.zeros(length)
     for moves in np.random.default_rng(0).normal(size=(10, 4, length)) * np.logspace(-6, 6, length):
-        average(ranks, torch.from_numpy(moves), origin)
-        expected += exchange(moves)[0]
+        average(ranks, torch.from_numpy(moves), origin, sizes)
+        expected += exchange(moves)
         np.testing.assert_array_equal(origin, expected)
 
 

@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from lightning_sgd._tensors import devices
+from lightning_sgd.functional.distributed.block_layout import BlockLayout
 from lightning_sgd.functional.distributed.quantization import (
     FORMATS,
     Compression,
@@ -122,7 +123,9 @@ def test_three_ranks_lose_nothing_in_either_direction(kind):
     for _ in range(10):
         moves = torch.randn(3, 1000, generator=generator, dtype=torch.float64)
         pairs = zip(ranks, origin + moves, strict=True)
-        sent = torch.stack([x.pack(0, now, origin, 1000, 3, is_finite=True) for x, now in pairs])
+        sent = torch.stack(
+            [x.pack(0, now, origin, BlockLayout([1000], 1), 3, is_finite=True) for x, now in pairs]
+        )
         means = [x.combine(0, torch.float64, sent[:, i]) for i, x in enumerate(ranks)]
         FORMATS[kind].add(origin, torch.cat(means), out=origin)
         exact += moves.mean(dim=0)
