@@ -302,6 +302,7 @@ def time_round(compression: quantization.Compression) -> tuple[int, float, float
     params = gpt_weights(CPU_WIDTH)
     # Two ranks that hold the same bytes, without a network.
     peers: Any = SimpleNamespace(
+        rank=0,
         num_ranks=2,
         slices=Slices(None),
         means_are_finite=True,
@@ -353,8 +354,9 @@ def main() -> None:
         "has a million weights, and is cut into as many chunks as one with a billion. Each operator that is no view is "
         "one launch, which reads its inputs and writes its outputs once, although CUDA splits a `_foreach` operator "
         "into several. Background threads are included, and the collectives' own kernels and copies are not. "
-        "The samples that detect a rollback cover only the first tensor here, and those of `lr_compensation` 256 "
-        "weights, since they do not scale with the model."
+        "The samples that detect a rollback cover only the first tensor here, those of `lr_compensation` 256 "
+        "weights, and those for the warnings of few bits one per tensor, since they do not scale with the model. "
+        "Whole blocks add 3.7% to these narrow tensors."
     )
     timed = (
         f"Timed on one CPU thread, without a network: an int4 round of {num_weights / 1e6:.0f}M weights on 2 ranks "

@@ -21,10 +21,12 @@ from support.frozen_checkpoints import (
     as_earlier,
     assert_nearly_equal,
     content,
+    round_as_in_0_5_0,
 )
 from support.strategy_training import FORK, sgd
 from support.training import NormalizedRegression, Regression, trainer
 from support.watching import assert_equal
+from torch.nn.utils import parameters_to_vector
 
 from lightning_sgd import (
     CriticalBatchSizeMonitor,
@@ -213,6 +215,8 @@ def test_a_checkpoint_loads_whole(name, stored, tmp_path):
     train(case, tmp_path, stored / "middle.ckpt", SaveLoaded)
     for rank in expected.get(KEY, {}).get("ranks", []):
         del rank[KEY]["random"]  # applied only at the first batch
+        for sums in rank[KEY].get("own", {}).get("lr_sums", []):  # with the gain of the quantizer
+            sums[:] = min(sums[3] / sums[2], 1) ** 2 * sums[0], sums[1]
         if old := rank[KEY].get("reloads"):  # the rest served thresholds that no longer exist
             recent = {"own": old["last"].view(torch.int64)}
             rank[KEY]["reloads"] = {
@@ -229,10 +233,20 @@ def hypotheses_of(state):
 
 
 @each_case
-def test_a_checkpoint_resumes_to_what_the_release_reached(name, stored, tmp_path):
+def test_a_checkpoint_resumes_to_what_the_release_reached(name, stored, tmp_path, monkeypatch):
+    round_as_in_0_5_0(monkeypatch)
     train(CASES[name], tmp_path, stored / "middle.ckpt")
     ours, expected = (content(place / "end.ckpt") for place in (tmp_path, stored))
     middle = content(stored / "middle.ckpt")
+    if "int2" in name:  # the estimator of the factor no longer corrects for that bias
+        now, then, before = (
+            parameters_to_vector(x["state_dict"].values()) for x in (ours, expected, middle)
+        )
+        assert (now - then).norm() < 0.04 * (before - then).norm()
+        assert ours[KEY]["shared"]["lr_factors"][0] == pytest.approx(
+            expected[KEY]["shared"]["lr_factors"][0], rel=0.03
+        )
+        return
     if CASES[name].recorded:
         # The estimators of `auto` may improve. Past measurements must stay, and new ones follow them.
         (now,), (then,), (before,) = (x.pop("callbacks").values() for x in (ours, expected, middle))

@@ -15,6 +15,7 @@ import pytest
 import torch
 from lightning.pytorch import Callback
 from support import elastic
+from support.frozen_checkpoints import round_as_in_0_5_0
 from support.replica_checkpoints import SAVED_AT, ShardedTied, Tied, fit
 from support.replica_training import on_ranks
 
@@ -105,7 +106,17 @@ def test_replicas_resume(name, stored, tmp_path):
     files = stored(name, write)
     checkpoint = files / f"{SAVED_AT}.ckpt"
     assert checkpoint.is_dir() == name.endswith("folder")
-    final, messages = on_ranks(tmp_path, num_ranks, partial(run, tmp_path, resume=checkpoint))[0]
+
+    def resume(rank):
+        # Today's blocks give other rounding errors, of about one level.
+        if atol := {"int8": 5e-4, "int4": 1e-2}.get(arguments.get("compression")):
+            final, _ = run(tmp_path, rank, resume=checkpoint)
+            torch.testing.assert_close(final, torch.load(files / "final.pt"), rtol=0, atol=atol)
+        with pytest.MonkeyPatch.context() as patch:
+            round_as_in_0_5_0(patch)
+            return run(tmp_path, rank, resume=checkpoint)
+
+    final, messages = on_ranks(tmp_path, num_ranks, resume)[0]
     assert not [each for each in messages if "starts from" in each]
     torch.testing.assert_close(final, torch.load(files / "final.pt"), rtol=0, atol=1e-10)
 

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
+import numpy as np
 import torch
 from lightning.pytorch.utilities import rank_zero_warn
+from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from lightning_sgd._tensors.devices import to_host, upload
@@ -14,9 +17,8 @@ from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, eleme
 WIDTH = 128
 """Most weights of a parameter that are sampled."""
 
-_STRIDE = (
-    2_654_435_761  # a prime, so that the samples are distinct and spread over rows and columns
-)
+_STRIDE = 2_654_435_761  # a prime: the samples are distinct, and cover rows and columns
+_Array = NDArray[Any]  # NumPy is several times faster at this size
 
 
 class FewBitsCheck:
@@ -33,9 +35,9 @@ class FewBitsCheck:
         found = to_host([elements(x).any() for x in new])
         self._began_at_zero |= {x: not is_set for x, is_set in zip(new, found, strict=True)}
         self._tensors, self._indices = tensors, list[Tensor]()
-        self._last: tuple[Tensor, Tensor, Tensor] | None = None
+        self._last: tuple[_Array, _Array, _Array] | None = None
         self._records: list[float] = []
-        self._largest_lr, self._cosines, self._num_returns = 1e-30, torch.zeros(4), torch.zeros(())
+        self._largest_lr, self._cosines, self._num_returns = 1e-30, np.zeros(4), np.zeros(1)
 
     def sample(
         self, own: FlatBuffers, origin: FlatBuffers, lr: float | Tensor | None
@@ -43,39 +45,46 @@ class FewBitsCheck:
         """Return the arguments of :meth:`judge`, on the device."""
         if not self._indices:
             groups = [[i for i in each if own.views[i].numel()] for each in own.members]
-            places = torch.tensor([[x.storage_offset(), x.numel()] for x in own.views])
+            places = torch.tensor(
+                [[x.storage_offset(), x.numel()] for x in own.views], device="cpu"
+            )
             for group, buffer in zip(groups, own.buffers, strict=True):
-                index = places[group, :1] + torch.arange(WIDTH) * _STRIDE % places[group, 1:]
+                index = (
+                    places[group, :1]
+                    + torch.arange(WIDTH, device="cpu") * _STRIDE % places[group, 1:]
+                )
                 self._indices.append(upload(index, buffer.device))
             rows = [i for group in groups for i in group]
             self._params = [self._tensors[i] for i in rows]
-            self._is_distinct = torch.arange(WIDTH) < places.view(-1, 2)[rows, 1:]
+            self._is_distinct = np.arange(WIDTH) < places.view(-1, 2)[rows, 1:].numpy()
         pairs = zip(own.buffers + origin.buffers, 2 * self._indices, strict=True)
         return [torch.as_tensor(1.0 if lr is None else lr).clone(), *(x[i] for x, i in pairs)]
 
+    @np.errstate(all="ignore")
     def judge(self, lr: Tensor, *samples: Tensor) -> None:
         """Compare this rank's weights at the end of a round, and their origin, with those of the round before."""
         if not self._params:
             return
         self._largest_lr = max(self._largest_lr, float(lr))
-        own, origin = torch.cat(samples).chunk(2)
+        own, origin = np.split(np.concatenate(samples), 2)
         for dtype in {x.dtype for x in self._params if x.itemsize < 4}:  # as the parameters got it
-            rows = torch.tensor([x.dtype == dtype for x in self._params])
-            origin[rows] = origin[rows].to(dtype).to(origin.dtype)
-        ended, began, moves = self._last or (origin, origin, origin.new_zeros(5, origin.numel()))
-        moved = (origin - began).nan_to_num_(0, 0, 0) * self._is_distinct
-        moves = torch.cat(
-            [moved.view(1, -1) / self._largest_lr, moves[:-1]]
-        )  # a warm-up is no growth
+            rows = [x.dtype == dtype for x in self._params]
+            origin[rows] = torch.from_numpy(origin[rows]).to(dtype).float().numpy()
+        ended, began, moves = self._last or (origin, origin, np.zeros((5, origin.size), "f"))
+        moved = (origin - began) / self._largest_lr  # a warm-up is no growth
+        moves[1:], moves[0] = (
+            moves[:-1],
+            np.where(np.isfinite(moved) & self._is_distinct, moved, 0).ravel(),
+        )
         self._last = own, origin, moves
         self._check_growth(moves)
         self._check_constraints(began, ended, origin, own)
 
-    def _check_growth(self, moves: Tensor) -> None:
+    def _check_growth(self, moves: _Array) -> None:
         """Count the doublings of rounds that reverse one of the last four; with momentum, it is not the latest."""
-        lengths = moves.norm(dim=1)
-        cosines = (moves[1:] * moves[0]).sum(dim=1) / (lengths[1:] * lengths[0])
-        self._cosines += 0.2 * (cosines.nan_to_num(0, 0, 0) - self._cosines)
+        lengths = np.einsum("ij,ij->i", moves, moves) ** 0.5
+        cosines = np.einsum("ij,j->i", moves[1:], moves[0]) / (lengths[1:] * lengths[0] + 1e-30)
+        self._cosines += 0.2 * (np.nan_to_num(cosines) - self._cosines)
         if self._cosines.min() > -0.3:
             self._records = []
         elif lengths.min() > 2 * max(self._records, default=0):  # a spike is no growth either
@@ -87,22 +96,21 @@ class FewBitsCheck:
                 "compression='int4', or lower the learning rate or the period.",
             )
 
-    def _check_constraints(self, began: Tensor, ended: Tensor, origin: Tensor, own: Tensor) -> None:
+    def _check_constraints(self, began: _Array, ended: _Array, origin: _Array, own: _Array) -> None:
         """Find many zeros that a round has moved, or steps that keep returning weights to one exact value."""
-        is_new = torch.tensor([self._began_at_zero[x] for x in self._params]) | ~began.any(dim=1)
-        self._began_at_zero.update(zip(self._params, is_new.tolist(), strict=True))
-        lost = (ended == 0) & (origin != 0) & ((began != 0) | ~is_new[:, None]) & self._is_distinct
-        (low, high), (last_low, last_high) = (x.aminmax(dim=1, keepdim=True) for x in (own, ended))
-        returned = [
-            (own == low) & (origin < low),
-            (own == high) & (origin > high),
-            (own == 0) & lost,
-        ]
-        is_steady = torch.stack([low == last_low, high == last_high, low <= high]).squeeze(2)
-        counts = (torch.stack(returned) & self._is_distinct).sum(dim=2)
+        was_zero = [self._began_at_zero[x] for x in self._params] | (began == 0).all(axis=1)
+        self._began_at_zero.update(zip(self._params, was_zero, strict=True))
+        lost = (
+            (ended == 0) & (origin != 0) & ((began != 0) | ~was_zero[:, None]) & self._is_distinct
+        )
+        low, high, zero = own.min(axis=1), own.max(axis=1), np.zeros_like(own[:, 0])
+        values = np.stack([low, high, zero])  # a bound is the same in every round
+        is_beyond = np.stack([origin < low[:, None], origin > high[:, None], lost])
+        counts = (is_beyond & (own == values[..., None]) & self._is_distinct).sum(axis=2)
+        is_steady = values == [ended.min(axis=1), ended.max(axis=1), zero]
         self._num_returns = (self._num_returns + counts) * is_steady
-        is_harmed = lost.sum(dim=1) > 1 + self._is_distinct.sum(dim=1) / 16
-        for row in (is_harmed | (self._num_returns >= 16).any(dim=0)).nonzero()[:1]:
+        is_harmed = lost.sum(axis=1) > 1 + self._is_distinct.sum(axis=1) / 16
+        for row in np.flatnonzero(is_harmed | (self._num_returns >= 16).any(axis=0))[:1]:
             names = (name for name, x in self._module.named_parameters() if x is self._params[row])
             self._warn(
                 "destroy zeros or bounds",

@@ -20,6 +20,10 @@ def mixed_devices(x):
     x + torch.zeros(x.shape)
 
 
+def mixed_destinations(x):
+    torch._foreach_copy_([x.bfloat16(), x.clone()], [x, x])
+
+
 def numpy(x):
     x.numpy()
 
@@ -64,6 +68,7 @@ def early_read(x):
 
 ALONE = {
     mixed_devices: "mixed devices",
+    mixed_destinations: "dtype of the first",
     numpy: "to numpy",
     cpu_generator: "CPU generator",
     early_read: "before it arrived",

@@ -158,12 +158,15 @@ def test_bytes_are_packed_in_both_directions(tmp_path, monkeypatch):
     sizes = {"bf16": 2, "int8": 260 / 256, "int4": 132 / 256, "int2": 66 / 256, "int1": 34 / 256}
     runs = [(partial(LocalSGDStrategy, period=7, compression=kind), Wide) for kind in sizes]
     found = train_each(tmp_path, 2, runs, max_epochs=1, limit_val_batches=0)
-    for per_weight, ranks in zip(sizes.values(), found, strict=True):
-        assert ranks[0]["num_bytes"] == pytest.approx(per_weight * size, rel=0.01)
+    padded = sum(x.numel() + -x.numel() % 256 for x in network(5000).parameters())
+    for (kind, per_weight), ranks in zip(sizes.items(), found, strict=True):
+        expected = per_weight * (size if kind == "bf16" else padded)
+        assert ranks[0]["num_bytes"] == pytest.approx(expected, rel=0.01)
 
 
 def single_peer(**methods):
     return SimpleNamespace(
+        rank=0,
         num_ranks=1,
         slices=replica_groups.Slices(None),
         means_are_finite=True,
@@ -261,8 +264,8 @@ def test_every_message_of_a_round_is_counted_and_none_takes_a_ring(tmp_path, kin
         trainer(tmp_path, devices=3, strategy=strategy, **settings).fit(Regression(sgd), loader(3))
         return sorted(wire.sizes), wire.counted.num_bytes, wire.counted.num_messages
 
-    # Two rounds. Each of two peers gets purpose and step, a block of 132 bytes to average, and one that is averaged.
-    sizes = [16] * 4 + [132] * 8
+    # Two rounds. Each of two peers gets purpose and step, two blocks of 132 bytes to average, and two means.
+    sizes = [16] * 4 + [264] * 8
     for outcome in run_as_torchrun(work, 3, tmp_path):
         assert outcome.result == (sizes, sum(sizes), len(sizes)), outcome.error
 

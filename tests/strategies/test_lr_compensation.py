@@ -197,7 +197,7 @@ def test_bfloat16_weights_come_to_rest(tmp_path):
         found = []
         for strategy in LOCAL, DELAYED:
             module = Stopping(0.0, torch.bfloat16)
-            run_signs(tmp_path, 2, partial(strategy, compression="int2"), module, 130)
+            run_signs(tmp_path, 2, partial(strategy, compression="int2"), module, 260)
             (residuals,) = module.trainer.strategy.own_state()["residuals"]
             found.append(max(float(x.abs().max()) for x in residuals.values()))
         return found

@@ -63,6 +63,36 @@ def test_the_kind_of_step_is_found_without_a_trace(make, kind):
     assert torch.equal(random, torch.get_rng_state())
 
 
+def test_a_compiled_update_with_a_tensor_lr_is_compiled_once():
+    graphs, addresses = [], set()
+
+    @torch.compile(
+        backend=lambda graph, _: graphs.append(graph) or graph, fullgraph=True, dynamic=False
+    )
+    def update(weight, gradient, lr, decay):
+        weight.sub_(lr * (decay * weight + gradient.sign()))
+
+    class Compiled(optim.Optimizer):
+        def step(self, closure):
+            closure()
+            for group in self.param_groups:
+                (x,) = group["params"]
+                update(x.detach(), x.grad, torch.as_tensor(group["lr"]), group["weight_decay"])
+
+    params, lr = weights() + weights(), torch.tensor(0.125)  # which both groups share
+    step = ScaledStep(Compiled([{"params": x} for x in params], {"lr": lr, "weight_decay": 0.5}))
+    kinds, expected = step.kinds(), 2.0
+    graphs.clear()
+    sum(params).sum().backward()
+    for factor in 1.0, 1.5, 2.0:
+        step.optimizer.step(partial(step.scale, factor, kinds))
+        addresses.add(step.optimizer.param_groups[0]["lr"])
+        step.restore()
+        expected -= 0.125 * (factor + 0.5 * expected)
+    assert [x[0, 0].item() for x in params] == pytest.approx([expected] * 2)
+    assert (len(graphs), len(addresses), lr) == (1, 1, 0.125)
+
+
 def test_only_normalized_steps_are_scaled_and_not_their_decay():
     model = torch.nn.Linear(1, 1)
     for param in model.parameters():

@@ -15,6 +15,7 @@ from torch.utils._pytree import keystr, tree_flatten_with_path
 
 import lightning_sgd
 from lightning_sgd import LpAttack, ResumableDataLoader
+from lightning_sgd.functional.distributed import quantization
 from support.callback_training import end_children, stopped_clock, using_clock
 from support.strategy_training import FORK, samples, sgd
 from support.training import NormalizedRegression, Regression, trainer
@@ -122,6 +123,17 @@ def train(plugin, settings, folder, resume=None, saver=Save, change=None):
             ).fit(module, datamodule=Samples(num_ranks), ckpt_path=resume)
         finally:
             end_children()
+
+
+def round_as_in_0_5_0(monkeypatch):
+    """Let blocks cross tensors, and few bits feed back all of a biased error, so that results compare exactly."""
+
+    def send(wire, errors, fed, out):
+        wire.encode_(errors.copy_(fed), out)
+
+    monkeypatch.setattr(quantization.WireFormat, "alignment", 1)
+    monkeypatch.setattr(quantization, "_DELAY", 1)
+    monkeypatch.setattr(quantization._FewBits, "_send_fed_", send)
 
 
 def content(file):

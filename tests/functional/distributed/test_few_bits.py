@@ -65,16 +65,19 @@ def test_decoding_is_exact_under_autocast_and_with_fast_matrix_products(kind):
 
 
 LAGS = {
-    "Gaussian": (0.5, 1.1),
-    "heavy tails": (0.6, 1.3),
-    "rarely used rows": (1.0, 1.3),
-    "one steady outlier": (0.8, 1.7),
-    "five steady outliers": (1.5, 2.2),
-    "all steady": (3.0, 3.0),
-    "all equal": (1.0, 1.0),
-    "padded": (0.8, 1.1),
+    "Gaussian": (0.8, 1.5),
+    "heavy tails": (0.9, 2.0),
+    "rarely used rows": (1.3, 3.0),
+    "one steady outlier": (2.4, 3.5),
+    "five steady outliers": (3.7, 6.0),
+    "all steady": (6.8, 9.6),
+    "all equal": (0.01, 0.01),
+    "padded": (0.9, 1.5),
 }
-"""Limits for int2 and int1 on how far the mean is behind, in displacements of one round."""
+"""Limits for int2 and int1 on the error that waits, in displacements of one round.
+
+With an eighth fed back, it is twice a round's rounding error if that is random, and up to eight times if it is steady.
+"""
 
 
 @each_format
@@ -95,7 +98,7 @@ def test_the_feedback_stays_bounded(kind):
     found = {
         name: float(a.mean() / b.mean()) ** 0.5 for name, a, b in zip(LAGS, *late, strict=True)
     }
-    assert all(found[name] < limits[kind == "int1"] for name, limits in LAGS.items()), found
+    assert all(found[name] < limits[kind == "int1"] for name, limits in LAGS.items()), str(found)
 
 
 @each_format
@@ -103,7 +106,7 @@ def test_unused_blocks_stay_and_used_ones_come_to_rest_without_subnormal_numbers
     ranks, origin = [ErrorFeedback(FORMATS[kind]) for _ in range(2)], torch.zeros(4 * 256)
     moves = torch.randn(2, 4 * 256, generator=torch.Generator().manual_seed(0))
     moves[:, :511] = 0
-    for index in range(500):
+    for index in range(1500):
         average(ranks, moves * (index == 0), origin)
         assert not origin[:256].any()
     torch.testing.assert_close(origin, moves.mean(dim=0))
