@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from lightning_sgd._tensors.devices import to_host, upload
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, elements
 
-WIDTH = 128
+WIDTH = 64
 """Most weights of a parameter that are sampled."""
 
 _STRIDE = 2_654_435_761  # a prime: the samples are distinct, and cover rows and columns
@@ -35,9 +35,10 @@ class FewBitsCheck:
         found = to_host([elements(x).any() for x in new])
         self._began_at_zero |= {x: not is_set for x, is_set in zip(new, found, strict=True)}
         self._tensors, self._indices = tensors, list[Tensor]()
-        self._last: tuple[_Array, _Array, _Array] | None = None
+        self._last: tuple[_Array, _Array] | None = None
         self._records: list[float] = []
-        self._largest_lr, self._cosines, self._num_returns = 1e-30, np.zeros(4), np.zeros(1)
+        self._lengths, self._squares, self._largest_lr = [0.0] * 5, 0.0, 1e-30
+        self._trail = self._num_returns = np.zeros(1, np.float32)
 
     def sample(
         self, own: FlatBuffers, origin: FlatBuffers, lr: float | Tensor | None
@@ -70,25 +71,20 @@ class FewBitsCheck:
         for dtype in {x.dtype for x in self._params if x.itemsize < 4}:  # as the parameters got it
             rows = [x.dtype == dtype for x in self._params]
             origin[rows] = torch.from_numpy(origin[rows]).to(dtype).float().numpy()
-        ended, began, moves = self._last or (origin, origin, np.zeros((5, origin.size), "f"))
+        (ended, began), self._last = self._last or (origin, origin), (own, origin)
         moved = (origin - began) / self._largest_lr  # a warm-up is no growth
-        moves[1:], moves[0] = (
-            moves[:-1],
-            np.where(np.isfinite(moved) & self._is_distinct, moved, 0).ravel(),
-        )
-        self._last = own, origin, moves
-        self._check_growth(moves)
+        self._check_growth(np.where(np.isfinite(moved) & self._is_distinct, moved, 0))
         self._check_constraints(began, ended, origin, own)
 
-    def _check_growth(self, moves: _Array) -> None:
-        """Count the doublings of rounds that reverse one of the last four; with momentum, it is not the latest."""
-        lengths = np.einsum("ij,ij->i", moves, moves) ** 0.5
-        cosines = np.einsum("ij,j->i", moves[1:], moves[0]) / (lengths[1:] * lengths[0] + 1e-30)
-        self._cosines += 0.2 * (np.nan_to_num(cosines) - self._cosines)
-        if self._cosines.min() > -0.3:
+    def _check_growth(self, moved: _Array) -> None:
+        """Count the doublings of rounds that reverse each other: their sum is shorter than a random walk."""
+        self._lengths = [*self._lengths[1:], float(np.square(moved).sum()) ** 0.5]
+        self._trail = 0.9 * self._trail + moved
+        self._squares = 0.9**2 * self._squares + self._lengths[-1] ** 2
+        if np.square(self._trail).sum() > 0.7 * self._squares:
             self._records = []
-        elif lengths.min() > 2 * max(self._records, default=0):  # a spike is no growth either
-            self._records.append(float(lengths.min()))
+        elif min(self._lengths) > 2 * max(self._records, default=0):  # a spike is no growth either
+            self._records.append(min(self._lengths))
         if len(self._records) > 3:
             self._warn(
                 "look unstable",

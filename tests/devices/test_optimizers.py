@@ -8,6 +8,8 @@ from support.devices import DEVICE
 from support.parameters import gradients, parameters, run
 from support.settings import ONE_GRAPH
 
+from lightning_sgd.strategies._base.compensation.probe import Step, probe
+
 COUNT_ON_THE_HOST = {"TRSGD", "TRAdam", "MLBFGS"}
 """What they do next depends on a count, so a replayed graph would repeat one step for ever; they refuse."""
 
@@ -49,6 +51,16 @@ def test_low_precision_follows_float32(make, implementation, dtype):
     for a, b in zip(low, full, strict=True):
         assert a.dtype == dtype
         torch.testing.assert_close(a.float(), b, rtol=0.05, atol=0.02)
+
+
+def test_an_optimizer_that_rejects_the_cpu_is_probed_on_its_device():
+    class Fused(torch.optim.AdamW):
+        def step(self, closure):
+            if self.param_groups[0]["params"][0].is_cpu:
+                raise RuntimeError("expected input to be on cuda")
+            return super().step(closure)
+
+    assert probe(Fused(on_device(parameters(torch.float32)))) == [Step.NORMALIZED_WITH_DECAY]
 
 
 def test_devices_may_be_mixed(make, implementation):

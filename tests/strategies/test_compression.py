@@ -196,7 +196,9 @@ def test_bfloat16_weights_lose_no_displacement_in_thousands_of_rounds(kind, oute
         expected -= weight.detach()
         expected += weight.detach().add_(move)
         ours.synchronize(0)
-    assert (ours.origin.whole([weight])[0] - expected).square().mean().sqrt() < 1e-4
+    # One displacement or two wait, as `LAGS` has it; a loss would add up to dozens.
+    limit = 1.5e-4 if kind == "int1" else 1e-4
+    assert (ours.origin.whole([weight])[0] - expected).square().mean().sqrt() < limit
 
 
 @pytest.mark.parametrize("make", [Round, DelayedRound])

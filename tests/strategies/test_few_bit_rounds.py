@@ -303,6 +303,12 @@ def test_ordinary_training_gets_no_warning(name):
     assert warnings_of(**ORDINARY[name]) == []
 
 
+def test_one_bit_warns_if_outer_momentum_makes_it_diverge(monkeypatch):
+    monkeypatch.setitem(globals(), "NUM_ROUNDS", 140)
+    with pytest.warns(UserWarning, match="look unstable"):
+        assert Quadratic(16, "nesterov").compressed("int1")[-1] > 1000
+
+
 def test_one_bit_that_overshoots_warns_and_more_bits_help():
     run = partial(warnings_of, make=partial(SGD, lr=1.5, momentum=0.9))
     (text,) = run()
