@@ -43,9 +43,9 @@ STEPS_EXPONENT = 9.4
 
 KERNELS: Mapping[str | None, tuple[float, float]] = {
     None: (64, 7.2),
-    "int4": (1864, 34.4),
-    "int2": (1760, 35.2),
-    "int1": (1664, 31.6),
+    "int4": (1520, 35.2),
+    "int2": (1912, 43.6),
+    "int1": (1864, 39.6),
 }
 """Launches and model sizes moved per round of a billion parameters. Other formats are charged like ``int4``."""
 PLAIN_OVERHEAD, COMPRESSED_OVERHEAD = 3e-3, 5e-3
@@ -92,8 +92,8 @@ def encoding_seconds(num_parameters: float, compression: str | None, device: str
     """Return the time for which one exchange occupies the device: packing, quantizing, averaging and unpacking.
 
     Example:
-        >>> round(encoding_seconds(1e9, "int2", "gpu"), 4)  # 5 ms, 14 ms of launches, and 141 GB
-        0.1129
+        >>> round(encoding_seconds(1e9, "int2", "gpu"), 4)  # 5 ms, 15 ms of launches, and 174 GB
+        0.1366
     """
     launches, sizes = KERNELS.get(compression, KERNELS["int4"])
     per_launch, rate = DEVICES[device]

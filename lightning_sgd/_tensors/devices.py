@@ -50,7 +50,7 @@ def foreach_copy_(into: Sequence[Tensor], source: Sequence[Tensor]) -> None:
     for out, values in zip(into, source, strict=True):
         groups[out.dtype, values.dtype].append((out, values))
     for pairs in groups.values():
-        torch._foreach_copy_(*zip(*pairs, strict=True))
+        torch._foreach_copy_([out for out, _ in pairs], [values for _, values in pairs])
 
 
 def upload(tensor: Tensor, device: torch.device) -> Tensor:

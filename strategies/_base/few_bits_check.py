@@ -81,7 +81,7 @@ class FewBitsCheck:
         self._lengths = [*self._lengths[1:], float(np.square(moved).sum()) ** 0.5]
         self._trail = 0.9 * self._trail + moved
         self._squares = 0.9**2 * self._squares + self._lengths[-1] ** 2
-        if np.square(self._trail).sum() > 0.7 * self._squares:
+        if np.square(self._trail).sum() > 0.9 * self._squares:
             self._records = []
         elif min(self._lengths) > 2 * max(self._records, default=0):  # a spike is no growth either
             self._records.append(min(self._lengths))

@@ -190,7 +190,7 @@ def carry_feedback(
         return blocks
 
     feedback.release_row(peers.rank)
-    (params, flat), part, errors = before, peers.slices.part, {}
+    (params, flat), part, errors = before, peers.slices.part, dict[Tensor, Tensor]()
     for i, (members, sizes) in enumerate(zip(flat.members, flat.sizes, strict=True)):
         if (sent := feedback.residuals.pop(f"sent {i}", None)) is not None:
             mine = sent[: BlockLayout(sizes, feedback.alignment, part).num_blocks]

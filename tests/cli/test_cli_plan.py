@@ -50,7 +50,7 @@ def arguments_of(found):
 
 @pytest.mark.parametrize(("backend", "hops"), [("gloo", 2), ("nccl", 5)])
 @pytest.mark.parametrize(
-    ("device", "encoding"), [("cpu", 35.2e6 / 11e9), ("gpu", 1760 / 4000 * 8e-6 + 35.2e6 / 1.5e12)]
+    ("device", "encoding"), [("cpu", 43.6e6 / 11e9), ("gpu", 1912 / 4000 * 8e-6 + 43.6e6 / 1.5e12)]
 )
 def test_a_slow_link_by_hand(planned, root, backend, hops, device, encoding):
     words = "--samples", "4M", "--bandwidth", "80mbit", "--backend", backend, "--device", device
@@ -242,7 +242,7 @@ def test_the_ranks_of_one_elastic_replica_are_not_taken_for_the_cluster(command,
 
 def test_a_node_is_a_replica(planned):
     found = planned(*CLUSTER, "--bandwidth", "16gbit")
-    sent, encoding = 1.5e9 * 66 / 256, 0.005 + 1760 * 8e-6 + 35.2 * 4e9 / 1.5e12
+    sent, encoding = 1.5e9 * 66 / 256, 0.005 + 1912 * 8e-6 + 43.6 * 4e9 / 1.5e12
     step = 0.9 + 0.07 + (sent / 2e9 + 0.035 + encoding) / 4
     assert found["seconds"] == pytest.approx(40_000 * step)
     # A round joins slices, and keeps error feedback for them.

@@ -200,9 +200,10 @@ class _FewBits(WireFormat):
         self._send_fed_(errors, fed.view_as(errors), out)
 
     def _send_mean_(self, errors: Tensor, parts: list[Tensor], out: Tensor) -> None:
-        fed, factor = errors, _DELAY / len(parts)
-        for part in parts:
-            fed = fed.addcmul(self._levels(part), self._scales(part), value=factor)
+        fed, factor = torch.empty_like(errors), _DELAY / len(parts)
+        for i, part in enumerate(parts):
+            total = fed if i else errors
+            torch.addcmul(total, self._levels(part), self._scales(part), value=factor, out=fed)
         self._send_fed_(errors, fed, out)
 
     def _send_fed_(self, errors: Tensor, fed: Tensor, out: Tensor) -> None:
@@ -223,7 +224,8 @@ class _FewBits(WireFormat):
             middle = _constant((2,), blocks.dtype, blocks.device)
             codes = middle.addcdiv(blocks, scales, value=0.5).to(torch.int8).clamp_(0, 3)
             codes = codes.view(torch.uint8)
-        levels = self._to_levels(codes)
+        # A CPU would convert integers in every use.
+        levels = self._to_levels(codes, blocks.dtype if blocks.is_cpu else torch.int8)
         for shift in (4, 2, 1)[: 4 - self.bits]:
             low, high = codes.chunk(2, dim=1)
             codes = torch.add(
