@@ -40,26 +40,20 @@ class FewBitsCheck:
         self._lengths, self._squares, self._largest_lr = [0.0] * 5, 0.0, 1e-30
         self._trail = self._num_returns = np.zeros(1, np.float32)
 
-    def sample(
-        self, own: FlatBuffers, origin: FlatBuffers, lr: float | Tensor | None
-    ) -> list[Tensor]:
+    def sample(self, own: FlatBuffers, origin: FlatBuffers, lr: object) -> list[Tensor]:
         """Return the arguments of :meth:`judge`, on the device."""
         if not self._indices:
             groups = [[i for i in each if own.views[i].numel()] for each in own.members]
-            places = torch.tensor(
-                [[x.storage_offset(), x.numel()] for x in own.views], device="cpu"
-            )
+            places = np.array([[x.storage_offset(), x.numel()] for x in own.views]).reshape(-1, 2)
             for group, buffer in zip(groups, own.buffers, strict=True):
-                index = (
-                    places[group, :1]
-                    + torch.arange(WIDTH, device="cpu") * _STRIDE % places[group, 1:]
-                )
-                self._indices.append(upload(index, buffer.device))
+                index = places[group, :1] + np.arange(WIDTH) * _STRIDE % places[group, 1:]
+                self._indices.append(upload(torch.from_numpy(index), buffer.device))
             rows = [i for group in groups for i in group]
             self._params = [self._tensors[i] for i in rows]
-            self._is_distinct = np.arange(WIDTH) < places.view(-1, 2)[rows, 1:].numpy()
+            self._is_distinct = np.arange(WIDTH) < places[rows, 1:]
         pairs = zip(own.buffers + origin.buffers, 2 * self._indices, strict=True)
-        return [torch.as_tensor(1.0 if lr is None else lr).clone(), *(x[i] for x, i in pairs)]
+        lr = torch.as_tensor(lr if isinstance(lr, float | Tensor) else 1.0)
+        return [lr.max(), *(x[i] for x, i in pairs)]
 
     @np.errstate(all="ignore")
     def judge(self, lr: Tensor, *samples: Tensor) -> None:
@@ -96,9 +90,8 @@ class FewBitsCheck:
         """Find many zeros that a round has moved, or steps that keep returning weights to one exact value."""
         was_zero = [self._began_at_zero[x] for x in self._params] | (began == 0).all(axis=1)
         self._began_at_zero.update(zip(self._params, was_zero, strict=True))
-        lost = (
-            (ended == 0) & (origin != 0) & ((began != 0) | ~was_zero[:, None]) & self._is_distinct
-        )
+        lost = (ended == 0) & (origin != 0) & self._is_distinct
+        lost &= (began != 0) | ~was_zero[:, None]
         low, high, zero = own.min(axis=1), own.max(axis=1), np.zeros_like(own[:, 0])
         values = np.stack([low, high, zero])  # a bound is the same in every round
         is_beyond = np.stack([origin < low[:, None], origin > high[:, None], lost])

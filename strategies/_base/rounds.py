@@ -41,6 +41,7 @@ from lightning_sgd.strategies._comm.round_means import (
     PackedPeers,
     Peers,
     carry_feedback,
+    places_of,
 )
 
 
@@ -115,11 +116,13 @@ class Round:
         """Let the origin follow the parameters; new ones begin at their values, or their mean if these may differ."""
         if self.origin is None:
             return
-        before, flats = list(self.origin.weights), self.origin.flats[: len(self.feedback)]
+        before = list(self.origin.weights)
+        changed = [] if same_tensors(before, self.tensors) else range(len(self.feedback))
+        places = [places_of(before, self.origin.flats[fragment]) for fragment in changed]
         new = self.origin.include(self.tensors)
         self.origin.retain(self.tensors)
-        for fragment, flat in enumerate(() if same_tensors(before, self.tensors) else flats):
-            self._carry_feedback(fragment, before, flat)
+        for fragment, old in enumerate(places):
+            self._carry_feedback(fragment, old)
         if new and may_differ and self.settings.peers is not None:
             flat = FlatBuffers(new)
             flat.pack()
@@ -148,11 +151,11 @@ class Round:
                 self.follow(chosen)
                 self.begin_step(may_differ)
 
-    def _carry_feedback(self, fragment: int, before: list[Tensor], flat: FlatBuffers) -> None:
+    def _carry_feedback(self, fragment: int, before: list[dict[Tensor, int]]) -> None:
         assert self.origin is not None
         peers, step = cast("PackedPeers", self.settings.peers), self.replica.num_steps
-        after = self.tensors, self.origin.flats[fragment]
-        carry_feedback(peers, self.feedback[fragment], (before, flat), after, step)
+        after = places_of(self.tensors, self.origin.flats[fragment])
+        carry_feedback(peers, self.feedback[fragment], before, after, step)
 
     def reset_feedback(self) -> None:
         """Drop the rounding errors of the compression."""
@@ -213,21 +216,14 @@ class Round:
             peers, feedback = cast("PackedPeers", peers), self.feedback[fragment]
             origin = self.origin.flats[fragment]
             if feedback.alignment != feedback.wire.alignment:
-                self._carry_feedback(fragment, self.tensors, origin)
+                self._carry_feedback(fragment, places_of(self.tensors, origin))
             flags = {"is_delayed": self.is_delayed, "is_finite": self._is_finite, "keeps": keeps}
-            on_host = None
+            shards, on_host = self.settings.shards, None
             if self._check is not None and fragment == 0:  # which has a part of every parameter
                 lr = self.replica.optimizer.param_groups[0].get("lr")
                 on_host = self._check.sample(flat, origin, lr), self._check.judge
             return PackedMean(
-                peers,
-                feedback,
-                flat,
-                origin,
-                step,
-                shards=self.settings.shards,
-                on_host=on_host,
-                **flags,
+                peers, feedback, flat, origin, step, shards=shards, on_host=on_host, **flags
             )
         flat = flat.clone() if keeps else flat
         if self.is_delayed and isinstance(peers, Collectives):

@@ -106,11 +106,8 @@ class PackedMean(Mean):
         self._scratch, self._is_finite = None if is_delayed else flat, is_finite
         self.is_offset = self._wire.is_rotated and any(x.itemsize < 4 for x in flat.tensors)
         self._own = flat if keeps or not is_delayed else None
-        self._feedback, self._shards, self._on_host = (
-            feedback,
-            shards,
-            on_host or ([], lambda: None),
-        )
+        self._feedback, self._shards = feedback, shards
+        self._on_host = on_host or ([], lambda: None)
         if self.is_offset:
             self._offset(flat := flat.clone() if keeps else flat, 1)
         self._layouts = [
@@ -175,14 +172,19 @@ class PackedMean(Mean):
             )
 
 
+def places_of(params: Sequence[Tensor], flat: FlatBuffers) -> list[dict[Tensor, int]]:
+    """Return for each buffer its parameters, and the lengths of their places."""
+    return [{params[i]: flat.views[i].numel() for i in each} for each in flat.members]
+
+
 def carry_feedback(
     peers: PackedPeers,
     feedback: ErrorFeedback,
-    before: tuple[Sequence[Tensor], FlatBuffers],
-    after: tuple[Sequence[Tensor], FlatBuffers],
+    before: list[dict[Tensor, int]],
+    after: list[dict[Tensor, int]],
     step: int,
 ) -> None:
-    """Move the errors into the format's blocks for other parameters and their buffers; a collective in the replica."""
+    """Move the errors into the format's blocks for other :func:`places_of`; a collective in the replica."""
 
     def turn_(blocks: Tensor) -> Tensor:
         for (some,) in chunks(blocks) if feedback.wire.is_rotated else ():
@@ -190,23 +192,21 @@ def carry_feedback(
         return blocks
 
     feedback.release_row(peers.rank)
-    (params, flat), part, errors = before, peers.slices.part, dict[Tensor, Tensor]()
-    for i, (members, sizes) in enumerate(zip(flat.members, flat.sizes, strict=True)):
+    part, errors = peers.slices.part, dict[Tensor, Tensor]()
+    for i, sizes in enumerate(before):
         if (sent := feedback.residuals.pop(f"sent {i}", None)) is not None:
-            mine = sent[: BlockLayout(sizes, feedback.alignment, part).num_blocks]
-            whole = peers.slices.join(
-                turn_(mine).flatten().to(flat.buffers[i]), Purpose.STATE, step
-            )
-            places = zip(
-                members, BlockLayout(sizes, feedback.alignment).starts, sizes, strict=False
-            )
-            errors |= {params[k]: whole[start : start + size] for k, start, size in places}
-    (params, flat), feedback.residuals, feedback.alignment = after, {}, feedback.wire.alignment
-    for i, members in enumerate(flat.members if errors else ()):
-        layout = BlockLayout(flat.sizes[i], feedback.alignment, part)
-        blocks = flat.buffers[i].new_zeros(layout.num_blocks, BLOCK)
-        for k, start in zip(members, layout.starts, strict=False):
-            if params[k] in errors:
-                into, values = blocks.view(-1)[max(start, 0) :], errors[params[k]][max(-start, 0) :]
+            old = partial(BlockLayout, list(sizes.values()), feedback.alignment)
+            mine = turn_(sent[: old(part).num_blocks].to(next(iter(sizes), sent).device))
+            whole = peers.slices.join(mine.flatten(), Purpose.STATE, step)
+            errors |= {x: whole[at:][: sizes[x]] for x, at in zip(sizes, old().starts, strict=True)}
+    feedback.residuals, feedback.alignment = {}, feedback.wire.alignment
+    for i, sizes in enumerate(after):
+        new = BlockLayout(list(sizes.values()), feedback.alignment, part)
+        if kept := [
+            (errors[x], at) for x, at in zip(sizes, new.starts, strict=True) if x in errors
+        ]:
+            blocks = kept[0][0].new_zeros(new.num_blocks, BLOCK)
+            for error, start in kept:
+                into, values = blocks.view(-1)[max(start, 0) :], error[max(-start, 0) :]
                 into[: len(values)] = values[: len(into)]
-        feedback.residuals[f"sent {i}"] = turn_(blocks)
+            feedback.residuals[f"sent {i}"] = turn_(blocks)

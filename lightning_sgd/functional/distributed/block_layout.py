@@ -25,7 +25,7 @@ class BlockLayout:
         part: An index and a count. The layout covers only that one of so many equal slices of the blocks.
 
     Attributes:
-        starts: Where each tensor begins in the elements of the slice, and where the padding of the last one ends.
+        starts: Where each tensor begins in the elements of the slice; negative if before it.
     """
 
     def __init__(
@@ -33,9 +33,9 @@ class BlockLayout:
     ) -> None:
         padded = [size + -size % alignment for size in sizes]
         self.num_blocks = -(-sum(padded) // (BLOCK * part[1]))
-        self.starts = list(accumulate(padded, initial=-part[0] * self.num_blocks * BLOCK))
+        self.starts = list(accumulate(padded, initial=-part[0] * self.num_blocks * BLOCK))[:-1]
         runs: dict[int, list[int]] = {}  # tensors without padding between them take one kernel
-        for start, size, end in zip(self.starts, sizes, accumulate(sizes), strict=False):
+        for start, size, end in zip(self.starts, sizes, accumulate(sizes), strict=True):
             shift = end - size - start
             runs.setdefault(shift, [start, start, shift])[1] += size
         self._runs = list(runs.values())
