@@ -41,6 +41,7 @@ from lightning_sgd.strategies._comm.round_means import (
     PackedPeers,
     Peers,
     carry_feedback,
+    forget_feedback,
     places_of,
 )
 
@@ -146,10 +147,19 @@ class Round:
         self.wait()
         tensors, self.meter.last_mean = self.tensors, None
         kept = [tensor for tensor in tensors if tensor not in reloaded]
-        if self.origin is not None and self.origin.weights and len(kept) < len(tensors):
-            for chosen in kept, tensors:
-                self.follow(chosen)
-                self.begin_step(may_differ)
+        if self.origin is None or not self.origin.weights or len(kept) == len(tensors):
+            return
+        # Errors that can stay in their blocks do, so that the others round as without the restart.
+        stay = kept and same_tensors(list(self.origin.weights), tensors)
+        held = {x: x.residuals for x in self.feedback if stay and x.alignment == x.wire.alignment}
+        for each in held:
+            each.residuals = {}
+        for chosen in kept, tensors:
+            self.follow(chosen)
+            self.begin_step(may_differ)
+        for each, flat in zip(self.feedback, self.origin.flats, strict=False):
+            each.residuals, peers = held.get(each, each.residuals), self.settings.peers
+            forget_feedback(cast("PackedPeers", peers), each, places_of(tensors, flat), reloaded)
 
     def _carry_feedback(self, fragment: int, before: list[dict[Tensor, int]]) -> None:
         assert self.origin is not None

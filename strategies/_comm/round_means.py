@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from functools import partial
 from typing import Protocol
 
@@ -175,6 +175,20 @@ class PackedMean(Mean):
 def places_of(params: Sequence[Tensor], flat: FlatBuffers) -> list[dict[Tensor, int]]:
     """Return for each buffer its parameters, and the lengths of their places."""
     return [{params[i]: flat.views[i].numel() for i in each} for each in flat.members]
+
+
+def forget_feedback(
+    peers: PackedPeers, feedback: ErrorFeedback, places: list[dict[Tensor, int]], some: Set[Tensor]
+) -> None:
+    """Drop the errors of some parameters."""
+    for key, errors in feedback.residuals.items():
+        direction, index = key.split()
+        sizes, first = places[int(index)], (direction == "returned") * peers.rank * errors.numel()
+        starts = BlockLayout(list(sizes.values()), feedback.alignment, peers.slices.part).starts
+        parts = errors.view(-1).tensor_split([max(start - first, 0) for start in starts[1:]])
+        for param, part in zip(sizes, parts, strict=True):
+            if param in some:
+                part.zero_()
 
 
 def carry_feedback(

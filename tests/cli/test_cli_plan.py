@@ -323,12 +323,14 @@ def test_the_yaml_builds_its_strategy(planned, words):
 @pytest.mark.ranks
 def test_the_traffic_is_what_the_strategy_counts(planned, tmp_path):
     module = Regression(partial(torch.optim.SGD, lr=1e-3))
-    # 4,096 parameters fill whole blocks on every rank, so that nothing is padded.
-    module.net = torch.nn.Sequential(torch.nn.Linear(4, 819, bias=False), torch.nn.Linear(819, 1))
+    # 5,120 parameters fill whole blocks on every rank, so that nothing is padded.
+    module.net = torch.nn.Sequential(
+        torch.nn.Linear(4, 1024, bias=False), torch.nn.Linear(1024, 1, bias=False)
+    )
     strategy = lightning_sgd.LocalSGDStrategy(4, ranks_per_replica=2, compression="int4", **FORK)
     run = Run(tmp_path, strategy, module, ranks=4, max_steps=8, log_every_n_steps=4)
     counted = sum(record["metrics"][-1]["comm/bytes_per_step"] for record in run.ranks[:2])
-    words = "--parameters 4096 --ranks 4 --gpus-per-node 2 --bandwidth 1mbit --compression int4"
+    words = "--parameters 5120 --ranks 4 --gpus-per-node 2 --bandwidth 1mbit --compression int4"
     found = planned(*CLUSTER, *words.split(), "--step-time", "100ms")
     assert found["period"] == 4
     assert found["traffic_bytes_per_node_and_step"] == pytest.approx(counted, rel=0.02)

@@ -226,6 +226,7 @@ def test_a_checkpoint_with_the_layer_in_two_rounds_opens(tmp_path, root, name):
     found = torch.load(tmp_path / "again.ckpt", weights_only=True)["lightning_sgd"]
     assert numbers(found.get("shared")) == numbers(expected.get("shared"))
     for ours, theirs in zip(found["ranks"], expected["ranks"], strict=True):
+        assert set(ours["lightning_sgd"]["own"].pop("alignments", [1])) == {1}  # as it was stored
         assert numbers(ours["lightning_sgd"]["own"]) == numbers(theirs["lightning_sgd"]["own"])
     assert torch.equal(first["final"], second["final"])
     if (
