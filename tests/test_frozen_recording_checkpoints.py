@@ -238,7 +238,7 @@ def test_a_checkpoint_resumes_to_what_the_release_reached(name, stored, tmp_path
     train(CASES[name], tmp_path, stored / "middle.ckpt")
     ours, expected = (content(place / "end.ckpt") for place in (tmp_path, stored))
     middle = content(stored / "middle.ckpt")
-    if "int2" in name:  # the estimator of the factor no longer corrects for that bias
+    if "int2" in name:  # today's estimator of the factor assumes an unbiased scale
         now, then, before = (
             parameters_to_vector(x["state_dict"].values()) for x in (ours, expected, middle)
         )

@@ -12,7 +12,7 @@ numbers by a Hadamard matrix first, which spreads an outlier over all of them, a
 Error feedback keeps what rounding lost, :math:`E \leftarrow E + d - Q(u)`, so that the sum of all outputs follows the
 sum of all displacements d. It encodes :math:`u = d + E`. Local steps correct the same error, and with few bits the two
 corrections together are unstable. Their rounds therefore encode :math:`u = d + E/8`, and store the unbiased scale
-:math:`\|u\|^2 / \langle u, q \rangle` for the levels q, so that only noise waits, and no progress.
+:math:`\|u\|^2 / \langle u, q \rangle` for the levels q, so that the stored error holds only noise.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from lightning_sgd.functional.distributed.block_layout import BLOCK, BlockLayout
 from lightning_sgd.functional.precision import accumulation_dtype
 
 _DELAY = 8
-"""A round of few bits sends one part in so many of the stored error."""
+"""The inverse of the fraction of the stored error that a round of few bits feeds back."""
 
 _SMALLEST_SCALE = 1e-30
 """Keeps the feedback of unused weights from shrinking to subnormal numbers, which are slow."""
